@@ -16,23 +16,23 @@ from urllib.parse import urlsplit
 import attrs
 
 from ayder.config.archive_settings import ArchiveConfig
+from ayder.config.auth_settings import SCOPE, AuthConfig, TokenConfig
 from ayder.config.declaration import (
     KIB,
     MIB,
-    ONE_DAY_MS,
     count,
     milliseconds,
     node_name,
     not_empty,
     origins,
-    path_prefixes,
     server_url,
     setting,
     size,
 )  # fmt: skip
-from ayder.config.misplaced_tokens import shown_scope
+from ayder.config.topics_settings import TopicsConfig
 
 __all__ = [
+    "SCOPE",
     "SECTIONS",
     "ArchiveConfig",
     "AuthConfig",
@@ -286,47 +286,6 @@ class ClusterConfig:
 
 
 @attrs.frozen(kw_only=True)
-class TopicsConfig:
-    """Topics, partitions and what one record may be."""
-
-    default_partitions: int = count(8, "partitions of a topic created without a count", at_most=1_024)
-    auto_create: bool = setting(True, "producing to an unknown topic creates it")
-    max_partitions: int = count(1_024, "most partitions of one topic", at_most=1_024)
-    max_topics: int = count(10_000, "most topics")
-    max_groups: int = count(100_000, "most consumer groups; beyond it 400 for the commit of another one")
-    group_idle_ms: int = milliseconds(
-        0,
-        "a consumer group that neither reads nor commits for so long is removed; 0: never",
-        at_least=0,
-        at_most=3660 * ONE_DAY_MS,
-    )
-    max_in_flight: int = count(
-        1_000_000, "records of one queue that are with workers or wait; beyond it 429 for who asks for new ones", at_most=1 << 28
-    )
-    idempotency_window_entries: int = count(
-        16_384, "idempotency keys remembered per partition, and per namespace of keys", at_most=1 << 24
-    )
-    idempotency_window_ms: int = milliseconds(
-        7 * ONE_DAY_MS, "how long an idempotency key is remembered", at_most=366 * ONE_DAY_MS
-    )
-    max_batch_records: int = count(10_000, "most records in one produce call; beyond it 413")
-    max_key_bytes: int = size(4 * KIB, "longest record key", at_most=MIB)
-    max_idempotency_key_bytes: int = size(512, "longest idempotency key", at_most=32 * KIB)
-    max_headers_per_record: int = count(64, "most headers of one record", at_least=0, at_most=1_024)
-    retention_check_ms: int = milliseconds(100, "how often retention by time and size is enforced", at_least=10)
-    default_storage: str = setting(
-        "sealed", "storage of a topic created without one; `rocket` is memory only", one_of=("sealed", "rocket")
-    )
-    rocket_memory_bytes: int = size(
-        256 * MIB, "memory that the records of all rocket topics may take; beyond it 429", at_least=64 * KIB
-    )
-
-    def __attrs_post_init__(self) -> None:
-        if self.default_partitions > self.max_partitions:
-            raise ValueError("default_partitions must not exceed max_partitions")
-
-
-@attrs.frozen(kw_only=True)
 class KvConfig:
     """The key-value store: its size on disk, what one value may be, how many changes are kept for watchers."""
 
@@ -344,53 +303,6 @@ class KvConfig:
     export_bytes: int = size(
         64 * MIB, "log that only the store still needs: beyond this, and its own size, an export lets it go", at_least=MIB
     )
-
-
-SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
-_SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
-
-
-def _scopes(values: tuple[str, ...]) -> str | None:
-    wrong = [value for value in values if not SCOPE.fullmatch(value)]
-    return f"not a scope ({_SCOPES}): {', '.join(map(shown_scope, wrong))}" if wrong else None
-
-
-def _sha256(value: str) -> str | None:
-    return None if re.fullmatch(r"[0-9a-f]{64}", value) else "must be the 64 lower-case hex digits of the token's SHA-256"
-
-
-def _limit(value: int | None) -> str | None:
-    return None if value is None or value > 0 else "must be at least 1; leave it out for no limit"
-
-
-@attrs.frozen(kw_only=True)
-class TokenConfig:
-    """One bearer token: what it may do, and how often. The token itself is not kept."""
-
-    name: str = setting(attrs.NOTHING, "its name in logs and metrics", check=not_empty)
-    sha256: str = setting(attrs.NOTHING, "SHA-256 of the token, in hex", check=_sha256, shown=False)
-    scopes: tuple[str, ...] = setting(
-        ("*",), "what it may do: `*`, `admin`, `metrics`, `produce:orders.*`, `consume:*`, `kv:app`", check=_scopes
-    )
-    requests_per_second: int | None = setting(None, "refill of its bucket; none: no limit", check=_limit)
-    burst: int | None = setting(None, "size of its bucket; none: as requests_per_second", check=_limit)
-    daily: int | None = setting(None, "requests in one UTC day; none: no limit", check=_limit)
-
-
-def _unique_tokens(tokens: tuple[TokenConfig, ...]) -> str | None:
-    if len({token.name for token in tokens}) < len(tokens):
-        return "two tokens have one name"
-    return "two entries are one token" if len({token.sha256 for token in tokens}) < len(tokens) else None
-
-
-@attrs.frozen(kw_only=True)
-class AuthConfig:
-    """Who may call. In a loaded configuration ``tokens`` is what the node accepts, the token of a node without any included."""
-
-    tokens: tuple[TokenConfig, ...] = setting((), "tables with name, sha256, scopes and limits", check=_unique_tokens)
-    skip_prefixes: tuple[str, ...] = setting((), "paths that start with one of these need no token", check=path_prefixes)
-    insecure_dev: bool = setting(False, "accept the token `dev` with full rights on any address")
-    rate_limits: bool = setting(True, "enforce the limits of the tokens")
 
 
 @attrs.frozen(kw_only=True)

@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.support.releases import old_code, released_source
 from tests.system.cluster.local import Cluster, wait_for
 
-ROOT = Path(__file__).parents[3]
-RELEASE = "a7dacb2"
-"""The commit of release 0.1.0."""
 DAY_MS = 86_400_000
 TRANSACTION = (
     b'{"operations":[{"produce":{"topic":"t","partition":0,"value":"x"}},{"put":{"namespace":"app","key":"k","value":"x"}}]}'
@@ -26,22 +23,7 @@ clocks.wall_clock_ms = lambda: _real() + int(pathlib.Path({path!r}).read_text())
 
 @pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source of release 0.1.0, from the history of this repository."""
-    directory = tmp_path_factory.mktemp("released")
-    archive = directory / "source.tar"
-    command = ["git", "-C", str(ROOT), "archive", "--output", str(archive), RELEASE, "ayder"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode:
-        pytest.skip(f"this copy of the repository has no {RELEASE}: {done.stderr.strip()}")
-    subprocess.run(["tar", "-xf", str(archive), "-C", str(directory)], check=True)
-    return directory
-
-
-def old_code(released: Path) -> str:
-    """What a node runs first to become one of the old release: a fresh interpreter that finds it in its working directory."""
-    return (
-        f"import os, sys\nos.chdir({str(released)!r})\nos.execv(sys.executable, [sys.executable, '-m', 'ayder', *sys.argv[1:]])\n"
-    )
+    return released_source("0.1.0", tmp_path_factory.mktemp("released"))
 
 
 def state_hashes(cluster: Cluster) -> set[tuple[int, str]]:

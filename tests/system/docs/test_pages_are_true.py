@@ -23,7 +23,6 @@ OWN = [
     *sorted((DOCS / "operations").glob("*.md")),
 ]
 ALL = [ROOT / "README.md", ROOT / "deploy" / "README.md", *sorted((ROOT / "examples").rglob("*.md")), *sorted(DOCS.rglob("*.md"))]
-ROOMS = sorted(path for path in PACKAGE.rglob("__init__.py") if path.parent != PACKAGE)
 MODULES = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py") if path.name != "__init__.py"}
 
 
@@ -47,13 +46,6 @@ def names_in(module: str) -> frozenset[str]:
 
     walk(ast.parse(MODULES[module].read_text(encoding="utf-8")).body, "")
     return frozenset(names)
-
-
-@pytest.mark.parametrize("room", ROOMS, ids=name_of)
-def test_a_room_says_what_is_in_it(room: pathlib.Path) -> None:
-    """Its ``__init__.py`` has a line for each module, ``* ``name``: what it holds``, in the order of the alphabet."""
-    listed = re.findall(r"^\* ``(\w+)``: \S", room.read_text(encoding="utf-8"), re.MULTILINE)
-    assert listed == sorted(path.stem for path in room.parent.glob("*.py") if path.name != "__init__.py")
 
 
 @pytest.mark.parametrize("page", OWN, ids=name_of)

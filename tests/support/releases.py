@@ -1,0 +1,26 @@
+"""The source of earlier releases, taken from the history of this repository."""
+
+import subprocess
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+COMMITS = {"0.1.0": "a7dacb2", "0.2.0": "2d9d09ee"}
+
+
+def released_source(release, directory, paths=("ayder",)):
+    """Extract ``paths`` of a release into ``directory`` and return it. Skips the test if the history is missing."""
+    command = ["git", "-C", str(ROOT), "archive", COMMITS[release], *paths]
+    done = subprocess.run(command, capture_output=True, check=False)
+    if done.returncode:
+        pytest.skip(f"this copy of the repository has no commit {COMMITS[release]}: {done.stderr.decode().strip()}")
+    subprocess.run(["tar", "-x", "-C", str(directory)], input=done.stdout, check=True)
+    return directory
+
+
+def old_code(source):
+    """Start-up code that turns a test node into one of an earlier release, by re-executing it in that release's source tree."""
+    return (
+        f"import os, sys\nos.chdir({str(source)!r})\nos.execv(sys.executable, [sys.executable, '-m', 'ayder', *sys.argv[1:]])\n"
+    )
