@@ -8,7 +8,7 @@ Owns: which groups are idle, the task that removes them. Must not know: HTTP, th
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
@@ -19,16 +19,18 @@ from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import StateMachine
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue
-from ayder.model.errors import AyderError
+from ayder.model.entries import LogIndex
+from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.records import partition_of, topic_of
 
-__all__ = ["IdleGroups", "outlived_groups", "removal"]
+__all__ = ["IdleGroups", "outlived_groups", "removal", "remove_groups"]
 
 logger = logging.getLogger("ayder.groups")
 
 _INTERVAL_S: Final = 60.0
-_MOST_AT_ONCE: Final = 1_000
-"""Groups that one command removes."""
+_MAX_GROUPS_PER_ROUND: Final = 1_000
+_MAX_COMMITS_PER_ENTRY: Final = 2_000
+"""Keeps an entry small and quick to apply: a group can have an offset in every partition of every topic."""
 _MOST_SEARCHED: Final = 20_000
 """Groups that one request looks at to find room for a new one."""
 
@@ -41,6 +43,39 @@ def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
     for uid, offset in committed.items():
         for _ in range(1 if offset == AT_START else 2):
             yield CommitOffset(topic_of(uid), partition_of(uid), group, AT_START, True)
+
+
+async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
+    """Remove the committed offsets and queues of groups, in as many entries as that takes, and return the index of the last.
+
+    Raises ``AyderError``; its outcome is unknown if a part was already removed.
+    """
+    log_index = 0
+    try:
+        for command in _removal_commands(broker.state, names):
+            _, log_index = await broker.execute(command)
+    except AyderError as error:
+        if log_index and error.code.outcome is Outcome.NOT_APPLIED:
+            message = f"the removal stopped partway ({error.message}); send the request again"
+            raise AyderError(ErrorCode.COMMIT_TIMEOUT, message) from error
+        raise
+    return log_index or broker.applied_index
+
+
+def _removal_commands(state: StateMachine, names: Iterable[str]) -> Iterator[CommitOffsets | DeleteQueue]:
+    """Each command is built from the state after the previous one, because groups may commit in between."""
+    commits, removed = list[CommitOffset](), set[str]()
+    for group in names:
+        removed.add(group)
+        for uid in list(state.groups.committed.get(group, ())):
+            if (offset := state.groups.committed.get(group, {}).get(uid)) is not None:
+                commits += removal(group, {uid: offset})
+            if len(commits) >= _MAX_COMMITS_PER_ENTRY:
+                yield CommitOffsets(tuple(commits))
+                commits = []
+    if commits:
+        yield CommitOffsets(tuple(commits))
+    yield from [DeleteQueue(queue.queue_id) for queue in state.queues.by_id.values() if queue.group in removed]
 
 
 def outlived_groups(state: StateMachine, most: int) -> dict[str, dict[int, int]]:
@@ -90,15 +125,14 @@ class IdleGroups:
         """Remove the groups that have been idle for too long. Raises ``AyderError``."""
         now_ms, groups = self._clock_ms(), self._broker.state.groups
         self._read_at = {group: at for group, at in self._read_at.items() if group in groups.committed}
-        idle = [
-            group for group in groups.committed if self._last_use(group, groups.committed_at, now_ms) < now_ms - self._idle_ms
-        ]
-        for begin in range(0, len(idle), _MOST_AT_ONCE):
-            names = [group for group in idle[begin : begin + _MOST_AT_ONCE] if group in groups.committed]
-            commits = [one for group in names for one in removal(group, groups.committed[group])]
-            await self._broker.execute(CommitOffsets(tuple(commits)))
-            for queue in [one for one in self._broker.state.queues.by_id.values() if one.group in names]:
-                await self._broker.execute(DeleteQueue(queue.queue_id))
+
+        def is_idle(group: str) -> bool:
+            return group in groups.committed and self._last_use(group, groups.committed_at, now_ms) < now_ms - self._idle_ms
+
+        idle = list(filter(is_idle, groups.committed))
+        for begin in range(0, len(idle), _MAX_GROUPS_PER_ROUND):
+            names = idle[begin : begin + _MAX_GROUPS_PER_ROUND]
+            await remove_groups(self._broker, filter(is_idle, names))  # a group may become active while others are removed
             logger.info("removed idle consumer groups", extra={"groups": len(names), "first": names[:1]})
 
     def _last_use(self, group: str, committed_at: Mapping[str, Mapping[int, int]], now_ms: int) -> int:

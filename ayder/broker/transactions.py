@@ -19,12 +19,13 @@ from collections.abc import Sequence
 import attrs
 import msgspec
 
+from ayder.broker.entry_size import EntryTooLarge, encoded_size
 from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Scene, Settle
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
 from ayder.kv.idempotency import Use
 from ayder.kv.transactions import encode_transaction, first_outcome
-from ayder.model.commands import KV_TRANSACTION, RUN, CommitOffsets, ResultWaiter, encode_command
+from ayder.model.commands import BLOCK_HEADER_BYTES, KV_TRANSACTION, RUN, CommitOffsets, ResultWaiter, encode_command
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of
 
@@ -63,6 +64,7 @@ class Transaction:
     """Of its idempotency key; ``NO_USE``."""
     waiter: ResultWaiter
     size_bytes: int
+    """An estimate, for admission."""
 
     def must_wait(self, scene: Scene) -> bool:
         """Whether it looks at something that an earlier transaction of the block changes."""
@@ -96,8 +98,12 @@ class Transaction:
             commands.append(encode_command(CommitOffsets(commits)))
         return commands
 
-    def take_effect(self, scene: Scene) -> None:
+    def take_effect(self, scene: Scene, outcome: Outcome) -> None:
         """Note what later transactions of the block will find changed."""
+        if self.use.identity:
+            scene.changed.add(self.use.identity)
+        if outcome.refusal is not None:
+            return
         for operation in self.operations:
             scene.changed.update(operation.changes)
         for uid, count, _ in self.runs:
@@ -128,25 +134,32 @@ class TransactionQueue:
         self.size_bytes -= transaction.size_bytes
         return transaction
 
-    def decide(self, state: StateMachine, now_ms: int, max_bytes: int) -> list[Decided]:
-        """Judge the transactions for one block of about ``max_bytes``. Every entry of the log must be applied to ``state``.
+    def decide(self, state: StateMachine, now_ms: int, max_block_bytes: int, max_entry_bytes: int) -> list[Decided]:
+        """Evaluate the transactions for one block. Every entry of the log must be applied to ``state``.
 
-        Repeated requests and those that need a damaged key are answered here.
+        Retries, transactions that need a damaged key and those that exceed ``max_entry_bytes`` are answered here.
         """
-        scene, decided, size = Scene(state, now_ms), list[Decided](), 0
-        while self._waiting and (not decided or size + self._waiting[0].size_bytes <= max_bytes):
-            if self._waiting[0].must_wait(scene):
-                break
-            transaction = self._next()
+        scene, decided, block_bytes = Scene(state, now_ms), list[Decided](), BLOCK_HEADER_BYTES
+        while self._waiting and not self._waiting[0].must_wait(scene):
+            transaction = self._waiting[0]
             try:
-                commands = _decide(transaction, scene)
+                outcome = _evaluate(transaction, scene)
             except KvDamaged as damage:
                 state.kv.report(damage)
                 _fail(transaction, AyderError(ErrorCode.KEYS_DAMAGED, f"the disk has damaged keys, they are restored: {damage}"))
-                continue
-            if commands:
-                decided.append((commands, transaction.waiter))
-                size += transaction.size_bytes
+                outcome = None
+            if outcome is not None:
+                commands = transaction.commands(outcome)
+                size_bytes = block_bytes + encoded_size(commands)
+                if decided and size_bytes > max_block_bytes:
+                    break  # it is evaluated again for the next block
+                if size_bytes > max_entry_bytes:
+                    _fail(transaction, EntryTooLarge(size_bytes, max_entry_bytes))
+                else:
+                    transaction.take_effect(scene, outcome)
+                    decided.append((commands, transaction.waiter))
+                    block_bytes = size_bytes
+            self._next()
         return decided
 
     def fail(self, error: AyderError) -> None:
@@ -172,8 +185,8 @@ def _fail(transaction: Transaction, error: AyderError) -> None:
         waiter.failed(error)
 
 
-def _decide(transaction: Transaction, scene: Scene) -> list[tuple[int, bytes]]:
-    """The commands of a transaction; none for a repeated request, which is answered. Raises ``KvDamaged``."""
+def _evaluate(transaction: Transaction, scene: Scene) -> Outcome | None:
+    """The outcome of a transaction, or ``None`` for a retry, which is answered here. Raises ``KvDamaged``."""
     known = first_outcome(scene.state.kv, transaction.use, scene.now_ms)
     if known is not None:
         first, result = known
@@ -183,10 +196,5 @@ def _decide(transaction: Transaction, scene: Scene) -> list[tuple[int, bytes]]:
         else:
             text = "this idempotency key was used with another transaction; the first use stands"
             _fail(transaction, AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
-        return []
-    outcome = transaction.judge(scene)
-    if outcome.refusal is None:
-        transaction.take_effect(scene)
-    if transaction.use.identity:
-        scene.changed.add(transaction.use.identity)
-    return transaction.commands(outcome)
+        return None
+    return transaction.judge(scene)

@@ -13,7 +13,6 @@ import trio
 from ayder.broker import eraser
 from ayder.model.erasing import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous import steps
 from ayder.streams.continuous.erased_state import StateSearch, _Names, _without
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamQuery, read_stream
@@ -118,7 +117,7 @@ async def test_a_record_that_is_being_paired_goes_on_with_the_right_partner(
 ) -> None:
     """More partners than a step has rows; some are erased between two steps, some of these were paired already."""
     monkeypatch.setattr("ayder.streams.continuous.join.MAX_STEP_CHANGES", 4)
-    monkeypatch.setattr(steps, "MAX_STEP_CHANGES", 4)
+    monkeypatch.setattr("ayder.streams.continuous.runner.MAX_STEP_CHANGES", 4)
     names = [ANN if number % 3 == 0 else f"u{number}" for number in range(30)]
     for number, name in enumerate(names):
         await produce_keyed(client, "l", name, {"k": 1, "n": number, "at": number})

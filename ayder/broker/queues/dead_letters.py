@@ -6,12 +6,14 @@ that ends the one holds the other (``Guard``, ADR 0033). Must not know: HTTP, wh
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 import attrs
 
 from ayder.broker.broker import Broker
+from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page
 from ayder.broker.state.queues import Queue
@@ -23,6 +25,8 @@ from ayder.model.records import Record, partition_of
 from ayder.model.runs import decode_headers, encode_records
 
 __all__ = ["Letter", "addressed", "bury", "letters", "revive"]
+
+logger = logging.getLogger("ayder.queues")
 
 TOPIC: Final = "ayder-dead-topic"
 PARTITION: Final = "ayder-dead-partition"
@@ -68,16 +72,14 @@ def letters(page: Page, lease: int) -> Iterator[Letter]:
             offset += 1
 
 
-async def bury(
-    broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[Letter, int]], reason: str, *, timeout_ms: int | None = None
-) -> bool:
-    """Make dead letters of records, given with the number of their last attempt; whether their leases held until then.
+async def bury(broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[Letter, int]], reason: str) -> int:
+    """Dead-letter records, each given with the number of its last attempt. Returns how many were moved, as ``_move`` does.
 
-    Raises ``AyderError``, and then they are where they were, or nobody knows: the error says which.
+    Raises ``AyderError``. Each record is then in exactly one of the two topics.
     """
     target = broker.topic(queue.settings.dead_letter)
     records = addressed(queue, origin, target, held, reason)
-    return await _move(broker, queue, [letter for letter, _ in held], StepKind.BURY, target, records, timeout_ms)
+    return await _move(broker, queue, [letter for letter, _ in held], StepKind.BURY, target, records)
 
 
 def addressed(
@@ -99,7 +101,7 @@ def addressed(
     return records
 
 
-async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target: Topic, group: str) -> bool:
+async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target: Topic, group: str) -> int:
     """Give dead letters back to the topic that they come from, for the queue of ``group`` alone; as ``bury``.
 
     ``queue`` is the one by which they are held.
@@ -109,17 +111,32 @@ async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target:
         own = tuple((name, value) for name, value in letter.headers if name not in _ORIGIN)
         number = letter.number(PARTITION) % len(target.partitions)
         records.append((number, Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())))))
-    return await _move(broker, queue, chosen, StepKind.ACK, target, records, None)
+    return await _move(broker, queue, chosen, StepKind.ACK, target, records)
 
 
 async def _move(
-    broker: Broker,
-    queue: Queue,
-    held: Sequence[Letter],
-    kind: StepKind,
-    target: Topic,
-    records: Sequence[tuple[int, Record]],
-    timeout_ms: int | None,
+    broker: Broker, queue: Queue, held: Sequence[Letter], kind: StepKind, target: Topic, records: Sequence[tuple[int, Record]]
+) -> int:
+    """Move records in order, in as many log entries as they need, and return how many were moved.
+
+    It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
+    """
+    try:
+        return len(held) if await _move_atomically(broker, queue, held, kind, target, records) else 0
+    except EntryTooLarge as error:
+        if len(held) == 1:
+            logger.warning(
+                "a record is too large to move to another topic; raise cluster.max_frame_bytes and raft.max_queued_bytes",
+                extra={"target": target.name, "partition": held[0].partition, "offset": held[0].offset, **error.facts},
+            )
+            return 0
+    half = len(held) // 2
+    moved = await _move(broker, queue, held[:half], kind, target, records[:half])
+    return moved if moved < half else moved + await _move(broker, queue, held[half:], kind, target, records[half:])
+
+
+async def _move_atomically(
+    broker: Broker, queue: Queue, held: Sequence[Letter], kind: StepKind, target: Topic, records: Sequence[tuple[int, Record]]
 ) -> bool:
     """End records in a queue and append others to a topic, in one entry, if all leases hold."""
     ranges = tuple(_ranges(held))
@@ -133,7 +150,7 @@ async def _move(
         *(EndsAt(target.partitions[number].uid) for number in by_partition),
     )
     body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_step, steps))
-    verdict = await broker.execute_guarded(Guard(conditions, 1 + len(runs)), [(QUEUE_STEPS, body), *runs], timeout_ms=timeout_ms)
+    verdict = await broker.execute_guarded(Guard(conditions, 1 + len(runs)), [(QUEUE_STEPS, body), *runs])
     if verdict.failed:
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
     return verdict.failed is None

@@ -129,9 +129,10 @@ async def _bury(broker: Broker, fetcher: Fetcher, line: Line, held: Range, reaso
         found: list[tuple[Letter, int]] = [
             (letter, tried - uncounted) for letter, tried in zip(letters(page, lease), attempts, strict=True)
         ]
-        if not await bury(broker, line.queue, line.topic, found, reason):
+        moved = await bury(broker, line.queue, line.topic, found, reason)
+        at += moved
+        if moved < page.count:
             break
-        at += page.count
     return at - first
 
 

@@ -28,6 +28,7 @@ _MOST_LOOKED_AT: Final = 100_000
 """Dead letters that one call looks at."""
 _BATCH: Final = Wanted(limit=1000, max_bytes=4 << 20, lease_ms=60_000)
 _GIVE_BACK_S: Final = 5.0
+_MAX_RELEASED_PER_ENTRY: Final = 2_000
 _SUFFIX: Final = ".redrive"
 _MOST_GROUP_CHARACTERS: Final = 128 - len(_SUFFIX)
 
@@ -66,11 +67,12 @@ async def redrive(
                         wanted.append(letter)
                     else:
                         kept.append((letter.partition, letter.offset, 1, letter.lease))
-                if wanted and await revive(broker, source, wanted, topic, queue.group):
-                    found.redriven += len(wanted)
+                if wanted:
+                    found.redriven += await revive(broker, source, wanted, topic, queue.group)
         found.more = True
         return found
     finally:
         if kept:  # also when the client has left: others would have to wait for the end of the leases
             with trio.move_on_after(_GIVE_BACK_S, shield=True):
-                await desk.give_back(source, dead, kept, 0, "")
+                for at in range(0, len(kept), _MAX_RELEASED_PER_ENTRY):
+                    await desk.give_back(source, dead, kept[at : at + _MAX_RELEASED_PER_ENTRY], 0, "")

@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.entry_size import encoded_size
 from ayder.broker.erased_streams import STATE_KEY_BYTES, mark_key, owed_by, state_prefix
 from ayder.broker.state.streams import Stream
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
@@ -176,9 +177,11 @@ class StateSearch:
             await self._add(deletion)
 
     async def _add(self, command: tuple[int, bytes]) -> None:
-        self._commands.append(command)
-        if len(self._commands) >= MAX_STEP_CHANGES:
+        if len(self._commands) >= MAX_STEP_CHANGES or (
+            self._commands and encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
+        ):
             await self._step()
+        self._commands.append(command)
 
     async def _step(self) -> None:
         commands, self._commands = self._commands, []

@@ -104,6 +104,7 @@ class ContinuousJoin:
     def __init__(self, spec: StreamJoin, left: Codec, right: Codec) -> None:
         self.stopped_by: str | None = None
         self.counters = Counters()
+        self.max_changes = MAX_STEP_CHANGES
         self.in_early_1970 = 0
         kind, window, emit = spec.join.type, spec.window, spec.emit
         self._once = spec.once
@@ -154,7 +155,7 @@ class ContinuousJoin:
         self._drop_expired()
 
     def _is_full(self) -> bool:
-        return self._rows.is_full or max(len(self._changed), len(self._dropped)) >= MAX_STEP_CHANGES
+        return self._rows.is_full(self.max_changes) or max(len(self._changed), len(self._dropped)) >= self.max_changes
 
     def feed(self, batch: Batch) -> int:
         """See ``ContinuousMachine``."""

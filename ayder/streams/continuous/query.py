@@ -9,7 +9,7 @@ Owns: which rows and which state a step has. Must not know: where records come f
 * With groups but no window nothing is ever closed: every step puts out the groups that changed in it, as they are then.
 
 The state of a group is given under its number with every step in which it changed. Invariants: the state of a closed window is
-deleted in the step that puts it out; a step has at most ``MAX_STEP_CHANGES`` changes of each kind, exceeded by one record.
+deleted in the step that puts it out; a step has at most ``max_changes`` changes of each kind, exceeded by one record.
 Source: docs/streams.md.
 """
 
@@ -65,6 +65,7 @@ class ContinuousQuery:
     def __init__(self, spec: StreamQuery, codec: Codec) -> None:
         self.stopped_by: str | None = None
         self.counters = Counters()
+        self.max_changes = MAX_STEP_CHANGES
         self.in_early_1970 = 0
         window = spec.window
         self._decode = codec.decode
@@ -148,8 +149,8 @@ class ContinuousQuery:
 
     def _is_full(self) -> bool:
         if self._grouping is None:
-            return self._rows.is_full
-        return len(self._grouping.changed) >= MAX_STEP_CHANGES or len(self._closed) >= MAX_STEP_CHANGES
+            return self._rows.is_full(self.max_changes)
+        return len(self._grouping.changed) >= self.max_changes or len(self._closed) >= self.max_changes
 
     def _put_out(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
         if self._project is None and self._is_json:
@@ -213,7 +214,7 @@ class ContinuousQuery:
                 effects.table[self._table_keys[number]] = None
             self._forget(number, effects)
         grouping.absorbed.clear()
-        for _ in range(min(len(self._closed), MAX_STEP_CHANGES)):
+        for _ in range(min(len(self._closed), self.max_changes)):
             group = self._closed.popleft()
             grouping.changed.pop(group.number, None)
             self._show(group, effects, final=True)

@@ -23,6 +23,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.entry_size import EntryTooLarge, encoded_size
 from ayder.broker.erased_streams import mark_key, owed_by, state_prefix
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
@@ -41,7 +42,15 @@ from ayder.streams.continuous.erased_state import StateSearch, StepRefused, stat
 from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of
-from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, ContinuousMachine, Effects, OutRow, StepTooLarge, within
+from ayder.streams.continuous.steps import (
+    MAX_RECORD_KEY_BYTES,
+    MAX_STEP_CHANGES,
+    ContinuousMachine,
+    Effects,
+    OutRow,
+    StepTooLarge,
+    within,
+)
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.scheduler import execute, node_turns
@@ -150,7 +159,10 @@ class StreamRunner:
         try:
             parts = await self._begin()
             while True:
-                await self._go_on(parts)
+                try:
+                    await self._go_on(parts)
+                except EntryTooLarge as error:
+                    parts = await self._begin_with_smaller_steps(parts.machine.max_changes, error)
         except (SpecRefused, StepTooLarge) as error:
             raise StreamFailed(str(error)) from error
         except KvDamaged as damage:
@@ -182,6 +194,17 @@ class StreamRunner:
             self._records_before = machine.counters.records_in
             if stream.seq != seq:  # a step of unknown outcome was applied meanwhile
                 raise StreamInterrupted("it moved while it was loaded")
+        return parts
+
+    async def _begin_with_smaller_steps(self, max_changes: int, error: EntryTooLarge) -> _Parts:
+        """Discard a step that does not fit in a log entry, and go back to the last applied one."""
+        if max_changes == 1:
+            raise StreamFailed(
+                f"the result of a single record exceeds the maximum log entry size of {error.facts['max_bytes']} bytes; "
+                "select fewer fields, or raise cluster.max_frame_bytes and raft.max_queued_bytes"
+            ) from error
+        parts = await self._begin()
+        parts.machine.max_changes = max(1, max_changes // 4)
         return parts
 
     def _go_to_progress(self, inputs: list[Input]) -> None:
@@ -280,6 +303,8 @@ class StreamRunner:
                     self.kv.check_room()
                 taken = await self.broker.step(step, guarded, timeout_ms=_STEP_TIMEOUT_MS)
             except AyderError as error:
+                if isinstance(error, EntryTooLarge):
+                    raise
                 if error.code.outcome is Outcome.UNKNOWN or error.code not in _WORTH_WAITING:
                     raise StreamInterrupted(error.message) from error
                 self.trouble = error.message
@@ -290,6 +315,8 @@ class StreamRunner:
             raise StreamInterrupted("a step did not count")
         self.trouble = ""
         self._seq += 1
+        if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(guarded) < self.broker.proposals.max_entry_bytes // 4:
+            parts.machine.max_changes = min(2 * parts.machine.max_changes, MAX_STEP_CHANGES)
         records_in = parts.machine.counters.records_in
         self.on_step(records_in - self._records_before)
         self._records_before = records_in

@@ -98,10 +98,9 @@ class StepRows:
         self._rows.append(row)
         self._size_bytes += len(row.key) + len(row.value)
 
-    @property
-    def is_full(self) -> bool:
+    def is_full(self, max_rows: int) -> bool:
         """Whether a step should hold no more rows."""
-        return len(self._rows) >= MAX_STEP_CHANGES or self._size_bytes >= MAX_STEP_BYTES
+        return len(self._rows) >= max_rows or self._size_bytes >= MAX_STEP_BYTES
 
     def take(self) -> Effects:
         """The rows since the last call. In the table the last row of each key stays."""
@@ -117,6 +116,8 @@ class ContinuousMachine(Protocol):
 
     stopped_by: str | None
     counters: Counters
+    max_changes: int
+    """Maximum number of rows, and of state changes, in a step. The runner lowers it while steps exceed the log entry size."""
     takes_keys: bool
     """Whether it wants the keys of the records."""
     in_early_1970: int
