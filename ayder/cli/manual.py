@@ -30,7 +30,8 @@ def files() -> dict[str, Path]:
     """By name: ``http/keys`` for ``docs/http/keys.md``, ``examples`` for its README, else the path, as ``deploy/nginx.conf``."""
     root = directory()
     found = [path for folder in _FOLDERS for path in sorted((root / folder).rglob("*")) if path.is_file()]
-    return {_name(path.relative_to(root)): path for path in found if path.suffix != ".pyc"}
+    names = {_name(path.relative_to(root)): path for path in found if path.suffix != ".pyc"}
+    return names | {"changelog": root / "CHANGELOG.md"}
 
 
 def _name(path: Path) -> str:

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import SpecRefused
-from ayder.streams.continuous import join, steps
+from ayder.streams.continuous import join
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream
@@ -207,8 +207,7 @@ def test_a_record_with_more_partners_than_a_step_has_rows_is_paired_over_several
     spec = read_stream({**body, "into": {"topic": "o"}})
     assert isinstance(spec, StreamJoin)
     with pytest.MonkeyPatch.context() as patch:
-        for module in (join, steps):
-            patch.setattr(module, "MAX_STEP_CHANGES", 3)
+        patch.setattr(join, "MAX_STEP_CHANGES", 3)
         world = World(lambda: ContinuousJoin(spec, CODEC, CODEC))
         everything = [*events, *END]
         at, dies = 0, iter(lost)

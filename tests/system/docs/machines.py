@@ -64,6 +64,17 @@ read -r status < "$reply"; rm "$reply"; exit "$status"
 """
 
 
+class _Installed(subprocess.Popen):
+    """A node that runs the release installed on its machine instead of this checkout."""
+
+    def __init__(self, command, **options):
+        super().__init__(command, cwd="/", **options)
+
+    def end(self) -> None:
+        self.kill()
+        self.wait()
+
+
 @attrs.define(eq=False)
 class Service:
     """The service ``ayder`` of one machine."""
@@ -72,7 +83,7 @@ class Service:
     """Of the machine's files."""
     address: str
     port: int
-    process: Forked | None = None
+    process: Forked | _Installed | None = None
     wanted: bool = False
 
     def start(self) -> None:
@@ -89,7 +100,9 @@ class Service:
             file.write_text(file.read_text().replace("$MACHINE_ROOT", str(self.root)))
         environment = {"PATH": os.environ["PATH"], "AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
         with (self.root / "log").open("ab") as log:
-            self.process = Forked([sys.executable, "-m", "ayder", "serve", *words], stdout=log, stderr=log, env=environment)
+            installed = self.root / "opt/ayder/bin/python"
+            launch, python = (_Installed, installed) if installed.exists() else (Forked, sys.executable)
+            self.process = launch([str(python), "-m", "ayder", "serve", *words], stdout=log, stderr=log, env=environment)
 
     def stop(self) -> None:
         self.wanted = False

@@ -52,13 +52,6 @@ def with_prometheus(machines: Machines) -> None:
     machines.program("mail", "cat > mail.txt")
 
 
-def with_new_release(machines: Machines) -> None:
-    """pip is asked to install it on each machine."""
-    three(machines)
-    (machines.machines / machines.here / "home/ayder-9.0.0-py3-none-any.whl").touch()
-    machines.program("pip", 'for wheel; do :; done; test -e "$wheel"')
-
-
 def full(machines: Machines) -> None:
     """A node that has filled its disk."""
     small = "".join(f"{name.partition('.')[2]} = {value}\n" for name, value in SMALL.items() if name.startswith("storage."))
@@ -111,7 +104,6 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "proxy": behind_nginx,
     "restore": three,
     "run": nothing,
-    "upgrade": with_new_release,
     "watch": with_prometheus,
 }
 """The pages that are tried here."""
