@@ -18,7 +18,7 @@ from ayder.config.loading import CONFIG_FILE_VARIABLE, ConfigError, load_config,
 from ayder.config.settings import Config, StartedWith, TokenConfig
 from ayder.model.saved_text import decode_text
 
-__all__ = ["TOKEN_FILE", "config_from_process", "read_again", "refuse_optimised", "token_path", "with_token"]
+__all__ = ["TOKEN_FILE", "config_from_process", "module_command", "read_again", "refuse_optimised", "token_path", "with_token"]
 
 TOKEN_FILE = "token"
 MAX_CONFIG_FILE_BYTES = 1 << 20
@@ -30,6 +30,17 @@ def refuse_optimised() -> None:
     """Raise ``ConfigError`` under ``python -O``: it removes the assertions that check invariants."""
     if not __debug__ or sys.flags.optimize:
         raise ConfigError(["python -O (or PYTHONOPTIMIZE) strips the checks that keep data safe: start without it"])
+
+
+def module_command(module: str) -> tuple[str, ...]:
+    """The command that runs one of ayder's modules in a child process.
+
+    ``-P`` keeps the working directory off the child's import path, where a stray ``random.py`` would be executed. The exception
+    is ``python -m ayder`` inside a source tree: the child must then find the same package there as this process did.
+    """
+    root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    runs_from_source = sys.path[0] == root and os.path.samefile(root, os.curdir)
+    return (sys.executable, "-m", module) if runs_from_source else (sys.executable, "-P", "-m", module)
 
 
 def config_from_process(

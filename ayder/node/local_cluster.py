@@ -17,12 +17,12 @@ import os
 import shlex
 import signal
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 
 import attrs
 import trio
 
+from ayder.config.launch import module_command
 from ayder.config.settings import MemberConfig
 
 __all__ = ["LocalCluster", "LocalNode", "local_members", "local_nodes", "members_for_clients", "serve_flags"]
@@ -77,7 +77,7 @@ def serve_flags(member: MemberConfig, members: Sequence[MemberConfig], data_dir:
 
 def local_nodes(members: Sequence[MemberConfig], data_dir: str, more_flags: Sequence[str] = ()) -> list[LocalNode]:
     """A ``LocalNode`` for each member; ``more_flags`` are added to every command."""
-    serve = (sys.executable, "-m", "ayder", "serve")
+    serve = (*module_command("ayder"), "serve")
     return [
         LocalNode(
             member,

@@ -1,0 +1,47 @@
+"""Child processes import nothing from the working directory."""
+
+from __future__ import annotations
+
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import trio
+
+from ayder.config.launch import module_command
+from ayder.http.fronts.lending import start_process
+from ayder.node.local_cluster import local_members, local_nodes
+
+ROOT = Path(__file__).parents[2]
+
+
+@pytest.fixture
+def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    """A file that appears if a module of the working directory is imported."""
+    for name in ("ayder", "random", "socket"):
+        (tmp_path / f"{name}.py").write_text("open('imported', 'w').close()\n")
+    monkeypatch.chdir(tmp_path)
+    return tmp_path / "imported"
+
+
+async def test_a_frontend_process(marker: Path) -> None:
+    ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+    with ours, theirs:
+        process = await start_process(theirs)
+    with trio.fail_after(60):
+        await process.wait()  # it exits because its channel is closed
+    assert not marker.exists()
+
+
+def test_a_node_of_a_local_cluster(marker: Path) -> None:
+    (node,) = local_nodes(local_members(1, 11090), "data", ["--help"])
+    done = subprocess.run(node.command, capture_output=True, timeout=60, check=False)
+    assert (done.returncode, marker.exists()) == (0, False)
+
+
+def test_children_of_a_node_run_from_a_source_tree_use_that_tree(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr(sys, "path", [str(ROOT), *sys.path])
+    assert "-P" not in module_command("ayder")
