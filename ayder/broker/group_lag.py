@@ -9,21 +9,18 @@ are shown, every scrape looks at the next few thousand partitions, and their sum
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from itertools import islice
 from typing import Final
-
-import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.rocket_topics import ROCKET, RocketTopics
 from ayder.broker.state.groups import AT_START
+from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import topic_of
 
 __all__ = ["GroupLag"]
 
-_SLICE: Final = 2_000
-"""Partitions between two checkpoints of the event loop."""
+_UIDS_AT_ONCE: Final = 4096
 _REST: Final = 20_000
 """Partitions of groups beyond those shown that one scrape looks at."""
 
@@ -42,18 +39,13 @@ class GroupLag:
     async def sample(self, most: int) -> tuple[dict[tuple[str, str], int], int | None]:
         """Up to ``most`` pairs of group and topic with their lag, and the sum of all others; ``None``: there are no others."""
         shown: dict[tuple[str, str], int] = {}
-        walked = 0
-        groups = self._names()
+        groups, time_slice = self._names(), TimeSlice()
         for number, group in enumerate(groups):
-            found = self._lags(group)
+            found = await self._lags(group, time_slice)
             if len(shown) + len(found) > most:
-                return shown, await self._rest(groups[number:])
-            for topic, (lag, partitions) in found.items():
+                return shown, await self._rest(groups[number:], time_slice)
+            for topic, (lag, _) in found.items():
                 shown[group, topic] = lag
-                walked += partitions
-            if walked >= _SLICE:
-                walked = 0
-                await trio.lowlevel.checkpoint()
         self._seen, self._sum, self._published = 0, 0, None
         return shown, None
 
@@ -61,36 +53,41 @@ class GroupLag:
         sealed, rocket = self._broker.state.groups.committed, self._rocket.groups.committed
         return [*sealed, *(name for name in rocket if name not in sealed)]
 
-    async def _rest(self, groups: list[str]) -> int:
+    async def _rest(self, groups: list[str], time_slice: TimeSlice) -> int:
         """Look at the next groups of those that are not shown; the sum of the last whole pass, or of the first one so far."""
         walked = 0
         for group in islice(groups, min(self._seen, len(groups)), None):
             if walked >= _REST:
                 break
-            for lag, partitions in self._lags(group).values():
+            for lag, partitions in (await self._lags(group, time_slice)).values():
                 self._sum += lag
                 walked += partitions
             self._seen += 1
-            if self._seen % 100 == 0:
-                await trio.lowlevel.checkpoint()
         if self._seen >= len(groups):
             self._published, self._seen, self._sum = self._sum, 0, 0
         return self._sum if self._published is None else self._published
 
-    def _lags(self, group: str) -> dict[str, tuple[int, int]]:
+    async def _lags(self, group: str, time_slice: TimeSlice) -> dict[str, tuple[int, int]]:
         """Topic → lag of the group there, and the number of its partitions."""
-        topics = self._broker.state.catalogue.by_id
         found = {}
-        for topic_id in dict.fromkeys(self._topics(group)):
-            topic = topics.get(topic_id)
+        for topic_id in await self._topics(group, time_slice):
+            topic = self._broker.state.catalogue.by_id.get(topic_id)
             if topic is not None:
                 is_rocket = topic.storage == ROCKET
                 offsets = (self._rocket.groups if is_rocket else self._broker.state.groups).committed.get(group, {})
                 live = (self._rocket.live_partition(one.uid) if is_rocket else one for one in topic.partitions)
                 lag = sum(one.lag(offsets.get(one.uid, AT_START)) for one in live if one is not None)
                 found[topic.name] = lag, len(topic.partitions)
+            if time_slice.is_over:
+                await time_slice.next()
         return found
 
-    def _topics(self, group: str) -> Iterator[int]:
-        for groups in (self._broker.state.groups, self._rocket.groups):
-            yield from map(topic_of, groups.committed.get(group, ()))
+    async def _topics(self, group: str, time_slice: TimeSlice) -> list[int]:
+        """The ids of the topics in which the group has committed."""
+        uids = [*self._broker.state.groups.committed.get(group, ()), *self._rocket.groups.committed.get(group, ())]
+        topic_ids: dict[int, None] = {}
+        for start in range(0, len(uids), _UIDS_AT_ONCE):
+            topic_ids |= dict.fromkeys(map(topic_of, uids[start : start + _UIDS_AT_ONCE]))
+            if time_slice.is_over:
+                await time_slice.next()
+        return list(topic_ids)

@@ -8,6 +8,9 @@ its lag counts the partitions without a commit too. Source: docs/http/groups.md.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from functools import partial
+from itertools import filterfalse
 from typing import Annotated, Final
 
 import msgspec
@@ -17,10 +20,12 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
 from ayder.http.auth import Principal
 from ayder.http.calls.commit import remember_start
 from ayder.http.calls.consume import position_of
 from ayder.http.calls.name_pages import NamePage, name_page
+from ayder.http.calls.name_scans import scan_names
 from ayder.http.context import Context, demand_ready, linearizable
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json
@@ -32,6 +37,7 @@ from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_o
 __all__ = ["ROUTES", "ResetBody"]
 
 _MAX_PARTITION: Final = (1 << 31) - 1
+_UIDS_AT_ONCE: Final = 4096
 
 
 class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -51,74 +57,121 @@ def list_groups(context: Context, request: Request, _parameters: tuple[bytes, ..
     page, topic = name_page(query), query.text("topic")
     if topic:
         request.principal.require("describe", check_name("topic", topic))
-        return linearizable(context, lambda: _groups_of_topic(context, context.broker.topic(topic), page))
-    return linearizable(context, lambda: _group_list(context, request.principal, page))
+        return linearizable(context, lambda: Work(partial(_groups_of_topic, context, context.broker.topic(topic), page)))
+    return linearizable(context, lambda: Work(partial(_group_list, context, request.principal, page)))
 
 
-def _group_list(context: Context, principal: Principal, page: NamePage) -> Response:
-    committed = _committed(context)
-    names, next_after = page.select(committed, lambda name: _may_see(context, principal, committed[name]))
-    groups = [{"group": name, "partitions": len(_visible(context, principal, committed[name]))} for name in names]
+async def _group_list(context: Context, principal: Principal, page: NamePage) -> Response:
+    time_slice = TimeSlice()
+    topic_ids = await _describable(context, principal, context.broker.state.catalogue.by_id, time_slice)
+
+    async def visible_partitions(group: str) -> int:
+        counts = await _commits_by_topic(context, group, time_slice)
+        return sum(count for topic_id, count in counts.items() if topic_id in topic_ids)
+
+    async def is_listed(group: str) -> bool:
+        return principal.everything or await visible_partitions(group) > 0
+
+    names, next_after = await scan_names(page, _group_names(context), is_listed)
+    groups = [{"group": name, "partitions": count} for name in names if (count := await visible_partitions(name))]
     return json_response({"ok": True, "groups": groups, "next_after": next_after})
 
 
-def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Response:
+async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Response:
     """The groups that committed in this topic, each with its lag there."""
-    committed, uids = _committed(context), [partition_uid(topic.topic_id, number) for number in range(len(topic.partitions))]
-    names, next_after = page.select(committed, lambda name: not committed[name].keys().isdisjoint(uids))
-    groups = [
-        {
-            "group": name,
-            "partitions": sum(uid in committed[name] for uid in uids),
-            "lag": sum(_partition_facts(context, name, topic, number)[1] for number in range(len(uids))),
-        }
-        for name in names
-    ]
+    partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
+    committed = (context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups).committed
+    uids, time_slice = dict.fromkeys(partition.uid for partition in partitions).keys(), TimeSlice()
+
+    def is_listed(group: str) -> bool:
+        return not committed.get(group, {}).keys().isdisjoint(uids)  # of two key views, the shorter is iterated
+
+    names, next_after = await scan_names(page, committed, is_listed)
+    groups = []
+    for name in names:
+        offsets = committed.get(name, {})
+        lag = sum(partition.lag(offsets.get(partition.uid, AT_START)) for partition in partitions)
+        groups.append({"group": name, "partitions": len(offsets.keys() & uids), "lag": lag})
+        if time_slice.is_over:
+            await time_slice.next()
     return json_response({"ok": True, "groups": groups, "next_after": next_after})
 
 
 def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``GET /broker/groups/{group}``: committed offset, high watermark and lag, by partition."""
     name = check_name("group", parameters[0].decode("utf-8", "replace"))
-    return linearizable(context, lambda: _group(context, request.principal, name))
+    return linearizable(context, lambda: Work(partial(_group, context, request.principal, name)))
 
 
-def _group(context: Context, principal: Principal, name: str) -> Response:
-    offsets = _visible(context, principal, _committed(context).get(name, {}))
-    if not offsets:
+async def _group(context: Context, principal: Principal, name: str) -> Response:
+    time_slice = TimeSlice()
+    topic_ids = await _describable(context, principal, await _commits_by_topic(context, name, time_slice), time_slice)
+    total, encoded = 0, []
+    for topic_id in sorted(topic_ids):
+        if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
+            facts, lag = _topic_facts(context, name, topic)
+            total += lag
+            encoded += [msgspec.json.encode(facts)[1:-1]] if facts else []
+        if time_slice.is_over:
+            await time_slice.next()
+    if not encoded:
         raise AyderError(ErrorCode.GROUP_NOT_FOUND, f"group {name!r} has no committed offset", group=name)
-    topics = context.broker.state.catalogue.by_id
-    facts = []
-    for topic_id in sorted({topic_of(uid) for uid in offsets}):
-        for number in range(len(topics[topic_id].partitions)):
-            one, lag = _partition_facts(context, name, topics[topic_id], number)
-            if lag or partition_uid(topic_id, number) in offsets:  # an empty partition says nothing
-                facts.append((one, lag))
-    lag, partitions = sum(lag for _, lag in facts), [one for one, _ in facts]
-    return json_response({"ok": True, "group": name, "lag": lag, "partitions": partitions})
+    encoded[0] = b'{"ok":true,"group":%b,"lag":%d,"partitions":[%b' % (msgspec.json.encode(name), total, encoded[0])
+    encoded[-1] += b"]}"
+    return Response(200, b",".join(encoded))
 
 
-def _committed(context: Context) -> dict[str, dict[int, int]]:
-    """Group name → partition uid → last processed offset, in topics of both kinds."""
-    sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
-    if not rocket:
-        return sealed
-    return sealed | {name: sealed.get(name, {}) | offsets for name, offsets in rocket.items()}
+def _tables(context: Context) -> tuple[dict[str, dict[int, int]], ...]:
+    """Group name → partition uid → last processed offset, for sealed topics and for rocket topics."""
+    return context.broker.state.groups.committed, context.rocket.committed().committed
 
 
-def _visible(context: Context, principal: Principal, offsets: dict[int, int]) -> dict[int, int]:
-    """The part of a group's offsets in topics the token may see."""
+def _group_names(context: Context) -> list[str]:
+    sealed, rocket = _tables(context)
+    return [*sealed, *filterfalse(sealed.__contains__, rocket)]
+
+
+def _committed_uids(context: Context, group: str) -> list[int]:
+    sealed, rocket = _tables(context)
+    return [*sealed.get(group, ()), *rocket.get(group, ())]
+
+
+async def _commits_by_topic(context: Context, group: str, time_slice: TimeSlice) -> dict[int, int]:
+    """Topic id → number of its partitions in which the group has committed."""
+    counts: dict[int, int] = {}
+    uids = _committed_uids(context, group)
+    for start in range(0, len(uids), _UIDS_AT_ONCE):
+        for topic_id in map(topic_of, uids[start : start + _UIDS_AT_ONCE]):
+            counts[topic_id] = counts.get(topic_id, 0) + 1
+        if time_slice.is_over:
+            await time_slice.next()
+    return counts
+
+
+async def _describable(context: Context, principal: Principal, topic_ids: Iterable[int], time_slice: TimeSlice) -> set[int]:
+    """Those of the topics that the principal may describe."""
     if principal.everything:
-        return offsets
-    topics = context.broker.state.catalogue.by_id
-    return {uid: offset for uid, offset in offsets.items() if principal.allows("describe", topics[topic_of(uid)].name)}
+        return set(topic_ids)
+    allowed = set()
+    for topic_id in list(topic_ids):
+        topic = context.broker.state.catalogue.by_id.get(topic_id)
+        if topic is not None and principal.allows("describe", topic.name):
+            allowed.add(topic_id)
+        if time_slice.is_over:
+            await time_slice.next()
+    return allowed
 
 
-def _may_see(context: Context, principal: Principal, offsets: dict[int, int]) -> bool:
-    if principal.everything:
-        return True
-    topics = context.broker.state.catalogue.by_id
-    return any(principal.allows("describe", topics[topic_of(uid)].name) for uid in offsets)
+def _topic_facts(context: Context, group: str, topic: Topic) -> tuple[list[dict[str, object]], int]:
+    """The group's position in each partition, and its total lag. Empty partitions without a commit are left out."""
+    groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
+    offsets, shown, total = groups.committed.get(group, {}), [], 0
+    for number in range(len(topic.partitions)):
+        facts, lag = _partition_facts(context, group, topic, number)
+        total += lag
+        if lag or partition_uid(topic.topic_id, number) in offsets:
+            shown.append(facts)
+    return shown, total
 
 
 def _partition_facts(context: Context, group: str, topic: Topic, number: int) -> tuple[dict[str, object], int]:
@@ -185,7 +238,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
     demand_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     topics = context.broker.state.catalogue.by_id
-    committed = _committed(context).get(group, {})
+    committed = _committed_uids(context, group)
     queues = [queue for queue in context.broker.state.queues.by_id.values() if queue.group == group]
     is_known = bool(committed or queues)
     for topic_id in {*map(topic_of, committed), *(queue.topic_id for queue in queues)}:

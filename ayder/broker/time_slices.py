@@ -1,0 +1,34 @@
+"""Splits a long computation on the event loop into short slices, so that other requests are served in between.
+
+State may change between two slices. Iterate over a copy, and expect its items to have been deleted.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import trio
+
+__all__ = ["TimeSlice"]
+
+SLICE_S: Final = 0.002
+
+
+class TimeSlice:
+    """Use as ``if time_slice.is_over: await time_slice.next()`` once per item."""
+
+    __slots__ = ("_ends",)
+
+    def __init__(self) -> None:
+        self._ends = time.perf_counter() + SLICE_S  # not Trio's clock, which a test may stop
+
+    @property
+    def is_over(self) -> bool:
+        """Whether it is time to let other tasks run."""
+        return time.perf_counter() >= self._ends
+
+    async def next(self) -> None:
+        """Let other tasks run, then begin a new slice."""
+        await trio.lowlevel.checkpoint()
+        self._ends = time.perf_counter() + SLICE_S

@@ -1,0 +1,28 @@
+"""Selects a page of names from a large collection without blocking the event loop."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Awaitable, Callable, Iterable
+
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.calls.name_pages import NamePage
+
+__all__ = ["scan_names"]
+
+
+async def scan_names(
+    page: NamePage, names: Iterable[str], is_listed: Callable[[str], bool | Awaitable[bool]]
+) -> tuple[list[str], str | None]:
+    """Like ``NamePage.select``, with a filter, which may be async. Names in the result may have been deleted in the meantime."""
+    found: list[str] = []
+    after, limit, time_slice = page.after, page.limit, TimeSlice()
+    for name in list(names):
+        if name > after and (len(found) <= limit or name < found[-1]):
+            listed = is_listed(name)
+            if listed if isinstance(listed, bool) else await listed:
+                insort(found, name)
+                del found[limit + 1 :]
+        if time_slice.is_over:
+            await time_slice.next()
+    return found[:limit], found[limit - 1] if len(found) > limit else None
