@@ -155,6 +155,17 @@ def _tokens(may_use_dev: str) -> Judged:
         yield OK, "'dev' works on this machine only" if may_use_dev == "this machine" else "'dev' is refused"
 
 
+def _access(anonymous_scopes: list[str], prefix_warnings: list[str]) -> Judged:
+    """What clients can do without a token."""
+    for warning in prefix_warnings:
+        yield WARNING, warning, "remove the prefix from auth.skip_prefixes"
+    text = f"requests without a token have the scopes {', '.join(anonymous_scopes)}"
+    if {"*", "admin"} & set(anonymous_scopes):
+        yield WARNING, f"{text}, so anyone can delete topics", "list only the topics to publish in auth.anonymous_scopes"
+    elif anonymous_scopes:
+        yield OK, text
+
+
 def _page_about(text: str) -> str:
     page = next((page for word, page in _PAGES.items() if word in text), "operations")
     return f"`ayder docs {page}` has what to do"
@@ -217,5 +228,6 @@ _JUDGES: Final[dict[str, tuple[Callable[..., Judged], tuple[str, ...]]]] = {
     "certificates": (_certificates, ("certificates", "now_s")),
     "clients": (_clients, ("clients",)),
     "tokens": (_tokens, ("dev_token",)),
+    "access": (_access, ("anonymous_scopes", "prefix_warnings")),
 }
 """By subject: who judges it, and the facts that it takes."""

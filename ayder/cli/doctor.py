@@ -61,6 +61,8 @@ def _of_machine(options: Options) -> dict[str, Any]:
     """What a node with these settings finds on this machine."""
     from ayder.config.launch import config_from_process  # noqa: PLC0415
     from ayder.config.loading import ConfigError  # noqa: PLC0415
+    from ayder.http.exposure import prefix_warnings  # noqa: PLC0415
+    from ayder.http.routes import table  # noqa: PLC0415
     from ayder.node.machine import machine_facts, sync_times  # noqa: PLC0415
 
     flags = {} if options.data is None else {"storage.data_dir": options.data}
@@ -69,6 +71,8 @@ def _of_machine(options: Options) -> dict[str, Any]:
     except ConfigError as error:
         raise WrongUsage(str(error)) from None
     facts = machine_facts(config)
+    facts["anonymous_scopes"] = config.auth.anonymous_scopes
+    facts["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
     if facts["disk"] is not None:
         try:
             facts["sync_s"] = sync_times(config.storage.data_dir)

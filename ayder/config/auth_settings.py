@@ -51,6 +51,11 @@ class AuthConfig:
     """Who may call. In a loaded configuration ``tokens`` is what the node accepts, the token of a node without any included."""
 
     tokens: tuple[TokenConfig, ...] = setting((), "tables with name, sha256, scopes and limits", check=_unique_tokens)
-    skip_prefixes: tuple[str, ...] = setting((), "paths that start with one of these need no token", check=path_prefixes)
+    anonymous_scopes: tuple[str, ...] = setting(
+        (), "scopes of requests that carry no token, such as `consume:news`; reloaded like tokens", check=_scopes
+    )
+    skip_prefixes: tuple[str, ...] = setting(
+        (), "requests whose path starts with one of these have all rights; prefer `anonymous_scopes`", check=path_prefixes
+    )
     insecure_dev: bool = setting(False, "accept the token `dev` with full rights on any address")
     rate_limits: bool = setting(True, "enforce the limits of the tokens")

@@ -119,6 +119,8 @@ class Context:
     cleaner: LogCleaner
     backups: Backups
     authenticator: Authenticator
+    prefix_warnings: tuple[str, ...]
+    """The endpoints that each of ``auth.skip_prefixes`` exposes."""
     rate_limiter: RateLimiter
     metrics: Metrics
     fan_out: FanOut

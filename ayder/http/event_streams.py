@@ -1,7 +1,4 @@
-"""Ends the event streams of a client when its token is removed.
-
-Owns: that, and the last event. Must not know: what is streamed, who removes tokens (``auth.py``).
-"""
+"""Ends a client's event streams, with a final event, when its token is removed or loses a scope."""
 
 from __future__ import annotations
 
@@ -9,10 +6,9 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-import trio
-
 from ayder.http.auth import Standing
 from ayder.http.messages import ChunkSender, Response
+from ayder.http.revocation import Revoked, until_revoked
 
 __all__ = ["end_with_token"]
 
@@ -28,11 +24,8 @@ def end_with_token(response: Response, standing: Standing) -> None:
 
 async def _while_allowed(standing: Standing, stream: Callable[[ChunkSender], Awaitable[None]], send: ChunkSender) -> None:
     """A piece that is being sent leaves whole."""
-    with trio.CancelScope() as scope:
-        standing.listen(scope.cancel)
-        try:
+    try:
+        with until_revoked(standing):
             await stream(send)
-        finally:
-            standing.forget(scope.cancel)
-    if scope.cancelled_caught:
+    except Revoked:
         await send(_END)

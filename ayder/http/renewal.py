@@ -133,7 +133,7 @@ class Renewals:
 
 # -- tokens -----------------------------------------------------------------------------------------------------------
 class Tokens(Renewed):
-    """The tokens of the settings file, or else the generated one. Other settings take effect at the next start."""
+    """The configured tokens (or else the generated one) and the anonymous scopes. Other settings need a restart."""
 
     def __init__(self, config: Config, started_with: StartedWith, authenticator: Authenticator) -> None:
         super().__init__("tokens")
@@ -150,10 +150,10 @@ class Tokens(Renewed):
         return lambda: self._use(found)
 
     def _use(self, found: Config) -> bool:
-        waiting = [path for path in _changed(self._config, found) if path != "auth.tokens"]
+        waiting = [path for path in _changed(self._config, found) if path not in ("auth.tokens", "auth.anonymous_scopes")]
         if waiting:
             logger.warning("these settings take effect at the next start", extra={"settings": ", ".join(waiting)})
-        return self._authenticator.renew(found.auth.tokens, local_only=found.dev_is_local)
+        return self._authenticator.renew(found.auth, local_only=found.dev_is_local)
 
 
 def _changed(before: Config, now: Config) -> list[str]:

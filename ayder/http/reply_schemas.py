@@ -445,6 +445,7 @@ REPLIES: Final[dict[str, Schema]] = {
              "ends_s": _nullable(integer("Seconds since 1970; null: it cannot be read"))}, {"error": text()},
         )),
         "dev_token": text("Who may use the token `dev`", choices=("nobody", "this machine", "everybody")),
+        "anonymous_scopes": _list(text()), "prefix_warnings": _list(text("What one of `auth.skip_prefixes` exposes")),
         "clients": text("How clients reach the node", choices=("https", "loopback", "http")),
         "members": _list(_fields({
             "node_id": text(), "connected": _boolean(), "refusal": _nullable(text()), "older_release": _boolean(),

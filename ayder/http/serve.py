@@ -22,6 +22,7 @@ from ayder.http.connection.listener import HttpServer
 from ayder.http.connection.server_state import ServerState
 from ayder.http.context import Context
 from ayder.http.durability import DurabilityClaims
+from ayder.http.exposure import prefix_warnings
 from ayder.http.fan_out.keys import Watchers
 from ayder.http.fan_out.places import StreamPlaces
 from ayder.http.fan_out.records import FanOut
@@ -69,6 +70,10 @@ class ServedNode:
         authenticator = Authenticator(config.auth, local_only=config.dev_is_local, origins=config.http.cors_origins)
         if config.started_with is not None:
             self.renewals.add(Tokens(config, config.started_with, authenticator))
+        table = routes.table(with_console=config.http.console)
+        exposed = prefix_warnings(config.auth.skip_prefixes, table)
+        for warning in exposed:
+            logger.warning("%s", warning)
         context = Context(
             config=config, broker=broker, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
             group_lag=GroupLag(broker, node.rocket), cleaner=node.cleaner,
@@ -76,12 +81,12 @@ class ServedNode:
             kv=node.kv, watchers=Watchers(broker, node.kv), streams=node.streams,
             schemas=node.schemas, schema_check=SchemaCheck(node.schemas),
             backups=node.backups,
-            authenticator=authenticator,
+            authenticator=authenticator, prefix_warnings=exposed,
             rate_limiter=RateLimiter(enabled=config.auth.rate_limits),
             metrics=node.metrics, fan_out=self._fan_out,
             stream_places=StreamPlaces(config.http.max_stream_subscribers), node=node,
         )  # fmt: skip
-        return HttpApplication(context, routes.table(with_console=config.http.console))
+        return HttpApplication(context, table)
 
     def add_server(self, server: ServerState) -> None:
         """Add a server that answers for this node. Its responses carry the node's id and term."""

@@ -39,6 +39,9 @@ RECEIVE = ask("POST /broker/queue/t/g/receive?limit=1")
 
 CONVERSATIONS: dict[str, list[tuple[bytes, int] | Act]] = {
     "a key": [PUT_K, GET_K, ask("PUT /kv/n/a/b?if_absent=1", b"two"), ask("GET /kv/n/a/b"), ask("DELETE /kv/n/k"), GET_K],
+    "short paths": [
+        PUT_K, ask("PUT /kv/m/j", b"two"), ask("GET /kv/n"), ask("GET /kv/m"), ask("GET /kv"), ask("GET /streams")
+    ],
     "a key that is not there": [GET_K, GET_K, ask("GET /kv/n/"), ask("GET /kv//k"), ask("GET /kv/n/%6b"), ask("GET /kv/n/k?x=1")],
     "conditions": [PUT_K, ask("PUT /kv/n/k", b"two", "If-None-Match: *"), ask("PUT /kv/n/k", b"two", 'If-Match: "9"'), GET_K],
     "pages": [RECORD, RECORD, PAGE, ask("GET /broker/topics/t/0/records?offset=1"), PAGE, ask("GET /broker/consume/t/g/0")],
@@ -104,6 +107,16 @@ async def test_the_limits_of_a_token_are_counted_and_told() -> None:
     over_a_front = await converse(steps, partial(with_fronts, lent), tokens)
     assert over_a_front == await converse(steps, toml=tokens)
     assert b" 429 " in over_a_front[0] and b"x-ratelimit-remaining: 1" in over_a_front[0] and 1 in lent
+
+
+async def test_anonymous_scopes_apply_behind_a_frontend() -> None:
+    toml = '[auth]\nanonymous_scopes = ["kv:n", "produce:t"]\n' + scoped_tokens()
+    asked = [PUT_K, GET_K, GET_K, *[RECORD] * 4, ask("GET /kv/m/k")]
+    steps = [(sent.replace(b"Authorization", b"X"), answers) for sent, answers in asked]
+    lent: list[int] = []
+    over_a_front = await converse(steps, partial(with_fronts, lent), toml)
+    assert over_a_front == await converse(steps, toml=toml)
+    assert (over_a_front[0].count(b"HTTP/1.1 200 "), over_a_front[0].count(b"HTTP/1.1 401 ")) == (7, 1) and 1 in lent
 
 
 async def found_later() -> Response:

@@ -34,7 +34,8 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
         facts = await trio.to_thread.run_sync(machine_facts, config)
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_facts().items())]
         about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
-        return json_response({**about, **facts, "members": members}, headers=_NO_STORE)
+        access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
+        return json_response({**about, **facts, **access, "members": members}, headers=_NO_STORE)
 
     return Work(run)
 

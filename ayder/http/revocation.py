@@ -1,0 +1,40 @@
+"""Ends the pending requests and event streams of a client whose token is removed or loses a scope.
+
+``until_revoked`` is the only mechanism. The application puts it around every read-only handler, event stream, wait for a leader
+and forwarded read, so a new endpoint that only reads needs no code of its own. A handler that both writes and waits (a queue's
+``receive``) puts it around the wait. A write that has begun is never interrupted, because a 401 promises that nothing happened.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import trio
+
+from ayder.http.auth import Standing
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["Revoked", "until_revoked"]
+
+
+class Revoked(AyderError):
+    """A wait was interrupted because its principal lost rights."""
+
+    def __init__(self) -> None:
+        super().__init__(ErrorCode.UNAUTHORIZED, "access was revoked while this request was waiting")
+
+
+@contextmanager
+def until_revoked(rights: Standing) -> Iterator[None]:
+    """Cancel the block and raise ``Revoked`` when a principal's ``rights`` end. If they already have, the block does not run."""
+    if rights.is_over:
+        raise Revoked
+    with trio.CancelScope() as scope:
+        rights.listen(scope.cancel)
+        try:
+            yield
+        finally:
+            rights.forget(scope.cancel)
+    if scope.cancelled_caught:
+        raise Revoked
