@@ -20,7 +20,10 @@ from __future__ import annotations
 
 import inspect
 import logging
+import multiprocessing
+import signal
 import socket
+import threading
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
@@ -386,7 +389,14 @@ async def _worker_serve(app: Any, *arguments: Any, **named: Any) -> None:
     """Hypercorn's function of this name, for the command ``hypercorn``."""
     serve = partial(hypercorn_worker_serve, app, *arguments, **named)
     launch = getattr(app, "app", None)
-    await (launch.run_worker(serve) if isinstance(launch, AsgiLaunch) else serve())
+    if not isinstance(launch, AsgiLaunch):
+        await serve()
+    elif named.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
+        # With --workers 0, the only mode that passes on the exit status, hypercorn handles no signals on Trio.
+        with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
+            await launch.run_worker(partial(serve, shutdown_trigger=partial(anext, signals)))
+    else:
+        await launch.run_worker(serve)
 
 
 def install() -> bool:
@@ -425,6 +435,8 @@ async def _open_real_node() -> AsyncIterator[tuple[Opened, HttpConfig]]:
     async with open_node(config) as node, trio.open_nursery() as nursery:
         if generated is not None:
             logger.info("no token is configured: clients use the one in a file", extra={"file": launch.token_path(config)})
+        if multiprocessing.parent_process() is not None:  # hypercorn's parent process discards its workers' exit status
+            logger.warning("hypercorn exits with status 0 if this node fails: pass --workers 0, or restart it on every exit")
         served = ServedNode(node)
         nursery.start_soon(served.renewals.run)  # the certificate for clients is hypercorn's
         nursery.start_soon(keep_survivors)

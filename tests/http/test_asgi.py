@@ -361,8 +361,9 @@ def test_a_node_that_refuses_to_start_says_why_in_one_line(tmp_path: Path, worke
     assert ended.returncode == 1 or workers == "1"  # see above
 
 
-async def test_a_stop_lets_requests_finish(tmp_path: Path) -> None:
-    with launched(tmp_path) as running:
+@pytest.mark.parametrize("workers", ["0", "1"])
+async def test_a_stop_lets_requests_finish(tmp_path: Path, workers: str) -> None:
+    with launched(tmp_path, "--workers", workers) as running:
         async with await running.connect() as idle, await running.connect() as busy:
             await idle.send_all(GET)
             await read_some(idle, 1)
