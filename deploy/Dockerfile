@@ -6,9 +6,9 @@ ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 FROM ${PYTHON_IMAGE} AS build
 WORKDIR /build
 RUN python -m venv --without-pip /opt/ayder
-COPY constraints/runtime.txt constraints/runtime.txt
+COPY constraints/runtime.txt constraints/archive.txt constraints/
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
-    --only-binary=:all: --require-hashes -r constraints/runtime.txt
+    --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt
 COPY pyproject.toml README.md ./
 COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \

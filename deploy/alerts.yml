@@ -1,4 +1,5 @@
 # Alerts for Prometheus: name this file in `rule_files`. What each condition means is in docs/operations/watch.md.
+# To watch several clusters, give the targets of each its own `cluster` label. In Kubernetes, the namespace tells them apart.
 groups:
   - name: ayder
     rules:
@@ -11,7 +12,7 @@ groups:
         for: 5m
         annotations: {summary: "{{ $labels.instance }} does not serve: its /ready gives the reasons"}
       - alert: AyderNoLeader
-        expr: sum(ayder_raft_role == bool 0) == 0
+        expr: sum by (cluster, namespace, job) (ayder_raft_role == bool 0) == 0
         for: 1m
         annotations: {summary: "no node leads: nothing can be written"}
       - alert: AyderPeerAway

@@ -5,13 +5,14 @@ global:
 
 rule_files: [alerts.yml]
 
+# Alerts are evaluated for each value of the `cluster` label: give the nodes of a second cluster another one.
 scrape_configs:
   - job_name: ayder
     metrics_path: /metrics
     static_configs:
       - targets: [node-1:1109]
-        labels: {instance: node-1}
+        labels: {cluster: ayder, instance: node-1}
       - targets: [node-2:1109]
-        labels: {instance: node-2}
+        labels: {cluster: ayder, instance: node-2}
       - targets: [node-3:1109]
-        labels: {instance: node-3}
+        labels: {cluster: ayder, instance: node-3}

@@ -82,9 +82,40 @@ def test_paths_that_systemd_treats_in_other_ways(cli: Cli, monkeypatch: pytest.M
     monkeypatch.setattr(sys, "argv", ["/home/ann/100% mine/ayder"])
     unit = directives(cli("systemd-unit", "--data", "/srv/$x y", "--user", "ann").out.decode())
     assert unit["ExecStart"] == '"/home/ann/100%% mine/ayder" serve --data "/srv/$$x y"'
-    assert (unit["ReadWritePaths"], unit["User"], unit["ProtectHome"]) == ('"/srv/$$x y"', "ann", "read-only")
+    assert (unit["ReadWritePaths"], unit["User"], unit["ProtectHome"]) == ('"/srv/$x y"', "ann", "read-only")
     assert "StateDirectory" not in unit and "StateDirectoryMode" not in unit
     assert directives(cli("systemd-unit", "--data", "/var/lib/two").out.decode())["StateDirectory"] == "two"
+
+
+@pytest.mark.parametrize(
+    ("url", "writable", "protect_home", "private_tmp"),
+    [
+        ("file:///srv/my%20archive/", '"-/srv/my archive"', "yes", "yes"),
+        ("file:///home/ann/archive", "-/home/ann/archive", "read-only", "yes"),
+        ("file:///var/tmp/archive", "-/var/tmp/archive", "yes", None),
+        ("s3://bucket/prefix", "-/mnt/archive", "yes", "yes"),
+    ],
+)
+def test_the_unit_can_write_a_directory_archive(
+    url: str, writable: str, protect_home: str, private_tmp: str | None, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/ayder/bin/ayder"])
+    (tmp_path / "a.toml").write_text(f'[archive]\nurl = "{url}"\n')
+    text = cli("systemd-unit", "--data", "/srv/data", "--config", str(tmp_path / "a.toml")).out.decode()
+    assert {f"ReadWritePaths={writable}", "ReadWritePaths=/srv/data"} <= set(text.splitlines())
+    assert (directives(text)["ProtectHome"], directives(text).get("PrivateTmp")) == (protect_home, private_tmp)
+
+
+def test_the_unit_lets_the_node_read_the_clock_status_and_the_boot_id() -> None:
+    unit = directives(UNIT)
+    assert {"adjtimex", "clock_adjtime"} <= set(unit["SystemCallFilter"].split())
+    assert not {"ProtectClock", "ProcSubset"} & unit.keys()
+    assert unit["CapabilityBoundingSet"] == "", "without CAP_SYS_TIME the clock cannot be set"
+
+
+def test_the_unit_imports_nothing_from_its_working_directory(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/lib/ayder/__main__.py"])
+    assert " -P -m ayder serve " in directives(cli("systemd-unit").out.decode())["ExecStart"]
 
 
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")

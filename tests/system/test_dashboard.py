@@ -45,6 +45,25 @@ def test_alerts_ask_for_metrics_and_labels_of_the_manual() -> None:
         assert shown <= {"instance"}.union(*(known[name] for name in names)), rule["alert"]
 
 
+def test_no_alert_aggregates_across_clusters() -> None:
+    (group,) = read_yaml(DEPLOY / "alerts.yml")["groups"]
+    expressions = " ".join(rule["expr"] for rule in group["rules"])
+    groupings = re.findall(r"\b(?:sum|min|max|avg|count)\b\s*(?:by \(([^)]*)\))?", expressions)
+    assert groupings and all({"cluster", "namespace"} <= set(labels.split(", ")) for labels in groupings)
+
+
+@needs_promtool
+def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) -> None:
+    roles = {"east": 0, "west": 1}
+    series = [{"series": f'ayder_raft_role{{cluster="{name}"}}', "values": f"{role}x5"} for name, role in roles.items()]
+    alert = {"exp_labels": {"cluster": "west"}, "exp_annotations": {"summary": "no node leads: nothing can be written"}}
+    check = {"eval_time": "3m", "alertname": "AyderNoLeader", "exp_alerts": [alert]}
+    test = {"interval": "1m", "input_series": series, "alert_rule_test": [check]}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
+    done = run("promtool", "test", "rules", str(tmp_path / "test.yml"))
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
 @needs_promtool
 def test_prometheus_accepts_its_file() -> None:
     done = run("promtool", "check", "config", str(DEPLOY / "prometheus.yml"))

@@ -98,6 +98,7 @@ def test_the_image_serves(buildah: Buildah, tmp_path: Path) -> None:
         with urllib.request.urlopen(request, timeout=10) as answer:
             assert b'"offset":0' in answer.read()
         buildah("run", *inside, "python", "/usr/local/lib/ayder/healthcheck.py")
+        buildah("run", *inside, "python", "-c", "import cryptography, obstore")
         node = below(run.pid)[-1]  # the innermost
         assert user_of(node) == USER
         os.kill(node, signal.SIGTERM)

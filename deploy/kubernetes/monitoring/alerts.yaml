@@ -17,7 +17,7 @@ spec:
           for: 5m
           annotations: {summary: "{{ $labels.instance }} does not serve: its /ready gives the reasons"}
         - alert: AyderNoLeader
-          expr: sum(ayder_raft_role == bool 0) == 0
+          expr: sum by (cluster, namespace, job) (ayder_raft_role == bool 0) == 0
           for: 1m
           annotations: {summary: "no node leads: nothing can be written"}
         - alert: AyderPeerAway
