@@ -113,6 +113,8 @@ constraints:
 	$(UV_COMPILE) --extra build -o constraints/runtime.txt
 	$(UV_COMPILE) --extra build --extra archive --extra dev -o constraints/dev.txt
 	$(UV_COMPILE) --extra build --extra archive --extra dev --extra spark -o constraints/spark.txt
+	sed -n '/^archive = \[/,/^\]/s/^ *"\(.*\)",$$/\1/p' pyproject.toml \
+		| $(UV_COMPILE:pyproject.toml=-) --constraint constraints/dev.txt -o constraints/archive.txt
 
 clean:
 	rm -rf $(VENV) build .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis

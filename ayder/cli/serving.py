@@ -199,6 +199,11 @@ def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
 
 def _check_config(options: argparse.Namespace) -> int:
     config = _configured(options)
+    if config.auth.skip_prefixes:  # a starting node logs the same warnings
+        from ayder.http import exposure, routes  # noqa: PLC0415  (slow, and only needed here)
+
+        for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
+            print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
     try:
         print("\n".join(report.effective_settings(config)), flush=True)
     except BrokenPipeError:  # `ayder check-config | head`

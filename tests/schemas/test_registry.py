@@ -302,7 +302,7 @@ async def test_scopes() -> None:
     async with running(tokens) as client:
         assert (await put(client.holding("writer"), "order", V1))["version"] == 1
         assert (await put(client.holding("both"), "order", V2))["version"] == 2
-        for token, scope in (("reader", "schemas:write"), ("producer", "schemas")):
+        for token, scope in (("reader", "schemas:write"), ("producer", "schemas:write")):
             assert (await put(client.holding(token), "order", V1, ok=403))["scope"] == scope
             assert (await client.holding(token).call("DELETE", "/schemas/order", ok=403)).json()["scope"] == scope
         for token in ("reader", "both"):

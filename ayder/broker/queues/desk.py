@@ -33,6 +33,8 @@ USUAL_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Of a queue that nobody has set up. With no wait a record that always fails would keep its workers, and the log, busy."""
 _LOOK_S: Final = 1.0
 """So long a worker that does not wait looks through records that are not for it."""
+_LEASE_COMMIT_S: Final = 1.0
+"""Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
 _FEW_RECORDS: Final = 100
 """For a worker that asks for no more, what the reader reads ahead is enough."""
 
@@ -142,6 +144,7 @@ class QueueDesk:
         """Choose records; wait once if there are none."""
         look_until = max(deadline, trio.current_time() + _LOOK_S)
         while True:
+            await trio.lowlevel.checkpoint_if_cancelled()  # lease nothing to a worker that has gone or lost its token
             now_ms = self._broker.driver.clock_ms()
             grown = self._broker.topic_grown(line.topic.topic_id)
             handout = line.hand_out(wanted, now_ms)
@@ -180,7 +183,11 @@ class QueueDesk:
             done.set()
 
         handout.on_done = tell
-        await done.wait()
+        # The leases are already proposed. A worker whose token is revoked now still gets them, or they would sit idle.
+        with trio.CancelScope(deadline=trio.current_time() + _LEASE_COMMIT_S, shield=True):
+            await done.wait()
+        if not done.is_set():
+            await done.wait()
         if errors:
             raise errors[0]
 

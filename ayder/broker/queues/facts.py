@@ -14,6 +14,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.state.queues import Queue
+from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
 from ayder.storage.interface import RunEntry
 
@@ -83,9 +84,11 @@ def _each(queue: Queue) -> Iterator[InFlight]:
 
 async def sample(broker: Broker, most: int) -> dict[tuple[str, str], QueueFacts]:
     """The facts of the first ``most`` queues, by group and topic."""
-    found = {}
+    found, time_slice = {}, TimeSlice()
     for queue in list(islice(broker.state.queues.by_id.values(), most)):
         topic = broker.state.catalogue.by_id.get(queue.topic_id)
         if topic is not None:
             found[queue.group, topic.name] = await facts_of(broker, queue)
+        if time_slice.is_over:
+            await time_slice.next()
     return found

@@ -6,7 +6,7 @@ Owns: the parameters ``limit`` and ``after``. Must not know: what the names are 
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Final
 
 import attrs
@@ -26,9 +26,9 @@ class NamePage:
     limit: int
     after: str
 
-    def select(self, names: Iterable[str], visible: Callable[[str], bool] = lambda _name: True) -> tuple[list[str], str | None]:
+    def select(self, names: Iterable[str]) -> tuple[list[str], str | None]:
         """The names of the page, and ``next_after``: the last of them if more names follow, else ``None``."""
-        found = heapq.nsmallest(self.limit + 1, (name for name in names if name > self.after and visible(name)))
+        found = heapq.nsmallest(self.limit + 1, (name for name in names if name > self.after))
         return found[: self.limit], found[self.limit - 1] if len(found) > self.limit else None
 
 

@@ -274,6 +274,6 @@ def _response(pieces: list[bytes]) -> Response:
 
 _CONSUME: Final = Scope("consume")
 ROUTES = (
-    Route("POST", "/broker/query", query, _CONSUME, summary="Filter, group and aggregate records"),
-    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a window of time"),
+    Route("POST", "/broker/query", query, _CONSUME, summary="Filter, group and aggregate records", read_only=True),
+    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a window of time", read_only=True),
 )

@@ -43,7 +43,6 @@ _decode_schema = msgspec.json.Decoder(SchemaBody).decode
 
 def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``PUT /schemas/{name}``."""
-    _require(request, "write")
     name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
     demand_ready(context)
 
@@ -58,7 +57,6 @@ def register_schema(context: Context, request: Request, parameters: tuple[bytes,
 
 def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``POST /schemas/{name}/check``: whether the schema could be registered; changes nothing."""
-    _require(request, "read")
     name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
 
     async def run() -> Response:
@@ -131,7 +129,6 @@ def schema_versions(context: Context, request: Request, parameters: tuple[bytes,
 
 def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``DELETE /schemas/{name}``: all its versions. Refused while a topic or a continuous query uses the schema."""
-    _require(request, "write")
     name = _name(parameters[0])
     Query(request.query).refuse("version", "cannot be deleted alone; the call deletes all versions of the name")
 
@@ -144,14 +141,9 @@ def delete_schema(context: Context, request: Request, parameters: tuple[bytes, .
 # -- shared -------------------------------------------------------------------------------------------------------
 def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]) -> Answer:
     """The fields that ``read`` returns, as a reply. Raises ``AyderError``."""
-    _require(request, "read")
     if wants_local(Query(request.query)):
         return json_response({**read(), "as_of_index": context.broker.applied_index})
     return linearizable(context, lambda: json_response(read()))
-
-
-def _require(request: Request, right: str) -> None:
-    request.principal.require("schemas", right)
 
 
 def _name(raw: bytes) -> str:
@@ -165,14 +157,15 @@ def _number(what: str, raw: bytes) -> int:
     raise invalid(what, f"must be a number from 1 to {MAX_ID}")
 
 
-_SCOPE: Final = Scope("schemas")
+_READ: Final = Scope("schemas", resource="read")
+_WRITE: Final = Scope("schemas", resource="write")
 ROUTES = (
-    Route("PUT", "/schemas/{name}", register_schema, _SCOPE, Body.KV, summary="Register a schema"),
-    Route("GET", "/schemas", list_schemas, _SCOPE, summary="List schemas"),
-    Route("GET", "/schemas/{name}", latest_schema, _SCOPE, summary="Get the latest version of a schema"),
-    Route("GET", "/schemas/{name}/versions", schema_versions, _SCOPE, summary="List the versions of a schema"),
-    Route("GET", "/schemas/{name}/versions/{version}", schema_version, _SCOPE, summary="Get one version of a schema"),
-    Route("GET", "/schemas/ids/{id}", schema_with_id, _SCOPE, summary="Get the schema that has an id"),
-    Route("POST", "/schemas/{name}/check", check_schema, _SCOPE, Body.KV, summary="Say what registering would do"),
-    Route("DELETE", "/schemas/{name}", delete_schema, _SCOPE, summary="Delete a schema"),
+    Route("PUT", "/schemas/{name}", register_schema, _WRITE, Body.KV, summary="Register a schema"),
+    Route("GET", "/schemas", list_schemas, _READ, summary="List schemas"),
+    Route("GET", "/schemas/{name}", latest_schema, _READ, summary="Get the latest version of a schema"),
+    Route("GET", "/schemas/{name}/versions", schema_versions, _READ, summary="List the versions of a schema"),
+    Route("GET", "/schemas/{name}/versions/{version}", schema_version, _READ, summary="Get one version of a schema"),
+    Route("GET", "/schemas/ids/{id}", schema_with_id, _READ, summary="Get the schema that has an id"),
+    Route("POST", "/schemas/{name}/check", check_schema, _READ, Body.KV, summary="Say what registering would do"),
+    Route("DELETE", "/schemas/{name}", delete_schema, _WRITE, summary="Delete a schema"),
 )

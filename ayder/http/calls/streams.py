@@ -68,11 +68,22 @@ def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
         principal.require("kv", table.namespace)
 
 
+def _authorize_stored(request: Request, stream: Stream) -> None:
+    """A definition that this release cannot read might touch anything, so it needs the scope ``*``."""
+    if request.principal.everything:
+        return
+    try:
+        spec = decode_spec(stream.spec)
+    except (AyderError, SpecRefused):
+        raise request.principal.refusal("*") from None
+    _authorize(request, spec)
+
+
 def _may(request: Request, stream: Stream) -> bool:
     try:
-        _authorize(request, decode_spec(stream.spec))
-    except (AyderError, SpecRefused):
-        return request.principal.everything
+        _authorize_stored(request, stream)
+    except AyderError:
+        return False
     return True
 
 
@@ -80,8 +91,12 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
     stream = context.broker.state.streams.by_name.get(name)
     if stream is None:
         raise AyderError(ErrorCode.STREAM_NOT_FOUND, f"there is no continuous query {name!r}", stream=name)
-    if not _may(request, stream):
-        raise AyderError(ErrorCode.FORBIDDEN, "this token lacks a scope of what this query reads or writes", stream=name)
+    try:
+        _authorize_stored(request, stream)
+    except AyderError as refusal:
+        if refusal.code is ErrorCode.FORBIDDEN:
+            refusal.facts["stream"] = name
+        raise
     return stream
 
 
@@ -223,12 +238,15 @@ def _shown(key: bytes, value: bytes) -> bytes:
 def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``GET /streams``: the queries whose inputs the token may read and whose outputs it may write."""
 
-    def read() -> Response:
-        found = sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name)
-        shown = [{"stream": one.name, "state": one.state, "lag": _lag(context, one)} for one in found if _may(request, one)]
+    async def read() -> Response:
+        shown = []
+        for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
+            if _may(request, one):
+                shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
+            await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
 
-    return read_as_asked(context, Query(request.query), read)
+    return read_as_asked(context, Query(request.query), lambda: Work(read))
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:

@@ -22,9 +22,11 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.machine import TopicChanged, Trimmed
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
 from ayder.broker.topic_growth import more_partitions
 from ayder.http.auth import Principal
 from ayder.http.calls.name_pages import NamePage, name_page
+from ayder.http.calls.name_scans import scan_names
 from ayder.http.context import Context, demand_ready, linearizable
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
@@ -165,13 +167,18 @@ def list_topics(context: Context, request: Request, _parameters: tuple[bytes, ..
     """``GET /broker/topics``: the topics that the token may read or write, by name."""
     query = Query(request.query)
     page, sized = name_page(query), query.flag("sizes")
-    return linearizable(context, lambda: _topic_list(context, request.principal, page, sized=sized))
+    return linearizable(context, lambda: Work(lambda: _topic_list(context, request.principal, page, sized=sized)))
 
 
-def _topic_list(context: Context, principal: Principal, page: NamePage, *, sized: bool) -> Response:
+async def _topic_list(context: Context, principal: Principal, page: NamePage, *, sized: bool) -> Response:
     by_name = context.broker.state.catalogue.by_name
-    names, next_after = page.select(by_name, lambda name: principal.allows("describe", name))
-    topics = [_summary(by_name[name]) | (_sizes(context, by_name[name]) if sized else {}) for name in names]
+    names, next_after = await scan_names(page, by_name, lambda name: principal.allows("describe", name))
+    topics, time_slice = [], TimeSlice()
+    for name in names:
+        if (topic := by_name.get(name)) is not None:
+            topics.append(_summary(topic) | (_sizes(context, topic) if sized else {}))
+        if time_slice.is_over:
+            await time_slice.next()
     return json_response({"ok": True, "topics": topics, "next_after": next_after})
 
 
