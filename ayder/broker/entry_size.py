@@ -35,7 +35,7 @@ class EntryTooLarge(AyderError):
     def __init__(self, size_bytes: int, max_bytes: int) -> None:
         super().__init__(
             ErrorCode.PAYLOAD_TOO_LARGE,
-            f"this write needs a log entry of {size_bytes} bytes and the maximum is {max_bytes}; nothing was written. "
+            f"this write needs a log entry of at least {size_bytes} bytes and the maximum is {max_bytes}; nothing was written. "
             "Split it into smaller requests",
             max_bytes=max_bytes,
         )

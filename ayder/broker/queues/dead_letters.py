@@ -18,11 +18,12 @@ from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic, partition_for_key
+from ayder.broker.time_slices import TimeSlice
 from ayder.model.commands import QUEUE_STEPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
 from ayder.model.records import Record, partition_of
-from ayder.model.runs import decode_headers, encode_records
+from ayder.model.runs import decode_headers, encode_headers, encode_records
 
 __all__ = ["Letter", "addressed", "bury", "letters", "revive"]
 
@@ -36,6 +37,7 @@ ATTEMPTS: Final = "ayder-dead-attempts"
 REASON: Final = "ayder-dead-reason"
 _ORIGIN: Final = frozenset((TOPIC, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
+_NOT_COPIED: Final = _DELIVERY | _ORIGIN
 _MOST_DIGITS: Final = 18
 _SILENCE: Final = "the lease ended without an answer"
 
@@ -78,26 +80,28 @@ async def bury(broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple
     Raises ``AyderError``. Each record is then in exactly one of the two topics.
     """
     target = broker.topic(queue.settings.dead_letter)
-    records = addressed(queue, origin, target, held, reason)
+    records = await addressed(queue, origin, target, held, reason)
     return await _move(broker, queue, [letter for letter, _ in held], StepKind.BURY, target, records)
 
 
-def addressed(
+async def addressed(
     queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[Letter, int]], reason: str
 ) -> list[tuple[int, Record]]:
     """The dead letters of records, given with the number of their last attempt; each with its partition of ``target``."""
-    records = []
+    records, time_slice = [], TimeSlice()
     for letter, attempts in held:
         facts = {
             TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
             REASON: reason or _SILENCE,
         }  # fmt: skip
-        own = tuple((name, value) for name, value in letter.headers if name not in _DELIVERY | _ORIGIN)
-        headers = own + tuple((name, str(value).encode()) for name, value in facts.items())
+        headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
+        headers += [(name, str(value).encode()) for name, value in facts.items()]
         number = (
             partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
         )
-        records.append((number, Record(letter.value, letter.key, headers)))
+        records.append((number, Record(letter.value, letter.key, encode_headers(headers))))
+        if time_slice.is_over:  # hashing a long key takes half a millisecond
+            await time_slice.next()
     return records
 
 

@@ -12,6 +12,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.dead_letters import Letter, addressed, bury, letters
 from ayder.broker.queues.handout import weight_of
 from ayder.broker.queues.line import Line
@@ -158,6 +159,7 @@ async def last_letters(
     if broker.state.queues.refusals(queue.queue_id, found.last):
         return LastLetters(tuple(ranges))  # lost; or they come again, because the order is that of the partition
     target = broker.topic(queue.settings.dead_letter) if found.last else topic
+    header_bytes = 0
     for partition, first, count, lease in found.last:
         at = first
         while at < first + count:
@@ -171,9 +173,12 @@ async def last_letters(
             if page.start_offset != at or len(attempts) != page.count:
                 return found  # the lease is lost, and the transaction refused
             held = list(zip(letters(page, lease), attempts, strict=True))
-            found.records += [
-                (target.partitions[number].uid, one) for number, one in addressed(queue, topic, target, held, reason)
-            ]
+            for number, record in await addressed(queue, topic, target, held, reason):
+                found.records.append((target.partitions[number].uid, record))
+                header_bytes += len(record.headers)
+            if header_bytes > broker.proposals.max_entry_bytes:
+                raise EntryTooLarge(header_bytes, broker.proposals.max_entry_bytes)
+            await trio.lowlevel.checkpoint()
             at += page.count
     return found
 

@@ -15,7 +15,7 @@ from typing import Annotated, Final
 
 import msgspec
 
-from ayder.broker.idle_groups import removal
+from ayder.broker.idle_groups import removal, remove_groups
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.partition import Partition
@@ -30,7 +30,7 @@ from ayder.http.context import Context, demand_ready, linearizable
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json
 from ayder.http.router import Route, Scope
-from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue
+from ayder.model.commands import CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_of
 
@@ -247,12 +247,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
     async def run() -> Response:
         in_memory = context.rocket.committed().committed.get(group, {})
         context.rocket.commit(tuple(removal(group, in_memory)))
-        log_index = context.broker.applied_index
-        sealed = context.broker.state.groups.committed.get(group, {})
-        if sealed:
-            _, log_index = await context.broker.execute(CommitOffsets(tuple(removal(group, sealed))))
-        for queue in queues:
-            _, log_index = await context.broker.execute(DeleteQueue(queue.queue_id))
+        log_index = await remove_groups(context.broker, [group])
         return json_response({"ok": True, "group": group, "deleted": is_known, "batch_id": log_index})
 
     return Work(run)
