@@ -1,11 +1,13 @@
 """Compares log time with the wall clocks of the members, and decides what a difference means.
 
-Log time passes by itself (``LogClock``), and no wall clock can end anything early. A difference is one of two things:
+Log time passes by itself (``LogClock``), and no wall clock can end anything early. A difference has one of three causes:
 
 * somebody set a clock. Then the timestamps of new records are corrected, and nothing else changes;
 * time passed while no node could count it, because the machine was off. That makes records and keys older, so it counts only
   when it is confirmed: by the agreeing clocks of a majority, by an administrator, or by a clock that was not set for a day. Until
-  then it is a correction of timestamps too.
+  then it is a correction of timestamps too;
+* log time was stopped on purpose, by a restore or a pause. That time never counts: counting it would rely on the wall clocks of
+  two machines, and would also age everything that is written between the start and the confirmation.
 
 Owns: these decisions, on the leader. Must not know: how clocks of others arrive, the log, tasks. Source: guarantees TTL-5, P-6;
 ADR 0031.
@@ -53,11 +55,14 @@ class Timekeeper:
     """The decisions of one node.
 
     ``propose`` puts a command in front of everything that is not proposed yet, or raises ``AyderError``. ``counts_all``: whether
-    the clock counted all time since the newest entry.
+    the clock counted all time since the newest entry. ``resuming``: see ``ClockReading``.
     """
 
-    def __init__(self, clock: LogClock, propose: Callable[[CorrectClock], None], *, counts_all: bool) -> None:
+    def __init__(
+        self, clock: LogClock, propose: Callable[[CorrectClock], None], *, counts_all: bool, resuming: bool = False
+    ) -> None:
         self.clock = clock
+        self.resuming = resuming
         self._counts_all = counts_all
         self._propose = propose
         self._proposed: tuple[CorrectClock, int] | None = None
@@ -65,9 +70,10 @@ class Timekeeper:
 
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
         """This node follows: note when the leader's log time is right, so that no time is counted twice after it."""
-        if not self._counts_all:
+        if self.resuming or not self._counts_all:
             found = common_difference(self._differences(timestamps, wall_clocks), voters)
-            self._counts_all = found is not None and abs(found[0]) < STEP_MS
+            if found is not None and abs(found[0]) < STEP_MS:
+                self._counts_all, self.resuming = True, False
 
     def check(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int, oldest_ms: int) -> None:
         """This node leads: act on what the wall clocks of the voters say now; its own is among them.
@@ -82,7 +88,12 @@ class Timekeeper:
         difference_ms, agreed_ms = found
         uncounted_ms = timestamps.uncounted_ms
         since_ms = now_ms - timestamps.stretches[-1].since_ms if timestamps.stretches else DAY_MS
-        if not self._counts_all and difference_ms >= STEP_MS:
+        if self.resuming:
+            if abs(difference_ms) >= STEP_MS or uncounted_ms is not None:
+                self._correct(timestamps, difference_ms, None, oldest_ms)
+            else:  # not before the correction was applied: it can be lost
+                self.resuming = False
+        elif not self._counts_all and difference_ms >= STEP_MS:
             if agreed_ms is not None:
                 self.clock.advance(max(agreed_ms, 0))
             else:

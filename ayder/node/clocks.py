@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Iterator
 from datetime import timedelta
 from functools import partial
 
+import attrs
 import trio
 
 from ayder.broker.broker import Broker
@@ -34,15 +35,28 @@ _SAVE_INTERVAL_MS = 600_000
 """After a reboot log time goes on from the last reading that was saved, or from the newest entry."""
 
 
-def start_log_clock(saved: ClockReading | None, newest_entry_ms: int) -> tuple[LogClock, bool]:
-    """Log time of a node that starts, and whether it counts all time since the newest entry (``log_time_at_start``)."""
-    reading = ClockReading(system_clocks.boot_id(), system_clocks.boot_clock_ns(), 0)
-    log_time_ms, counts_all = log_time_at_start(saved, reading, newest_entry_ms, system_clocks.wall_clock_ms())
+def start_log_clock(saved: ClockReading | None, newest_entry_ms: int, *, paused: bool = False) -> tuple[LogClock, bool]:
+    """Log time of a node that starts, and whether it counts all time since the newest entry (``log_time_at_start``).
+
+    A ``paused`` clock stands still at the last log time known to this node.
+    """
+    now = _reading(system_clocks.boot_id(), 0)
+    log_time_ms, counts_all = log_time_at_start(saved, now, newest_entry_ms, now.wall_ms)
+    if paused:
+        last_known_ms = max(newest_entry_ms, 0 if saved is None else saved.log_time_ms)
+        return LogClock(system_clocks.boot_clock_ns, last_known_ms or log_time_ms, paused=True), False
     return LogClock(system_clocks.boot_clock_ns, log_time_ms), counts_all
 
 
+def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
+    return ClockReading(boot_id, system_clocks.boot_clock_ns(), log_time_ms, system_clocks.wall_clock_ms())
+
+
 class NodeClocks:
-    """Saves log time in ``directory`` (empty: this node keeps nothing), and has it compared with the clocks of the members."""
+    """Saves log time in ``directory`` (empty: this node keeps nothing), and has it compared with the clocks of the members.
+
+    ``saved`` is the reading from which ``start_log_clock`` made ``clock``.
+    """
 
     def __init__(
         self,
@@ -53,6 +67,7 @@ class NodeClocks:
         *,
         directory: str,
         counts_all: bool,
+        saved: ClockReading | None = None,
     ) -> None:
         self._broker = broker
         self._levels = levels
@@ -60,7 +75,11 @@ class NodeClocks:
         self._network = network
         self._directory = directory
         self._boot_id = system_clocks.boot_id()
-        self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all)
+        resuming = clock.paused or (saved is not None and saved.resuming)
+        self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all, resuming=resuming)
+        self._explained_until_ms = 0 if saved is None else saved.explained_until_ms
+        self._expects_correction = resuming
+        """Whether the next correction accounts for a restore, a pause or downtime, and not for a clock that was set."""
         self._saved: ClockReading | None = None
         self._refusal = ""
         """Why the timestamps of new records cannot be corrected now."""
@@ -103,11 +122,21 @@ class NodeClocks:
         while True:
             self.check()
             await self._save_if_due()
-            await trio.sleep_until(next_wake(trio.current_time(), _CHECK_INTERVAL_S))
+            with trio.move_on_at(next_wake(trio.current_time(), _CHECK_INTERVAL_S)):
+                # A restored cluster corrects its timestamps as soon as it has a leader, ahead of the first records.
+                if self._keeper.resuming and not self._broker.driver.ready:
+                    await self._broker.driver.wait_ready()
+                    self.check()
+                await trio.sleep_forever()
 
     def check(self) -> None:
         """Compare the wall clocks, and correct timestamps if this node leads; a follower sets its log time by the leader's."""
         self._follow_leader()
+        if not self._log_clock.paused:
+            self._compare_clocks()
+            self._note_expected_correction()
+
+    def _compare_clocks(self) -> None:
         driver, timestamps = self._broker.driver, self._broker.state.timestamps
         voters = driver.consensus.membership.voters
         clocks = [system_clocks.wall_clock_ms(), *self._peer_clocks(voters)]
@@ -123,7 +152,17 @@ class NodeClocks:
 
     def count(self) -> int:
         """Count the time that passed while no node could; returns it in milliseconds. Raises ``AyderError``."""
+        if self._keeper.resuming:
+            return 0
+        self._note_expected_correction()
         return self._keeper.count(self._broker.state.timestamps, self._oldest_ms())
+
+    def _note_expected_correction(self) -> None:
+        timestamps = self._broker.state.timestamps
+        is_pending = self._keeper.resuming or timestamps.uncounted_ms is not None
+        if self._expects_correction and not is_pending and timestamps.stretches:
+            self._explained_until_ms = timestamps.stretches[-1].since_ms
+        self._expects_correction = is_pending
 
     def _follow_leader(self) -> None:
         leader_id = self._broker.driver.consensus.leader_id
@@ -149,7 +188,8 @@ class NodeClocks:
         before = self._broker.state.timestamps
         self._levels.put_first(CLOCK_LEVEL, command)
         self._corrections += 1
-        logger.warning(
+        logger.log(
+            logging.INFO if self._keeper.resuming else logging.WARNING,
             "the wall clock and the log differ: new records get corrected timestamps",
             extra={
                 "by_s": (command.correction_ms - before.correction_ms) / 1000,
@@ -160,15 +200,10 @@ class NodeClocks:
     async def _save_if_due(self) -> None:
         is_known = self._had_entries or self._broker.driver.alone  # else it is what a wall clock says, which may be wrong
         log_time_ms = self._log_clock.now_ms() if is_known else 0
-        now = ClockReading(self._boot_id, system_clocks.boot_clock_ns(), log_time_ms)
-        before = self._saved
-        if before is not None and not (log_time_ms or before.log_time_ms):
+        now = ClockReading.stopped_at(log_time_ms) if self._log_clock.paused else _reading(self._boot_id, log_time_ms)
+        now = attrs.evolve(now, resuming=self._keeper.resuming, explained_until_ms=self._explained_until_ms)
+        if self._saved is not None and not _is_outdated(self._saved, now):
             return
-        if before is not None:
-            passed_ms = (now.boot_ns - before.boot_ns) // 1_000_000
-            is_as_expected = abs(now.log_time_ms - before.log_time_ms - passed_ms) < STEP_MS
-            if is_as_expected and passed_ms < _SAVE_INTERVAL_MS:
-                return
         self._saved = now
         if self._directory:
             try:
@@ -180,9 +215,16 @@ class NodeClocks:
     def warnings(self) -> Iterator[str]:
         """What an operator should know about clocks."""
         timestamps, behind_ms = self._broker.state.timestamps, self.behind_ms
+        if self._log_clock.paused:
+            yield (
+                "storage.pause_expiry is on: records do not age, and keys, leases and delays do not expire. To resume, restart "
+                "every node without this setting"
+            )
         if self._refusal:
             yield f"timestamps of new records are {_duration(behind_ms)} off and cannot be corrected: {self._refusal}"
-        elif not self._broker.driver.alone and abs(behind_ms) > 2 * STEP_MS:
+        if self._keeper.resuming:
+            return
+        if not self._refusal and not self._broker.driver.alone and abs(behind_ms) > 2 * STEP_MS:
             side = "ahead of" if behind_ms > 0 else "behind"
             yield f"the clock of this node is {_duration(behind_ms)} {side} that of the cluster"
         if (timestamps.uncounted_ms or 0) >= STEP_MS:
@@ -196,10 +238,25 @@ class NodeClocks:
 
     def _recent_step_ms(self) -> int:
         stretches = self._broker.state.timestamps.stretches
-        if not stretches or self._log_clock.now_ms() - stretches[-1].since_ms >= DAY_MS:
+        if not stretches or stretches[-1].since_ms <= max(self._explained_until_ms, self._log_clock.now_ms() - DAY_MS):
+            return 0
+        if self._expects_correction and self._broker.state.timestamps.uncounted_ms is None:  # applied since the last check
             return 0
         before_ms = stretches[-2].correction_ms if len(stretches) > 1 else 0
         return stretches[-1].correction_ms - before_ms
+
+
+def _is_outdated(saved: ClockReading, now: ClockReading) -> bool:
+    """Whether a start would draw another conclusion from ``now`` than from ``saved``, or ``saved`` is simply old."""
+    if not (now.log_time_ms or saved.log_time_ms):
+        return False
+    passed_ms = (now.boot_ns - saved.boot_ns) // 1_000_000
+    return (
+        passed_ms >= _SAVE_INTERVAL_MS
+        or abs(now.log_time_ms - saved.log_time_ms - passed_ms) >= STEP_MS
+        or abs(now.wall_ms - saved.wall_ms - passed_ms) >= STEP_MS // 2
+        or (now.resuming, now.explained_until_ms) != (saved.resuming, saved.explained_until_ms)
+    )
 
 
 def _age_ms(clocks: PeerClocks) -> int:

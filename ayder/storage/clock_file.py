@@ -3,11 +3,13 @@
 With it a node that is started again knows how much time has passed, without the wall clock. Owns: that file. Must not know: what
 follows from it (``model/clocks.py``).
 
-Format: one JSON object with ``version`` 1, ``boot_id``, ``boot_ns`` and ``log_time_ms``.
+Format: one JSON object with ``version`` 1 and the fields of ``ClockReading``. Release 0.2.0 writes only ``boot_id``, ``boot_ns``
+and ``log_time_ms``, and ignores the others.
 """
 
 from __future__ import annotations
 
+import attrs
 import msgspec
 
 from ayder.model.clocks import ClockReading
@@ -24,6 +26,9 @@ class _Content(msgspec.Struct):
     boot_id: str
     boot_ns: int
     log_time_ms: int
+    wall_ms: int = 0
+    resuming: bool = False
+    explained_until_ms: int = 0
     version: int = _VERSION
 
 
@@ -37,10 +42,10 @@ def load_clock(directory: str, files: Files = REAL_FILES) -> ClockReading | None
         return ClockReading("", 0, 0)
     if found.version != _VERSION:
         raise NewerFormat(f"{directory}/{CLOCK_FILE} has version {found.version}, this release reads {_VERSION}")
-    return ClockReading(found.boot_id, found.boot_ns, found.log_time_ms)
+    return ClockReading(found.boot_id, found.boot_ns, found.log_time_ms, found.wall_ms, found.resuming, found.explained_until_ms)
 
 
 def save_clock(directory: str, reading: ClockReading, files: Files = REAL_FILES) -> None:
     """Replace the file, durably. Raises ``OSError``; then the earlier reading stays."""
-    content = _Content(reading.boot_id, reading.boot_ns, reading.log_time_ms)
+    content = _Content(**attrs.asdict(reading))
     replace_file(files, directory, CLOCK_FILE, msgspec.json.encode(content))

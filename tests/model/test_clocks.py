@@ -43,6 +43,26 @@ WALL_MS = NEWEST_MS + 3_600_000
 
 
 @pytest.mark.parametrize(
+    ("saved", "boot_id", "after_ms", "wall_ms", "expected"),
+    [
+        (ClockReading("", BOOT_NS, NEWEST_MS, WALL_MS), "", 5_000, WALL_MS + 5_020, (NEWEST_MS + 5_000, True)),
+        (ClockReading("", BOOT_NS, NEWEST_MS, WALL_MS), "", DAY_MS, WALL_MS + DAY_MS + 4_000, (NEWEST_MS + DAY_MS, True)),
+        (ClockReading("this", BOOT_NS, NEWEST_MS, WALL_MS), "", 5_000, WALL_MS + 5_000, (NEWEST_MS + 5_000, True)),
+        (ClockReading("", BOOT_NS, NEWEST_MS), "this", 5_000, NEWEST_MS + 5_000, (NEWEST_MS + 5_000, True)),
+        (ClockReading("", BOOT_NS, NEWEST_MS, WALL_MS), "", 5_000, WALL_MS + 60_000, (NEWEST_MS, False)),
+        (ClockReading("", BOOT_NS, NEWEST_MS, WALL_MS), "", DAY_MS, WALL_MS + 5_000, (NEWEST_MS, False)),
+        (ClockReading.stopped_at(NEWEST_MS), "", 0, NEWEST_MS + BOOT_NS // 1_000_000, (NEWEST_MS, False)),
+    ],
+    ids=[
+        "both clocks agree", "they may drift", "the boot id became unreadable", "a file of release 0.2.0",
+        "a reboot or a clock that was set", "a machine with a longer uptime", "a restored directory",
+    ],
+)  # fmt: skip
+def test_without_a_boot_id_the_boot_clock_counts_if_the_wall_clock_agrees(saved, boot_id, after_ms, wall_ms, expected) -> None:
+    assert log_time_at_start(saved, reading(boot_id, after_ms), NEWEST_MS, wall_ms) == expected
+
+
+@pytest.mark.parametrize(
     ("saved", "newest_ms", "wall_ms", "expected"),
     [
         (None, 0, WALL_MS, (WALL_MS, True)),

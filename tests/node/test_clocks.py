@@ -106,7 +106,23 @@ async def test_time_that_a_machine_was_off_counts_when_it_is_confirmed(tmp_path:
         await produce(client)
         assert await left_ms(client, "session") == pytest.approx(HOUR_MS, abs=2)
         assert await stamps(client) == [clocks.wall_ms] * 2
-        assert "off for" not in await warnings(client)
+        assert await warnings(client) == "", "counting the downtime is not a clock that was set"
+        client.node.clocks.check()
+        await client.node.clocks._save_if_due()
+    async with living(tmp_path) as client:
+        assert await warnings(client) == ""
+
+
+async def test_a_restart_without_a_boot_id_counts_the_time_and_does_not_warn(tmp_path: Path, clocks: Clocks) -> None:
+    clocks.boot_id = ""
+    async with living(tmp_path) as client:
+        await client.call("PUT", "/kv/app/session?ttl_ms=7200000", b"", ok=200)
+        await until((tmp_path / CLOCK_FILE).exists)
+    clocks.pass_ms(HOUR_MS)
+    async with living(tmp_path) as client:
+        await produce(client)
+        assert await left_ms(client, "session") == HOUR_MS
+        assert await warnings(client) == ""
 
 
 async def test_an_ordinary_stop_and_start_needs_no_new_command(tmp_path: Path, clocks: Clocks) -> None:
@@ -124,7 +140,10 @@ async def test_log_time_is_saved_when_it_moves_otherwise_than_expected(tmp_path:
         node, saved = client.node, tmp_path / CLOCK_FILE
         await until(saved.exists)  # the node's own task writes it in a thread
         first = msgspec.json.decode(saved.read_bytes())
-        assert first == {"boot_id": "first", "boot_ns": clocks.boot_ms * 10**6, "log_time_ms": clocks.wall_ms, "version": 1}
+        assert first == {
+            "boot_id": "first", "boot_ns": clocks.boot_ms * 10**6, "log_time_ms": clocks.wall_ms, "wall_ms": clocks.wall_ms,
+            "resuming": False, "explained_until_ms": 0, "version": 1,
+        }  # fmt: skip
         clocks.pass_ms(9 * MINUTE_MS)
         await node.clocks._save_if_due()
         assert msgspec.json.decode(saved.read_bytes()) == first

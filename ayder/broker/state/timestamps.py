@@ -57,6 +57,10 @@ class Timestamps:
         """See ``TimestampsImage``."""
         return TimestampsImage(self.stretches, self.uncounted_ms)
 
+    def timestamp_of(self, log_time_ms: int) -> int:
+        """The timestamp of a past event. Later corrections, such as the one after a restore, do not move it."""
+        return log_time_ms + correction_at(self.stretches, log_time_ms)
+
     def latest_correction(self, since_ms: int) -> int:
         """The highest correction that was in force at or after a log time."""
         recent = [one.correction_ms for one in self.stretches if one.since_ms > since_ms]

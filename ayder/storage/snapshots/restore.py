@@ -9,6 +9,9 @@ written under its own name and fsynced. No node opens a directory that has this 
 Another cluster id: the header of a sealed segment has the id of the cluster that wrote it, which seeds the checksums of its
 frames. The trailer has the id of the cluster that the segment belongs to, and recovery goes by that. So only trailers are written
 anew.
+
+A restored directory gets a ``clock`` file that makes log time continue from the newest entry. Without that file the first start
+would trust the wall clock, and a clock that is or was wrong would expire data early.
 """
 
 from __future__ import annotations
@@ -19,8 +22,10 @@ from typing import Protocol
 
 import attrs
 
+from ayder.model.clocks import ClockReading
 from ayder.model.entries import HardState
 from ayder.model.errors import CorruptLog
+from ayder.storage.clock_file import save_clock
 from ayder.storage.directory_lock import DirectoryLock
 from ayder.storage.files import REAL_FILES, Files, Poison, remove_if_there, write_pieces
 from ayder.storage.meta import MetaFile, MetaState
@@ -113,6 +118,7 @@ def write_directory(
         files.fsync_dir(f"{data_directory}/{where}")
     files.fsync_dir(data_directory)
     finish()
+    save_clock(data_directory, ClockReading.stopped_at(archive.set.log_time_ms), files)
     remove_if_there(files, f"{data_directory}/{RESTORING}")
     files.fsync_dir(data_directory)
 
@@ -120,6 +126,9 @@ def write_directory(
 def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, files: Files) -> None:
     """Write the segment in which the log continues, and the meta file."""
     manifest = archive.set
+    if not manifest.segments:  # a data directory without a checkpoint yet: the log store creates the first segment
+        MetaFile.create(files, directory, Poison(), identity).close()
+        return
     trailer = _trailer_of(archive, f"{LOG}/{manifest.segments[-1]}", identity.cluster_id)
     name, prologue, mark = continuation(trailer, manifest, HardState(manifest.term, None))
     write_pieces(files, f"{directory}/{name}", iter((prologue,)))
