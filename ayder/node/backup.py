@@ -7,6 +7,9 @@ A snapshot has everything that this node had applied when it was requested; writ
 so that the export stands at or before the checkpoint. Then the log goes on in a new segment (``LogStore.end_segment``). When all
 entries of the old one are applied, it is sealed, and the state at its end becomes the checkpoint.
 
+A member without a leader cannot commit the end of its log. The segment can then not be sealed, and a snapshot of the applied
+entries alone could lack acknowledged writes, so the request fails and names the offline command that keeps those entries.
+
 Invariants: one snapshot is taken at a time, and one archive is read at a time; the files of an archive are pinned from before its
 first byte until the reading ends, also by an error; one piece of it is in memory.
 """
@@ -15,6 +18,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import Final
 
 import attrs
@@ -35,6 +39,9 @@ __all__ = ["Backups", "SnapshotTaken"]
 
 TIMEOUT_S: Final = 600.0
 """For one snapshot. The export of many keys takes long."""
+_LEADER_WAIT_S: Final = 3.0
+"""Minimum time that a snapshot waits for a leader to commit the end of the log. Longer where elections take longer."""
+_LEADER_POLL_S: Final = 0.05
 
 
 @attrs.frozen(slots=True)
@@ -81,17 +88,60 @@ class Backups:
         started = trio.current_time()
         try:
             with trio.fail_after(TIMEOUT_S):
+                await self._while_committing(self._wait_until_current)
                 async with self._taking:
                     kv_index = await self._keys.export_changes(self._cleaner.collectable_index)
-                    await self._cleaner.seal_until(self._broker.applied_index)
+                    await self._while_committing(partial(self._cleaner.seal_until, self._broker.applied_index))
                     index, size = await trio.to_thread.run_sync(snapshots.measure)
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
         except LookupError:
             raise AyderError(ErrorCode.NO_QUORUM, "nothing was committed here yet") from None
         except trio.TooSlowError:
-            raise AyderError(ErrorCode.NO_QUORUM, "what the log ends with here was not committed in time") from None
+            raise AyderError(ErrorCode.NO_QUORUM, f"the snapshot did not finish within {TIMEOUT_S:.0f} s") from None
         return SnapshotTaken(index, size, kv_index, round((trio.current_time() - started) * 1000))
+
+    async def _wait_until_current(self) -> None:
+        """Wait until this member follows a leader or has applied its whole log, which after a restart it has not."""
+        broker, driver = self._broker, self._broker.driver
+        while not (driver.alone or driver.consensus.hears_leader or broker.applied_index >= broker.store.last_index):
+            with trio.move_on_after(_LEADER_POLL_S):
+                await driver.wait_moved()
+
+    async def _while_committing(self, step: Callable[[], Awaitable[None]]) -> None:
+        """Run ``step``, which waits for entries to be applied. Raises ``AyderError`` (no_quorum) if no leader commits them."""
+        failure: Exception | None = None
+
+        async def watch() -> None:
+            nonlocal failure
+            failure = await self._stalled()
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(watch)
+            try:
+                await step()
+            except Exception as error:  # raised below, so that callers do not get an exception group
+                failure = error
+            nursery.cancel_scope.cancel()
+        if failure is not None:
+            raise failure
+
+    async def _stalled(self) -> AyderError:
+        """Return once this node has had uncommitted entries and no leader for longer than an election takes."""
+        consensus, store = self._broker.driver.consensus, self._broker.store
+        wait_s = max(_LEADER_WAIT_S, 3 * self._broker.config.raft.election_timeout_ms / 1000)
+        deadline = trio.current_time() + wait_s
+        while trio.current_time() < deadline:
+            await trio.sleep(_LEADER_POLL_S)
+            if consensus.hears_leader or consensus.commit_index >= store.last_index:
+                deadline = trio.current_time() + wait_s
+        return AyderError(
+            ErrorCode.NO_QUORUM,
+            "no snapshot was taken: the log of this node ends with entries that cannot be committed without a majority. If the "
+            "other nodes are lost for good, stop this one and run `ayder restore DIRECTORY --new-cluster --data NEW` on its data "
+            "directory",
+        )
 
     def _demand_snapshots(self) -> NodeSnapshots:
         if self._snapshots is None:

@@ -18,11 +18,9 @@ from ayder.broker.state.checkpoint import decode_image
 from ayder.kv.exports import ExportReader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.directory_lock import DirectoryLock
-from ayder.storage.files import Files, Poison
-from ayder.storage.meta import DroppedSegments, MetaFile
+from ayder.storage.files import Files
+from ayder.storage.meta import DroppedSegments
 from ayder.storage.read_only import ReadOnlyFiles
-from ayder.storage.recovery import Listing, recover_log
 from ayder.storage.segments import verification
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.segments.handles import FileHandles, PageCache
@@ -30,8 +28,8 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import segment_id_of
 from ayder.storage.snapshots.archive import Archive, ArchiveFiles
 from ayder.storage.snapshots.checkpoints import read_checkpoint
-from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
+from ayder.storage.snapshots.stopped_directory import locked_for_reading, open_stopped_log
 
 __all__ = ["Findings", "verify", "verify_archive", "verify_directory", "verify_files"]
 
@@ -81,17 +79,14 @@ def verify_directory(path: str) -> Findings:
 
     Raises ``CorruptLog`` for a log that cannot be opened, ``DirectoryInUse``, ``OSError``.
     """
-    if not os.path.isdir(os.path.join(path, LOG)):
-        raise CorruptLog(f"{path} is not the data directory of a node: there is no {LOG} in it")
-    with DirectoryLock(path):
-        refuse_unfinished(path, ReadOnlyFiles())
+    with locked_for_reading(path):
         return verify_files(path)
 
 
 def verify_files(path: str) -> Findings:
     """Verify the files of a data directory that is locked. Raises ``CorruptLog``, ``OSError``."""
     files, findings = ReadOnlyFiles(), Findings()
-    last = _check_log(files, f"{path}/{LOG}", findings)
+    last = _check_log(path, findings)
     for name in sorted(files.listdir(f"{path}/{CHECKPOINTS}") if os.path.isdir(f"{path}/{CHECKPOINTS}") else ()):
         if name.endswith(".ckp"):
             stands = _check_checkpoint(files, f"{path}/{CHECKPOINTS}/{name}", findings)
@@ -138,24 +133,14 @@ def _check_export(files: Files, path: str, last: LogIndex, findings: Findings) -
     findings.facts.append(f"{path}: {facts.keys} keys (with those of the node itself) at entry {facts.applied_index}")
 
 
-def _check_log(files: Files, directory: str, findings: Findings) -> LogIndex:
+def _check_log(path: str, findings: Findings) -> LogIndex:
     """Verify all segments of a data directory; returns the last index."""
-    names = files.listdir(directory)
-    dropped = DroppedSegments.load(files, directory, names)
-    meta = MetaFile.open(files, directory, Poison())
-    reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
-    try:
-        log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
-        for sealed in log.sealed:
-            findings.damages += verification.verify_sealed(sealed)
-        for segment in log.unsealed:
-            findings.damages += verification.verify_unsealed(files, f"{directory}/{segment.name}", segment.tail)
-    finally:
-        meta.close()
-        reader.handles.close()
+    with open_stopped_log(path) as stopped:
+        findings.damages += stopped.damages()
+    log, directory = stopped.recovered, f"{path}/{LOG}"
     findings.facts.append(
-        f"{directory}: node {meta.state.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} others, last entry "
-        f"{log.last_index}, term {log.hard_state.term}"
+        f"{directory}: node {stopped.meta.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} others, last "
+        f"entry {log.last_index}, term {log.hard_state.term}"
     )
     if log.report.torn_bytes:
         findings.facts.append(f"{directory}: {log.report.torn_bytes} bytes behind the last entry were never acknowledged")

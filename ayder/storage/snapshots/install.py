@@ -24,6 +24,7 @@ Until step 6 ``incoming`` has everything, so after a crash steps 3 to 6 are repe
 
 from __future__ import annotations
 
+import os
 import struct
 
 import attrs
@@ -51,7 +52,7 @@ from ayder.storage.segments.rewrite_unsynced import write_again
 from ayder.storage.segments.segment import SegmentHeader, segment_id_of, segment_name
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, crc_of_file
 
-__all__ = ["IncomingSet", "continuation", "finish_switch", "prepare_switch"]
+__all__ = ["IncomingSet", "continuation", "finish_switch", "is_installing", "prepare_switch"]
 
 INCOMING = "incoming"
 _MANIFEST, _INSTALL = "manifest", "install"
@@ -67,6 +68,11 @@ def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
         return bool(files.listdir(f"{data_directory}/{INCOMING}/{LOG}"))
     except FileNotFoundError:
         return False
+
+
+def is_installing(data_directory: str) -> bool:
+    """Whether the switch to a snapshot was begun and not finished: the log directory is unusable until ``finish_switch``."""
+    return os.path.exists(f"{data_directory}/{INCOMING}/{_INSTALL}")
 
 
 class IncomingSet:

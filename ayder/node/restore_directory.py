@@ -1,0 +1,192 @@
+"""Starts a new cluster from the data directory of a stopped node, for when a majority of the old cluster is lost for good.
+
+The new directory gets the newest checkpoint that verifies, the sealed segments up to it, the exports of the KV store, and every
+later log entry. A survivor cannot know which of its last entries were committed: the leader may have acknowledged them without
+telling it. So all are kept, and the new cluster commits them. Membership entries become no-ops, because the configuration names
+the new members. LMDB is not copied; the first start rebuilds it, as after any restore.
+
+The source is verified before the new directory is touched, and is never written to. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import datetime
+import os
+import time
+from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
+from pathlib import Path
+
+import attrs
+
+from ayder.broker.state.checkpoint import decode_image, without_membership
+from ayder.broker.state.timestamps import Timestamps
+from ayder.config.settings import Config
+from ayder.kv.exports import KvExports
+from ayder.model.commands import CorrectClock, decode_block
+from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, Term
+from ayder.model.errors import CorruptLog, LostBytes
+from ayder.node.verify import Findings
+from ayder.storage.aof import AofLogStore
+from ayder.storage.backends import log_store_backend
+from ayder.storage.files import Poison
+from ayder.storage.meta import DROPPED_FILE, MetaState
+from ayder.storage.read_only import ReadOnlyFiles
+from ayder.storage.snapshots.checkpoints import FileCheckpointStore, checkpoint_name
+from ayder.storage.snapshots.install import is_installing
+from ayder.storage.snapshots.restore import restore_archive
+from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
+from ayder.storage.snapshots.stopped_directory import DirectorySet, StoppedLog, locked_for_reading, open_stopped_log
+from ayder.storage.start_record import StartFile
+
+__all__ = ["restore_directory"]
+
+_ALL_COMMITTED = "only writes whose response was lost; every entry was committed"
+
+
+@attrs.frozen
+class _Position:
+    """A log entry, and the timestamp correction in force there."""
+
+    index: LogIndex = 0
+    term: Term = 0
+    log_time_ms: int = 0
+    correction_ms: int = 0
+
+
+def restore_directory(source: str, config: Config, new_identity: Callable[[str], MetaState]) -> Findings:
+    """Make the empty data directory of ``config`` a founder of a new cluster with the data in ``source``.
+
+    ``new_identity`` is called with the old cluster id. Raises what it raises, ``CorruptLog``, ``DirectoryInUse``, ``NotEmpty``
+    (nothing was written), ``OSError``.
+    """
+    with locked_for_reading(source):
+        if is_installing(source):
+            raise CorruptLog(
+                f"{source} was stopped while it installed a snapshot: start the node once with its old configuration, which "
+                "completes that without the other nodes, stop it, and restore again"
+            )
+        try:
+            with open_stopped_log(source) as log:
+                return _restore(source, log, config, new_identity(log.meta.cluster_id))
+        except LostBytes as lost:
+            raise CorruptLog(
+                f"{lost}. To recover the entries before the damage, start a cluster member once on a copy of the directory, with "
+                "its old configuration: it cuts the log there. Then restore from that copy"
+            ) from lost
+
+
+def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) -> Findings:
+    if not log.recovered.last_index:
+        raise CorruptLog(f"{source} has an empty log: there is nothing to restore")
+    if damages := log.damages():
+        raise CorruptLog(f"{source} is damaged: " + "; ".join(damages[:3]))
+    findings = Findings()
+    start = _newest_checkpoint(source, log, findings)
+    names = [*_files_until(source, log, start.index), *_exports(source, log, findings)]
+    parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # their contents were verified
+    files = DirectorySet(source, Manifest(start.index, start.term, start.log_time_ms, log.meta.cluster_id, b"", parts))
+    findings.facts += _report(source, log, start)
+    append_rest = partial(_append_entries, log, start.index, config, identity)
+    restore_archive(files, config.storage.data_dir, identity, without_membership, finish=append_rest)
+    return findings
+
+
+def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Position:
+    """The position of the newest checkpoint that verifies, or the start of the log. The log must continue from there."""
+    start = _Position()
+    if os.path.isdir(f"{source}/{CHECKPOINTS}"):
+        checkpoints = FileCheckpointStore(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
+        if newest := checkpoints.newest():
+            image = decode_image(newest[1])
+            start = _Position(newest[0], image.applied_term, image.log_time_ms, Timestamps(image.timestamps).correction_ms)
+        findings.facts += checkpoints.damaged
+    first, last = log.view.whole_from, log.recovered.last_index
+    if not first - 1 <= start.index <= last:
+        raise CorruptLog(
+            f"{source} is incomplete: its log has entries {first} to {last}, its newest usable checkpoint is at {start.index}"
+        )
+    return start
+
+
+def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
+    """The checkpoint at ``index`` and the log files that it covers."""
+    if not index:
+        return []
+    segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= index]
+    if not segments or segments[-1].trailer.end_index != index:
+        raise CorruptLog(  # a standalone node may collect the segment at its older checkpoint; a member keeps it
+            f"{source} has no sealed segment that ends at its newest usable checkpoint (entry {index}): start its node on a copy "
+            "of it and take a backup"
+        )
+    dropped = [f"{LOG}/{DROPPED_FILE}"] if os.path.exists(f"{source}/{LOG}/{DROPPED_FILE}") else []
+    return [f"{CHECKPOINTS}/{checkpoint_name(index)}", *dropped, *(f"{LOG}/{segment.name}" for segment in segments)]
+
+
+def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
+    """The KV exports that verify. Raises ``CorruptLog`` unless the KV store can be rebuilt from them and the log."""
+    if not os.path.isdir(f"{source}/{CHECKPOINTS}"):
+        return []
+    exports = KvExports(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
+    indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
+    whole = [index for index in indexes if exports.verifies(index)]
+    # Entries that changed keys leave the log once the newest export covers them.
+    if indexes and indexes[0] not in whole and log.view.whole_from > max(whole, default=0) + 1:
+        raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
+    findings.facts += [f"{exports.path(index)} is damaged: passed over" for index in indexes if index not in whole]
+    return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in whole]
+
+
+def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identity: MetaState) -> None:
+    """Append the entries after the checkpoint. Their frames cannot be copied: the checksums depend on the cluster id."""
+    log = AofLogStore.open(
+        Path(config.storage.data_dir) / LOG,
+        log_store_backend("aof").make_options(attrs.asdict(config.storage)),
+        monotonic_ns=time.monotonic_ns,
+        node_id=identity.node_id,
+        cluster_id=identity.cluster_id,
+    )
+    with closing(log):
+        for entries in source.entries_after(after):
+            log.append([_without_members(entry) for entry in entries], HardState(entries[-1].term, None))
+
+
+def _without_members(entry: LogEntry) -> LogEntry:
+    return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
+
+
+# -- what the operator is told ------------------------------------------------------------------------------------------
+def _report(source: str, log: StoppedLog, start: _Position) -> list[str]:
+    end = _last_entry(log, start)
+    moment = datetime.datetime.fromtimestamp((end.log_time_ms + end.correction_ms) // 1000, datetime.UTC)
+    lines = [
+        f"data directory of node {log.meta.node_id!r}: last entry {end.index}, written at {moment:%Y-%m-%dT%H:%M:%SZ}",
+        "may be missing: writes that the other nodes acknowledged without this one, because it was behind, cut off or down",
+    ]
+    if log.meta.damaged:
+        lines.append("may be missing: older writes too, because this node had lost data and was not fully repaired yet")
+    committed = max(start.index, _recorded_commit(source, log))
+    doubtful = f"writes in entries {committed + 1} to {end.index}, which this node had not recorded as committed"
+    lines.append(f"may be present although never acknowledged: {doubtful if committed < end.index else _ALL_COMMITTED}")
+    return lines
+
+
+def _last_entry(log: StoppedLog, start: _Position) -> _Position:
+    """Decodes every entry after ``start``, so a log that this release cannot apply is refused here and not at the first start."""
+    end, correction_ms = start, start.correction_ms
+    for entries in log.entries_after(start.index):
+        for entry in entries:
+            for *_, command in decode_block(entry.payload) if entry.kind is EntryKind.BLOCK else ():
+                if isinstance(command, CorrectClock):
+                    correction_ms = command.correction_ms
+        end = _Position(entries[-1].index, entries[-1].term, entries[-1].log_time_ms, correction_ms)
+    return end
+
+
+def _recorded_commit(source: str, log: StoppedLog) -> LogIndex:
+    """A lower bound for the commit index; 0 for a standalone node, which records none."""
+    with suppress(FileNotFoundError, LostBytes), closing(StartFile.open(ReadOnlyFiles(), source, Poison())) as starts:
+        if starts.state.incarnation == log.meta.incarnation:
+            return starts.state.committed_index
+    return 0

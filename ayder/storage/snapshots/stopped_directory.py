@@ -1,0 +1,116 @@
+"""Reads the data directory of a stopped node without changing it, for ``ayder verify`` and ``ayder restore``.
+
+The log is recovered as at a start, but through files that cannot be written, so the directory may be on a read-only mount.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager
+from typing import Final
+
+import attrs
+
+from ayder.model.entries import LogEntry, LogIndex
+from ayder.model.errors import CorruptLog
+from ayder.storage.directory_lock import LOCK_FILE, DirectoryInUse
+from ayder.storage.files import Poison
+from ayder.storage.meta import DroppedSegments, MetaFile, MetaState
+from ayder.storage.read_only import ReadOnlyFiles
+from ayder.storage.recovery import Listing, Recovered, recover_log
+from ayder.storage.segments import verification
+from ayder.storage.segments.handles import FileHandles, PageCache
+from ayder.storage.segments.lookup import View, read_from
+from ayder.storage.segments.sealed import SegmentReader
+from ayder.storage.snapshots.restore import refuse_unfinished
+from ayder.storage.snapshots.snapshot_set import LOG, Manifest
+
+__all__ = ["DirectorySet", "StoppedLog", "locked_for_reading", "open_stopped_log"]
+
+_ENTRY_BATCH_BYTES: Final = 16 << 20
+_READ_BYTES: Final = 1 << 20
+
+
+@contextmanager
+def locked_for_reading(directory: str) -> Iterator[None]:
+    """Keep a node from starting on ``directory``; other readers are allowed. Unlike ``DirectoryLock``, this writes nothing.
+
+    Raises ``DirectoryInUse``, ``CorruptLog`` if it is not a complete data directory, ``OSError``.
+    """
+    if not os.path.isdir(os.path.join(directory, LOG)):
+        raise CorruptLog(f"{directory} is not the data directory of a node: there is no {LOG} in it")
+    with ExitStack() as held:
+        try:
+            lock = held.enter_context(open(os.path.join(directory, LOCK_FILE), "rb"))
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except FileNotFoundError:
+            pass  # a copy without the lock file: no node has run on it
+        except BlockingIOError:
+            holder = lock.read(32).strip()
+            who = f"process {int(holder)}" if holder.isdigit() else "another process"
+            raise DirectoryInUse(f"{directory} is in use by {who}: stop that node first") from None
+        refuse_unfinished(directory, ReadOnlyFiles())
+        yield
+
+
+@attrs.frozen
+class StoppedLog:
+    """The log that the next start would find."""
+
+    meta: MetaState
+    recovered: Recovered
+    view: View
+    reader: SegmentReader
+
+    def damages(self) -> list[str]:
+        """Read every segment and describe the damage found. Raises ``OSError``."""
+        found = [damage for segment in self.view.sealed for damage in verification.verify_sealed(segment)]
+        for segment in self.view.unsealed:
+            found += verification.verify_unsealed(self.reader.files, f"{self.reader.directory}/{segment.name}", segment.tail)
+        return found
+
+    def entries_after(self, index: LogIndex) -> Iterator[list[LogEntry]]:
+        """All entries after ``index``, committed or not, in batches of bounded size. Raises ``CorruptLog``, ``OSError``."""
+        last = self.recovered.last_index
+        while index < last:
+            entries = read_from(self.reader, index + 1, last, _ENTRY_BATCH_BYTES, self.view)
+            yield entries
+            index = entries[-1].index
+
+
+@contextmanager
+def open_stopped_log(directory: str) -> Iterator[StoppedLog]:
+    """Open the log of a locked data directory. Raises ``CorruptLog``, ``OSError``."""
+    files, path = ReadOnlyFiles(), f"{directory}/{LOG}"
+    names = files.listdir(path)
+    dropped = DroppedSegments.load(files, path, names)
+    with closing(MetaFile.open(files, path, Poison())) as meta, closing(FileHandles(files, path)) as handles:
+        reader = SegmentReader(files, path, handles, PageCache())
+        log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
+        yield StoppedLog(meta.state, log, View(tuple(log.sealed), tuple(log.unsealed)), reader)
+
+
+@attrs.define
+class DirectorySet:
+    """Files of the data directory at ``path`` as a ``RestorableSet``."""
+
+    path: str
+    set: Manifest
+
+    def size_of(self, name: str) -> int:
+        """The size of a part."""
+        return os.path.getsize(f"{self.path}/{name}")
+
+    def pieces(self, name: str) -> Iterator[bytes]:
+        """The bytes of a part, a MiB at a time."""
+        with open(f"{self.path}/{name}", "rb") as file:
+            while piece := file.read(_READ_BYTES):
+                yield piece
+
+    def read(self, name: str, length: int, position: int) -> bytes:
+        """Up to ``length`` bytes of a part."""
+        with open(f"{self.path}/{name}", "rb") as file:
+            file.seek(position)
+            return file.read(length)
