@@ -28,7 +28,6 @@ from ayder.model.commands import CorrectClock, decode_block
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.node.verify import Findings
-from ayder.storage.aof import AofLogStore
 from ayder.storage.backends import log_store_backend
 from ayder.storage.files import Poison
 from ayder.storage.meta import DROPPED_FILE, MetaState
@@ -140,12 +139,14 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
 
 def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identity: MetaState) -> None:
     """Append the entries after the checkpoint. Their frames cannot be copied: the checksums depend on the cluster id."""
-    log = AofLogStore.open(
+    backend = log_store_backend("aof")  # the format of the copied files
+    log = backend.store.open(
         Path(config.storage.data_dir) / LOG,
-        log_store_backend("aof").make_options(attrs.asdict(config.storage)),
+        backend.make_options(attrs.asdict(config.storage)),
         monotonic_ns=time.monotonic_ns,
         node_id=identity.node_id,
         cluster_id=identity.cluster_id,
+        incarnation=0,
     )
     with closing(log):
         for entries in source.entries_after(after):

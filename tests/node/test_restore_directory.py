@@ -55,6 +55,7 @@ async def test_the_last_node_of_three_founds_a_new_cluster(tmp_path, monkeypatch
         (job,) = (await leader.post("/broker/queue/jobs/workers/receive?limit=1"))["messages"]
         await leader.post("/broker/queue/jobs/workers/ack", {"receipts": [job["receipt"]]})
         await cluster.stop(first_lost)
+        await leader.post("/admin/snapshot")
         await leader.produce("jobs", b"acknowledged")
         before = await everything(leader)
         await cluster.stop(follower)
@@ -68,6 +69,8 @@ async def test_the_last_node_of_three_founds_a_new_cluster(tmp_path, monkeypatch
             await assert_backup_is_refused(leader)
             nursery.cancel_scope.cancel()
         await cluster.stop(last)
+        (tmp_path / "old" / last / "starts").unlink()  # after a crash, the recorded commit index may be as old as the checkpoint
+        shutil.rmtree(tmp_path / "old" / last / "kv")
         await cluster.start(last)
         await assert_backup_is_refused(cluster.clients[last])  # its applied state lacks acknowledged writes now
 
