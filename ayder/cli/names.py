@@ -49,7 +49,7 @@ NODE_COMMANDS: Final = {
     "cluster": "run a cluster on this machine, for trying things out",
     "check-config": "print every setting and where it comes from; start nothing",
     "verify": "check every byte of a backup or of a stopped node's data directory; change nothing",
-    "restore": "make a data directory from a backup; the directory must be empty or absent",
+    "restore": "make a new data directory from a backup, an archive or a surviving node",
 }
 _MODULES: Final = {"import": "import_topics", "api": "api_call", "bench": "bench.command", "systemd-unit": "systemd_unit"}
 """Where the module has another name than the command."""

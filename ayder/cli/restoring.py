@@ -19,7 +19,11 @@ __all__ = ["add_arguments", "restore"]
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """The flags of ``ayder restore``, besides the settings."""
-    parser.add_argument("source", metavar="BACKUP|URL", help="what `ayder backup` wrote, or an archive: s3://… or file:///…")
+    parser.add_argument(
+        "source",
+        metavar="BACKUP|DIR|URL",
+        help="a backup file, a stopped node's data directory, or an archive: s3://… or file:///…",
+    )
     parser.add_argument("--until", metavar="TIME", help="of an archive: the state at that time, as 2026-01-31T12:00:00Z")
     parser.add_argument("--new-cluster", action="store_true", help="start a new cluster from it, with the configured nodes")
 

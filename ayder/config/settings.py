@@ -137,6 +137,7 @@ class StorageConfig:
     gc_live_ratio: float = setting(
         0.5, "a sealed segment is rewritten when less than this share of it is live", unit="ratio", at_least=0.0, at_most=1.0
     )
+    pause_expiry: bool = setting(False, "stop log time, so that nothing ages or expires while restored data is inspected")
 
 
 @attrs.frozen(kw_only=True)

@@ -377,7 +377,7 @@ REPLIES: Final[dict[str, Schema]] = {
     "Stream": _fields({
         **_OK, "stream": text(), "state": _STREAM_STATE, "reason": _nullable(text("Why it failed")),
         "waits_for": _nullable(text("What keeps it from going on just now; known to the leader")),
-        "steps": integer("Through the log so far", least=0), "stepped_at_ms": integer("Log time of the last; 0: none", least=0),
+        "steps": integer("Through the log so far", least=0), "stepped_at_ms": integer("Time of the last; 0: none", least=0),
         "inputs": _list(_fields({
             "topic": text(), "partition": integer(least=0), "next_offset": _OFFSET, "lag": integer(least=0),
         })),

@@ -264,7 +264,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     """Make the parts of the node whose state was restored. Nothing runs yet."""
     config, metrics = broker.config, Metrics()
     consensus = _consensus(broker, data, start)
-    clock, counts_all = start_log_clock(saved, consensus.last_time_ms)
+    clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics)
     broker.attach(driver)
     directory = MemberDirectory(broker, start.place, members.kept_addresses(data.kept))
@@ -273,7 +273,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     releases = PeerReleases(broker, directory.network)
     levels = CommandLevels(broker, releases.older_members)
     kept_in = config.storage.data_dir if data.log.survives_restart else ""
-    clocks = NodeClocks(broker, levels, clock, directory.network, directory=kept_in, counts_all=counts_all)
+    clocks = NodeClocks(broker, levels, clock, directory.network, directory=kept_in, counts_all=counts_all, saved=saved)
     driver.entry_received = clocks.entry_received
     driver.membership_listeners.append(directory.renew)
     flusher = KvFlusher(broker, data.exports)

@@ -32,7 +32,7 @@ from ayder.config.settings import Config
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
-from ayder.node.restore import identity_for
+from ayder.node.restore import EXPIRY_NOTICE, identity_for
 from ayder.node.verify import Findings, verify_files
 from ayder.storage.backends import log_store_backend
 from ayder.storage.directory_lock import LOCK_FILE
@@ -128,6 +128,8 @@ def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
     rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
     if count := len(wanted.erased.erasures):
         rest.findings.facts.insert(1, f"left out what is being erased from the archive: {count} erasures")
+    if wanted.until_ms is not None and not identity.damaged:
+        rest.findings.facts.append(EXPIRY_NOTICE)
     return rest.findings
 
 

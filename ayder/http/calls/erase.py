@@ -149,7 +149,7 @@ def _facts(context: Context, erasure: Erasure) -> dict[str, object]:
     return {
         "ok": True,
         "id": erasure.index,
-        "since_ms": erasure.log_time_ms + context.broker.state.timestamps.correction_ms,
+        "since_ms": context.broker.state.timestamps.timestamp_of(erasure.log_time_ms),
         "topics": [topic.name for topic_id in topic_ids if (topic := catalogue.by_id.get(topic_id)) is not None],
         "done": all(members.values()),
         "members": members,

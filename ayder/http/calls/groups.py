@@ -186,7 +186,7 @@ def _partition_facts(context: Context, group: str, topic: Topic, number: int) ->
         "topic": topic.name,
         "partition": number,
         "committed_offset": committed,
-        "committed_at_ms": None if at_ms is None else at_ms + state.timestamps.correction_ms,
+        "committed_at_ms": None if at_ms is None else state.timestamps.timestamp_of(at_ms),
         "log_start_offset": partition.log_start_offset,
         "high_watermark": partition.next_offset,
         "lag": lag,

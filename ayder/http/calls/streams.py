@@ -270,7 +270,7 @@ def _status(context: Context, stream: Stream) -> Response:
                 "reason": stream.reason or None,
                 "waits_for": context.streams.trouble(stream) or None,
                 "steps": stream.seq,
-                "stepped_at_ms": stream.stepped_at_ms,
+                "stepped_at_ms": context.broker.state.timestamps.timestamp_of(stream.stepped_at_ms),
                 "inputs": _inputs(context, stream),
                 "lag": _lag(context, stream),
                 "watermark_ms": progress.watermark_ms,
