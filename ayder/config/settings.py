@@ -262,7 +262,12 @@ class ClusterConfig:
     )
     redirect_status: int = setting(307, "status by which a follower sends a client to the leader", one_of=(307, 308))
     forward: bool = setting(False, "a follower calls the leader for its client instead of redirecting it")
-    max_frame_bytes: int = size(16 * MIB, "longest message between nodes", at_least=MIB, at_most=512 * MIB)
+    max_frame_bytes: int = size(
+        16 * MIB,
+        "maximum size of a log entry that this node creates as leader, plus 64 KiB; nodes may differ, and all accept any entry",
+        at_least=MIB,
+        at_most=512 * MIB,
+    )
 
     def __attrs_post_init__(self) -> None:
         files = (self.tls_ca, self.tls_certificate, self.tls_key)

@@ -304,6 +304,18 @@ class Consensus(FoundingNode):
         self._commit(min(message.commit_index, self._verified_index))
         self._answer(message.sender, self._heartbeat_reply(message.round))
 
+    def receiving_from(self, peer: NodeId) -> bool:
+        """Part of a long message arrived. If it comes from the leader and a heartbeat is overdue, count it as one and say so.
+
+        Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose every
+        leader that sends it. The reply names round 0, so it confirms no read.
+        """
+        if peer != self.leader_id or self._silent_ticks <= self._heartbeat_ticks or self.rollback.contradiction:
+            return False
+        self._follow(peer)
+        self._answer(peer, self._heartbeat_reply(0))
+        return True
+
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
         assert self.role is not Role.LEADER, (message, self)
         self._follow(message.sender)

@@ -261,6 +261,13 @@ class Driver:
         self.advance()
         self._writer.write_next()
 
+    def receiving(self, peer: NodeId) -> None:
+        """Part of a long message arrived; see ``Consensus.receiving_from``."""
+        self._ticks.catch_up(trio.current_time())
+        if self.consensus.receiving_from(peer):
+            self._ticks.heard(peer)
+            self.advance()
+
     def _notice_log_time(self) -> None:
         newest_ms = self.consensus.last_time_ms
         if newest_ms != self._known_time_ms and self.entry_received is not None:

@@ -30,8 +30,9 @@ class Limits:
     """Bounds of replication, per follower where they speak of messages."""
 
     max_append_entries: int = 64
-    max_append_bytes: int = 1 << 20
-    """Payload bytes of one append; a single larger entry goes alone."""
+    max_append_bytes: int = (1 << 20) - (64 << 10)
+    """Payload bytes of one append; a single larger entry goes alone. With its headers, an append of several entries fits the
+    minimum of ``cluster.max_frame_bytes``."""
     max_inflight_appends: int = 64
     max_inflight_bytes: int = 8 << 20
     cache_bytes: int = 16 << 20

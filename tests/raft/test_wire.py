@@ -252,7 +252,7 @@ def test_a_block_and_a_large_body_fit_and_nothing_longer_than_the_limit() -> Non
     data = b"".join(pieces)
     assert read(data, pieces=65536) == [said]
     with pytest.raises(ProtocolError, match="are allowed"):
-        read(data[:4], limit=len(data) - 1)
+        read(data[:100], limit=len(data) - 1)
     assert read(data, pieces=MIB, limit=len(data)) == [said]
 
 

@@ -7,8 +7,8 @@ A frame, little-endian::
 
     u32 length of all that follows the crc | u32 crc32c of the length and of all that follows it | u8 type | u8 version | body
 
-Invariants: the length is checked before a byte is kept; at most one incomplete frame is kept, and no more of it than has arrived.
-Source: guarantee H-8; docs/peer-protocol.md.
+Invariants: the length is checked before the body is kept; at most one incomplete frame is kept, and no more of it than has
+arrived. Source: guarantee H-8; docs/peer-protocol.md.
 """
 
 from __future__ import annotations
@@ -31,6 +31,8 @@ _PREFIX_BYTES = 8
 """Length and crc, which the length does not count."""
 _TYPE_BYTES = 2
 """Type and version, which it counts."""
+_PEEK_BYTES = 128
+"""How much of an oversized frame is inspected to decide whether it is exempt from the limit."""
 
 
 class FrameType(enum.IntEnum):
@@ -75,12 +77,17 @@ _Decoded = TypeVar("_Decoded")
 
 
 class Frames:
-    """Splits a byte stream into frames and verifies each; keeps at most one that is not complete yet."""
+    """Splits a byte stream into frames and verifies each; keeps at most one that is not complete yet.
 
-    __slots__ = ("_broken", "_partial", "limit")
+    ``is_exempt`` decides whether a frame may be longer than ``limit``. It gets the frame's total size and as many of its first
+    bytes as have arrived, and is asked again whenever more arrive.
+    """
 
-    def __init__(self, limit: int) -> None:
+    __slots__ = ("_broken", "_is_exempt", "_partial", "limit")
+
+    def __init__(self, limit: int, is_exempt: Callable[[int, bytes], bool] = lambda _size, _start: False) -> None:
         self.limit = limit
+        self._is_exempt = is_exempt
         self._partial = bytearray()
         self._broken = False
 
@@ -133,9 +140,10 @@ class Frames:
         if start + _LENGTH_BYTES > len(data):
             return 0
         length = int.from_bytes(data[start : start + _LENGTH_BYTES], "little")
-        if not _TYPE_BYTES <= length <= self.limit - _PREFIX_BYTES:
+        size = _PREFIX_BYTES + length
+        if length < _TYPE_BYTES or (size > self.limit and not self._is_exempt(size, bytes(data[start : start + _PEEK_BYTES]))):
             raise ProtocolError(f"a frame of {length} bytes, {self.limit - _PREFIX_BYTES} are allowed")
-        return start + _PREFIX_BYTES + length
+        return start + size
 
     def _decode(
         self, view: memoryview, start: int, end: int, decode: Callable[[int, memoryview], _Decoded | None], found: list[_Decoded]

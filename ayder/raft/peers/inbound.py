@@ -112,7 +112,7 @@ class InboundPeers:
     """The connections that peers have made to this node.
 
     ``counters`` has an entry for each peer that may connect. ``heard`` is called with the name of each peer that connects.
-    For ``strange_cluster`` see ``PeerNetwork``.
+    For ``strange_cluster`` and ``receiving`` see ``PeerNetwork``.
     """
 
     def __init__(
@@ -125,6 +125,7 @@ class InboundPeers:
         receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None],
         heard: Callable[[NodeId], None],
         strange_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None,
+        receiving: Callable[[NodeId], None] = lambda _peer: None,
         poller: Poller | None = None,
     ) -> None:
         self.refused = 0
@@ -138,6 +139,7 @@ class InboundPeers:
         self._receive = receive
         self._heard = heard
         self._strange_cluster = strange_cluster
+        self._receiving = receiving
         self._poller = poller
         self._handshakes = 0
         """Connections without a hello yet."""
@@ -346,7 +348,10 @@ class InboundPeers:
         self._counters[connection.sender].received_bytes += len(data)
         kept = reader.kept_bytes
         connection.unhandled += reader.receive_data(data)
-        connection.growth.check(len(data), same_frame=kept > 0 and reader.kept_bytes == kept + len(data))
+        same_frame = kept > 0 and reader.kept_bytes == kept + len(data)
+        connection.growth.check(len(data), same_frame=same_frame)
+        if same_frame:
+            self._receiving(connection.sender)
         self._handle(connection)
 
     def _handle(self, connection: _Connection) -> None:

@@ -41,7 +41,7 @@ class PeerLimits:
     """Bounds of the peer network. Seconds and bytes; the bytes are per peer."""
 
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """The longest frame that is taken from a peer: the same on every node, or longer than any node sends."""
+    """Maximum size of a frame, except for an append of a single entry. Part of the protocol: the same on every node."""
     max_queued_bytes: int = MAX_FRAME_BYTES
     max_queued_messages: int = 4096
     handshake_timeout_s: float = 5.0

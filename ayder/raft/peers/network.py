@@ -84,7 +84,7 @@ class NetworkFacts:
 
 
 def _ignore_loss(_peer: NodeId) -> None:
-    """The default of ``lost`` and ``unreachable``."""
+    """The default of ``lost``, ``unreachable`` and ``receiving``."""
 
 
 def _ignore_strangers(_peer: NodeId, _cluster_id: bytes) -> None:
@@ -110,6 +110,7 @@ class PeerNetwork:
     may be lost. ``greet`` is called with a peer and the protocol version when this node has connected to it, and gives the first
     message of the connection. ``unreachable`` is called when an attempt to connect failed. ``log_time_ms`` gives log time,
     ``erased_index`` the newest erasure of which the files of this node have nothing left.
+    ``receiving`` is called when more bytes of an incomplete message have arrived from a peer.
     ``strange_cluster`` is called with a peer and a cluster id, when the peer must be refused only because it names that one. The
     node may ``join`` it before it returns.
 
@@ -131,6 +132,7 @@ class PeerNetwork:
         lost: Callable[[NodeId], None] = _ignore_loss,
         greet: Callable[[NodeId, int], Message | None] = _no_greeting,
         unreachable: Callable[[NodeId], None] = _ignore_loss,
+        receiving: Callable[[NodeId], None] = _ignore_loss,
         log_time_ms: Callable[[], int] = _nothing,
         erased_index: Callable[[], LogIndex] = _nothing,
         strange_cluster: Callable[[NodeId, bytes], None] = _ignore_strangers,
@@ -175,6 +177,7 @@ class PeerNetwork:
             heard=self._heard,
             poller=poller,
             strange_cluster=strange_cluster,
+            receiving=receiving,
         )
         self.set_addresses(addresses)
 

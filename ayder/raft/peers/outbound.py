@@ -25,7 +25,7 @@ import attrs
 import trio
 
 from ayder.model.entries import NodeId
-from ayder.raft.messages import Message
+from ayder.raft.messages import AppendEntries, Message
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import (
     FIRST_WITH_REPORTS,
@@ -122,6 +122,9 @@ class OutboundPeer:
         """Why the last attempt failed; the same reason is not logged again."""
         self._version = OLDEST_VERSION
         """The protocol version agreed with the peer; the oldest one while there is no connection."""
+        self._oversized_bytes = 0
+        """Size of the latest append if it exceeded the frame limit, which only a single entry may; otherwise 0."""
+        self._logged_oversized_bytes = 0
 
     # -- for the node: none of these waits -----------------------------------------------------------------------
     @property
@@ -175,6 +178,16 @@ class OutboundPeer:
         size = sum(map(len, pieces))
         if size > self._limits.max_frame_bytes:
             raise ValueError(f"{type(message).__name__} of {size} bytes, {self._limits.max_frame_bytes} fit a frame")
+        return pieces
+
+    def _encode_append(self, message: Message) -> list[bytes]:
+        """Encode the result of ``next_append``. A single entry is sent whatever its size: the log cannot skip it."""
+        self._oversized_bytes = 0
+        if not isinstance(message, AppendEntries) or len(message.entries) != 1:
+            return self._encode(message)
+        pieces = encode(message)
+        if (size := sum(map(len, pieces))) > self._limits.max_frame_bytes:
+            self._oversized_bytes = size
         return pieces
 
     def _drop_oldest(self) -> None:
@@ -277,7 +290,18 @@ class OutboundPeer:
             both.cancel()
         except (LinkLost, ProtocolError) as error:
             logger.info("lost the connection to %s: %s", self.peer, error)
+            self._log_oversized_entry()
             both.cancel()
+
+    def _log_oversized_entry(self) -> None:
+        """Older releases close the connection without giving a reason, so the operator would only see a lagging follower."""
+        if self._oversized_bytes not in (0, self._logged_oversized_bytes):
+            self._logged_oversized_bytes = self._oversized_bytes
+            logger.warning(
+                "the connection to %s ended after a log entry of %d bytes; if that node runs release 0.2.0 or older, it cannot "
+                "receive an entry of this size and stays behind until it is upgraded",
+                self.peer, self._oversized_bytes,
+            )  # fmt: skip
 
     async def _await_end(self, stream: trio.abc.Stream) -> None:
         """Notice the end of the connection: the peer sends nothing on it but a refusal."""
@@ -305,7 +329,7 @@ class OutboundPeer:
                 message = await read()
                 if message is not None:
                     self._may_append = True
-                    await self._write(stream, self._encode(message), 1)
+                    await self._write(stream, self._encode_append(message), 1)
             count, pieces = self._take_next()
             if pieces:
                 await self._write(stream, pieces, count)
@@ -324,7 +348,7 @@ class OutboundPeer:
                 self._read_append = found
             elif found is not None:
                 self._may_append = True
-                return 1, self._encode(found)
+                return 1, self._encode_append(found)
         return 0, []
 
     def _gather(self) -> tuple[int, list[bytes]]:
@@ -351,6 +375,10 @@ class OutboundPeer:
             count, pieces = self._take_next()
             if not pieces:
                 return self._read_append is None
+            if len(pieces[-1]) > self._limits.max_frame_bytes:  # copying it would stall the event loop
+                self._sent(0, count)
+                self._unsent = pieces
+                return False
             data = b"".join(pieces)
             try:
                 taken = os.write(descriptor, data)

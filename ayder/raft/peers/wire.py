@@ -38,13 +38,19 @@ from ayder.raft.messages import (
     TimeoutNow,
     VoteReply,
 )
-from ayder.raft.peers.frames import Body, Frames, FrameType, ProtocolError, frame
+from ayder.raft.peers.frames import FRAME_HEADER_BYTES, Body, Frames, FrameType, ProtocolError, frame
 from ayder.storage.start_record import HighWater
 
 __all__ = ["MAX_FRAME_BYTES", "PING", "FrameReader", "ProtocolError", "encode", "first_version"]
 
 MAX_FRAME_BYTES = 16 << 20
-"""The default limit of a frame. A block of 4 MiB and a request body of 8 MiB fit, with room to spare."""
+"""Maximum size of a frame, except for one that carries a single log entry.
+
+An entry that is in a log must reach every member, whichever settings or release it was written under, so its size is limited
+where it is proposed and not here.
+"""
+_MAX_ENTRY_FRAME_BYTES = 1 << 31
+"""Maximum size of a frame that carries a single log entry: twice the maximum of ``raft.max_block_bytes``."""
 
 PING = b"".join(frame(FrameType.PING, b""))
 """A frame without a message: the sender is alive."""
@@ -141,6 +147,24 @@ def _decode_append_entries(sender: NodeId, view: memoryview) -> AppendEntries:
         entries.append(LogEntry(index, entry_term, _KINDS[kind], log_time_ms, bytes(body.take(length))))
     body.end()
     return AppendEntries(term, sender, prev_index, prev_term, tuple(entries), commit_index, barrier)
+
+
+def _may_be_single_entry(size: int, start: bytes) -> bool:
+    """Whether a frame of ``size`` bytes that begins with ``start`` can be an append of exactly one entry.
+
+    The entry's own length must agree with the frame's, so a corrupted length is rejected before the body is buffered.
+    """
+    if size > _MAX_ENTRY_FRAME_BYTES:
+        return False
+    if len(start) >= FRAME_HEADER_BYTES and start[FRAME_HEADER_BYTES - 2] != FrameType.APPEND_ENTRIES:
+        return False
+    entry_at = FRAME_HEADER_BYTES + _APPEND.size
+    if len(start) < entry_at + _BARRIER.size + _ENTRY.size:
+        return True
+    *_, count, flags = _APPEND.unpack_from(start, FRAME_HEADER_BYTES)
+    entry_at += _BARRIER.size if flags & _FIRST else 0
+    _, _, payload_bytes, _ = _ENTRY.unpack_from(start, entry_at)
+    return bool(count == 1 and entry_at + _ENTRY.size + payload_bytes == size)
 
 
 def _encode_append_reply(message: AppendReply) -> list[bytes]:
@@ -344,11 +368,11 @@ class FrameReader:
 
     def __init__(self, sender: NodeId, *, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self.sender = sender
-        self._frames = Frames(max_frame_bytes)
+        self._frames = Frames(max_frame_bytes, _may_be_single_entry)
 
     @property
     def kept_bytes(self) -> int:
-        """The bytes kept of a frame that is not complete yet; never more than the limit."""
+        """The bytes kept of a frame that is not complete yet."""
         return self._frames.kept_bytes
 
     def receive_data(self, data: bytes) -> list[Message]:
