@@ -78,6 +78,8 @@ class Consensus(FoundingNode):
         self._draw_timeout()
         if not self._memberships.may_stand(self.node_id, self.commit_index) or not self.may_vote or not self._may_win:
             return
+        if self.awaited_founders:
+            return
         if self.membership.all_voters == (self.node_id,):
             self._stand(transfer=False)
             return

@@ -1,10 +1,15 @@
 """The founding of a cluster: nodes with empty disks find out whether the others are empty too.
 
-Owns: who is asked and what is answered. Must not know: what follows when all are blank (``repair.py``). Source: ADR 0019.
+A founder counts as damaged until every other founder has told it that it is blank (``repair.py``), and the first election ends
+that state for good. So the first election waits until all founders have been told. Otherwise a slow founder would stay damaged
+although it lost nothing, and one failure among the others would stop the cluster. Source: ADR 0019.
 """
 
 from __future__ import annotations
 
+import attrs
+
+from ayder.model.entries import NodeId
 from ayder.raft.messages import FoundingQuery, FoundingReply, Outbound
 from ayder.raft.peer_reports import ReportingNode
 
@@ -19,11 +24,27 @@ class FoundingNode(ReportingNode):
         """Whether this node has no term, no vote and no entry, and its disk never held a log."""
         return (self.current_term, self.voted_for, self.log.last_index, self._had_log) == (0, None, 0, False)
 
+    @property
+    def awaited_founders(self) -> list[NodeId]:
+        """The founders for which the first election waits: they have not reported to this process, or report damage.
+
+        Empty once this node has a term, because the node that started that term has waited already. A peer whose release sends no
+        reports is not waited for once it has been heard.
+        """
+        if not self.is_blank or self.damaged or not self.rollback.run_id:
+            return []
+        unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
+        return [name for name in self._other_voters if (reports[name].damaged if name in reports else name in unheard)]
+
     def _ask_founders(self) -> None:
-        """Ask the other founders whether they are blank too: then this empty disk is new, not a replaced one (ADR 0019)."""
+        """Ask the other founders whether they are blank too: then this empty disk is new, not a replaced one (ADR 0019).
+
+        After that, ask them whether they have found out the same.
+        """
         if self.is_blank:
             query = FoundingQuery(0, self.node_id, self.repair.incarnation)
             self._send_now += [Outbound(name, query) for name in self.repair.unheard_founders]
+            self._send_now += [Outbound(name, attrs.evolve(self.report_to(name), asks=True)) for name in self.awaited_founders]
 
     def _on_founding_query(self, message: FoundingQuery) -> None:
         self._answer(message.sender, FoundingReply(self.current_term, self.node_id, message.incarnation, self.is_blank))

@@ -7,8 +7,11 @@ from pathlib import Path
 import pytest
 
 from ayder.raft.consensus import Consensus, Role
+from ayder.raft.messages import FoundingQuery
 from ayder.storage.damage import leave_useless
 from ayder.storage.files import REAL_FILES
+from ayder.storage.start_record import StartRecord
+from tests.raft.group import Group
 from tests.support.three_nodes import three_nodes
 from tests.system.sim.disk import Disk
 
@@ -59,3 +62,29 @@ async def test_a_node_that_put_its_log_aside_says_that_it_had_one(tmp_path: Path
             consensus = client.node.driver.consensus
             assert consensus.last_index == 0 and consensus.damaged and not consensus.is_blank
             assert not consensus.repair.unheard_founders
+
+
+def test_the_first_election_waits_for_a_founder_whose_queries_are_delayed() -> None:
+    """After an election it could only be repaired, and until then one more failure would stop the cluster."""
+    group = Group(*NAMES)
+    for name, disk in group.disks.items():
+        disk.wipe()
+        start = StartRecord(disk.incarnation, 1, ord(name))
+        spread = {"a": 0, "b": 5, "c": 9}[name]
+        group.cores[name] = Consensus(
+            node_id=name, voters=NAMES, election_ticks=10, spread=lambda _, s=spread: s, start=start, **disk.core_arguments()
+        )
+
+    def run(ticks: int, *, delayed: str = "") -> None:
+        for _ in range(ticks):
+            for name in NAMES:
+                group[name].tick()
+                for to, message in group.work(name):
+                    if not (name == delayed and isinstance(message, FoundingQuery)):
+                        group[to].step(message)
+
+    run(50, delayed="c")
+    assert [(group[name].damaged, group[name].current_term) for name in NAMES] == [(False, 0), (False, 0), (True, 0)]
+    assert group["a"].awaited_founders == ["c"]
+    run(50)
+    assert any(group[name].role is Role.LEADER for name in NAMES) and not group["c"].damaged

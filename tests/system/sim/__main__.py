@@ -3,6 +3,7 @@
 Seeds go up from N. A failing seed is printed with its knobs; ``--seed N --minutes 0`` runs that one again, ``--keep NAME`` makes
 it small and writes it to ``tests/system/sim/corpus``. ``--mutants`` breaks the code in every way of the list instead, says how
 many seeds each took, and with ``--keep all`` writes a small run for each that has none (or none that still finds it).
+``--founding`` runs the scenarios of ``founding.py`` instead of the general ones.
 """
 
 from __future__ import annotations
@@ -13,14 +14,15 @@ import subprocess
 import sys
 import time
 import zlib
+from collections.abc import Callable
 
 import attrs
 
-from tests.system.sim import corpus
+from tests.system.sim import corpus, founding
 from tests.system.sim.corpus import Script, failure_of, shrink
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import MUTANTS, applied, kill, stories_that_notice
-from tests.system.sim.world import Failure, run_seed
+from tests.system.sim.world import Failure, Outcome, run_seed
 
 CHUNK = 5
 
@@ -34,13 +36,13 @@ def seed_of_commit() -> int:
     return zlib.crc32(done.stdout.strip().encode()) if done.returncode == 0 else 0
 
 
-def soak(first: int, minutes: float, keep: str) -> int:
+def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = run_seed) -> int:
     """Seeds from ``first`` until the time is over; the number of failures."""
     began, spent, seed, failures = time.perf_counter(), time.process_time(), first, 0
     totals: collections.Counter[str] = collections.Counter()
     while True:
         try:
-            for name, value in attrs.asdict(run_seed(seed)).items():
+            for name, value in attrs.asdict(run(seed)).items():
                 totals[name] += value
         except Failure as failure:
             failures += 1
@@ -98,13 +100,16 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.system.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=None, help="first seed; by default it comes from the commit")
     parser.add_argument("--minutes", type=float, default=1.0)
-    parser.add_argument("--keep", default="", help="name under which a failing seed is kept")
+    either = parser.add_mutually_exclusive_group()
+    either.add_argument("--keep", default="", help="name under which a failing seed is kept")
+    either.add_argument("--founding", action="store_true", help="faults during and right after the founding")
     parser.add_argument("--mutants", action="store_true")
     parser.add_argument("--mutant-seconds", type=float, default=20.0)
     options = parser.parse_args()
     if options.mutants:
         return hunt_mutants(options.mutant_seconds, options.keep)
-    return soak(seed_of_commit() if options.seed is None else options.seed, options.minutes, options.keep)
+    first = seed_of_commit() if options.seed is None else options.seed
+    return soak(first, options.minutes, options.keep, founding.run if options.founding else run_seed)
 
 
 if __name__ == "__main__":

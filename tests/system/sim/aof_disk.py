@@ -253,6 +253,7 @@ class AofDisk:
         else:
             self.files = self.files.power_cut(choose, torn=torn)
         self.failed = False
+        self.files.failing = None  # an injected failure is meant for one append, which may not have synced anything
         if rot:
             self._rot(choose)
             self.damaged = self.rotten
