@@ -26,6 +26,7 @@ from ayder.model.clocks import next_wake
 from ayder.model.entries import LogIndex, NodeId
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.members import OwnPlace, client_urls, located, may_call, older_copy, peer_addresses
+from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
@@ -136,12 +137,14 @@ class MemberDirectory:
         return reply.index > self._broker.state.membership_index
 
     def reasons(self) -> list[str]:
-        """Why this node hears no leader, as far as its peers said so; for ``/ready``."""
+        """Why this node hears no leader, as far as it can tell; for ``/ready``."""
         removal = self.removal()
         if removal is not None:
             return [removal.message]
         facts = self.network.facts().peers if self.network is not None else {}
-        return [f"{name} refuses this node: {one.refusal}" for name, one in sorted(facts.items()) if one.refusal]
+        refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(facts.items()) if one.refusal]
+        connected = [name for name, one in facts.items() if one.connected and one.connected_to_us]
+        return refusals or missing_quorum(self._broker.driver.consensus, connected)
 
     def removal(self) -> AyderError | None:
         """What a node answers that was removed; ``None``: it was not, as far as it knows.

@@ -392,6 +392,8 @@ class Driver:
         self._keep_written(batch.entries, placements, size)
         if batch.messages:
             self._send(batch.messages)
+        if batch.repaired or batch.damaged_incarnation:
+            self._send(self.consensus.reports_to_voters())
         self.advance()
 
     def _may_use_reserve(self, ready: Ready) -> bool:

@@ -39,6 +39,10 @@ class ReportingNode(NodeState):
             known.run_id, known.before, asks=check.wants_answer(peer), damaged=self.damaged, copied=self.is_copy,
         )  # fmt: skip
 
+    def reports_to_voters(self) -> list[Outbound]:
+        """Tell the other voters that this node lost or regained its vote: the first election and ``/ready`` depend on that."""
+        return [Outbound(name, self.report_to(name)) for name in self._other_voters] if self.rollback.run_id else []
+
     @property
     def is_copy(self) -> bool:
         """Whether this node is damaged only because it was started on an older copy of its disk."""

@@ -1,0 +1,45 @@
+"""Explains, for ``/ready``, why the voters cannot elect a leader and what the operator can do about it."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+from ayder.model.entries import NodeId
+from ayder.raft.consensus import Consensus
+
+__all__ = ["missing_quorum"]
+
+_NEW_CLUSTER = "start a new cluster from the surviving data or from a backup (`ayder docs operations/restore`)"
+
+
+def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[str]:
+    """Why this voter sees no majority that can vote; empty if it sees one. ``connected``: the peers connected both ways.
+
+    An unreachable peer is assumed to be intact, because it may have been repaired since its last report.
+    """
+    membership, own = consensus.membership, consensus.node_id
+    if not membership.is_voter(own):
+        return []
+    voters = sorted(membership.all_voters)
+    unreachable = [name for name in voters if name != own and name not in connected]
+    known = {**consensus.memory.reports, own: consensus.report_to(own)}
+    reports = [known[name] for name in voters if name in known and name not in unreachable]
+    if consensus.is_blank and not any(report.term or report.last_index for report in reports):
+        awaited = [name for name in unreachable if consensus.damaged or name in consensus.awaited_founders]
+        if awaited:
+            return [f"the first election needs every node in cluster.nodes; start or reconnect {', '.join(awaited)}"]
+        if consensus.damaged or consensus.awaited_founders:
+            return []
+    damaged = [report.sender for report in reports if report.damaged]
+    if membership.has_quorum([name for name in voters if name not in unreachable and name not in damaged]):
+        return []
+    problems = [f"{', '.join(unreachable)} cannot be reached"] if unreachable else []
+    problems += [f"{', '.join(damaged)} lost data and cannot vote until repaired"] if damaged else []
+    cause = f"no majority of the {len(voters)} voters is available: {'; '.join(problems)}"
+    # Stale copies regain their vote without a repair once every voter is present (``raft/restored_cluster.py``).
+    only_stale_copies = all(report.copied for report in reports if report.damaged)
+    if not only_stale_copies and not membership.has_quorum([name for name in voters if name not in damaged]):
+        return [f"{cause}. Too few intact nodes are left for a repair, so waiting will not help: {_NEW_CLUSTER}"]
+    if not unreachable:
+        return []
+    return [f"{cause}. Start or reconnect {', '.join(unreachable)}; if a majority is lost permanently, {_NEW_CLUSTER}"]
