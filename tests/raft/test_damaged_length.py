@@ -18,9 +18,11 @@ class Listener:
     def __init__(self, nursery: trio.Nursery) -> None:
         self.received: list[Message] = []
         self.limits = PeerLimits()
+        self.partial_from: list[str] = []
         self.inbound = InboundPeers(
-            "b", CLUSTER, limits=self.limits, counters={"a": PeerCounters()}, receive=self.receive, heard=lambda _: None
-        )
+            "b", CLUSTER, limits=self.limits, counters={"a": PeerCounters()}, receive=self.receive, heard=lambda _: None,
+            receiving=self.partial_from.append,
+        )  # fmt: skip
         self.nursery = nursery
 
     def receive(self, _sender: str, message: Message) -> None:
@@ -70,3 +72,4 @@ async def test_a_long_frame_on_a_slow_link_arrives(autojump_clock: trio.testing.
         await far.send_all(bytes(16 << 10))
         await trio.sleep(1)
         assert listener.inbound.is_connected("a")
+    assert listener.partial_from == ["a"] * 60

@@ -1,0 +1,131 @@
+"""A log entry reaches every member whatever its size, and a slow transfer does not depose the leader."""
+
+from __future__ import annotations
+
+import struct
+from pathlib import Path
+
+import pytest
+import trio
+
+from ayder.model.entries import EntryKind, LogEntry
+from ayder.raft.consensus import Role
+from ayder.raft.messages import AppendEntries, Barrier, SnapshotChunk
+from ayder.raft.peers import outbound
+from ayder.raft.peers.frames import ProtocolError
+from ayder.raft.peers.link import PeerLimits, write
+from ayder.raft.peers.wire import FrameReader
+from ayder.raft.progress import Limits
+from tests.raft.group import Group
+from tests.raft.peer_pair import A, memory_pair, wire_bytes
+from tests.raft.test_peer_outbound import Appends, Ear, Speaker
+from tests.support.three_nodes import NAMES, Cluster, name_of, three_nodes, until
+
+MIB = 1 << 20
+LIMIT = 1000
+
+
+def append(*sizes: int, barrier: Barrier | None = None) -> AppendEntries:
+    entries = tuple(LogEntry(index, 1, EntryKind.BLOCK, 0, bytes(size)) for index, size in enumerate(sizes, 1))
+    return AppendEntries(1, A, 0, 0, entries, 0, barrier)
+
+
+@pytest.mark.parametrize("barrier", [None, Barrier(7, 1)])
+@pytest.mark.parametrize("step", [1, 7, 10_000])
+def test_a_single_entry_is_exempt_from_the_frame_limit(barrier: Barrier | None, step: int) -> None:
+    message, reader = append(2 * LIMIT, barrier=barrier), FrameReader(A, max_frame_bytes=LIMIT)
+    data = wire_bytes(message, message)
+    assert [one for at in range(0, len(data), step) for one in reader.receive_data(data[at : at + step])] == [message] * 2
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        wire_bytes(append(LIMIT, LIMIT)),
+        wire_bytes(SnapshotChunk(1, A, 1, 0, 0, bytes(LIMIT))),
+        struct.pack("<I", 100 * MIB) + wire_bytes(append(LIMIT))[4:],
+        struct.pack("<I", 1 << 31),
+    ],
+    ids=["two entries", "another message", "corrupted length", "beyond any entry"],
+)
+def test_other_oversized_frames_are_rejected_before_their_body(data: bytes) -> None:
+    with pytest.raises(ProtocolError, match="are allowed"):
+        FrameReader(A, max_frame_bytes=LIMIT).receive_data(data[:100])
+
+
+def test_the_largest_append_of_several_entries_fits_the_smallest_configurable_frame() -> None:
+    limits = Limits()
+    sizes = [limits.max_append_bytes // limits.max_append_entries] * limits.max_append_entries
+    assert len(wire_bytes(append(*sizes, barrier=Barrier(7, 1)))) <= MIB
+
+
+async def test_the_leader_explains_a_connection_lost_over_an_oversized_entry(
+    nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
+) -> None:
+    ours, theirs = memory_pair()
+    speaker = Speaker(ours, limits=PeerLimits(max_frame_bytes=LIMIT), next_append=Appends(append(2 * LIMIT)))
+    nursery.start_soon(speaker.outbound.run)
+    await Ear(theirs).welcome()
+    await until(lambda: speaker.counters.sent_messages)
+    await theirs.aclose()
+    await until(lambda: speaker.losses)
+    assert "stays behind until it is upgraded" in caplog.text
+
+
+@pytest.mark.parametrize(("sender", "keeps_leading"), [("a", True), ("c", False)])
+def test_bytes_from_the_leader_stand_in_for_the_heartbeats_behind_them(sender: str, keeps_leading: bool) -> None:
+    group = Group("a", "b", "c")
+    group.elect("a")
+    leader, follower = group["a"], group["b"]
+    leader.read_index("read")
+    for _ in range(50):
+        leader.tick()
+        follower.tick()
+        follower.receiving_from(sender)
+        for _, message in follower.take_messages():
+            leader.step(message)
+    assert (leader.role is Role.LEADER, follower.leader_id == "a") == (keeps_leading, keeps_leading)
+    assert all(read.index is None for read in leader.take_reads()), "only an answered heartbeat confirms a read"
+
+
+async def produce(cluster: Cluster, size: int) -> None:
+    """Retries, because copying the entry may stall the shared event loop long enough for an election."""
+    with trio.fail_after(60):
+        while True:
+            leader = await cluster.settle()
+            reply = await leader.call("POST", "/broker/topics/t/produce?partition=0&idempotency_key=1", bytes(size))
+            if reply.status not in (307, 503, 504):
+                assert reply.status == 200, reply
+                return
+
+
+async def test_an_entry_larger_than_every_members_frame_is_replicated_after_a_restart(tmp_path: Path) -> None:
+    async with three_nodes(tmp_path, cluster__max_frame_bytes=64 * MIB, http__max_produce_body_bytes=17 * MIB) as cluster:
+        lagging = name_of(cluster.followers[0])
+        await cluster.stop(lagging)
+        await produce(cluster, 17 * MIB)
+        for name in list(cluster.clients):
+            await cluster.stop(name)
+        del cluster.flags["cluster.max_frame_bytes"], cluster.flags["http.max_produce_body_bytes"]
+        for name in NAMES:
+            await cluster.start(name)
+        await cluster.settle()
+        page = await cluster.clients[lagging].call("GET", "/broker/topics/t/0/records?offset=0&consistency=local", ok=200)
+        assert len(page.body) > 17 * MIB
+
+
+@pytest.mark.soak
+async def test_a_transfer_that_takes_several_election_timeouts_causes_no_election(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def slowly(stream: trio.abc.SendStream, pieces: list[bytes], timeout_s: float) -> int:
+        data = b"".join(pieces)
+        for at in range(0, len(data), 64 << 10):
+            await trio.sleep(0.05 if at else 0)
+            await write(stream, [data[at : at + (64 << 10)]], timeout_s)
+        return len(data)
+
+    monkeypatch.setattr(outbound, "write", slowly)
+    monkeypatch.setattr(outbound, "plain_descriptor", lambda _stream: None)
+    async with three_nodes(raft__election_timeout_ms=1000) as cluster:
+        term = cluster.leader.node.driver.consensus.current_term
+        await cluster.leader.post("/broker/topics/t/produce?timeout_ms=25000", bytes(4 * MIB))
+        assert cluster.leader.node.driver.consensus.current_term == term
