@@ -80,7 +80,9 @@ class HttpConfig:
     max_connections_per_address: int = count(100, "open connections from one address that is not loopback; a /64 of IPv6 is one")
     max_connections_loopback: int = count(1_000, "open connections from this machine")
     max_pipelined_requests: int = count(16, "requests of one connection that may wait for an answer", at_most=10_000)
-    max_produce_body_bytes: int = size(8 * MIB, "largest body of produce and produce-ndjson; beyond it 413", at_most=256 * MIB)
+    max_produce_body_bytes: int = size(
+        8 * MIB, "maximum body size of produce, produce-ndjson, transaction and queue requests; beyond it 413", at_most=256 * MIB
+    )
     max_control_body_bytes: int = size(64 * KIB, "largest body of any other call; beyond it 413", at_least=KIB, at_most=64 * MIB)
     max_bodies_in_flight_bytes: int = size(64 * MIB, "bodies held for all clients together; beyond it 503", at_least=MIB)
     max_answers_in_flight_bytes: int = size(
@@ -125,7 +127,9 @@ class StorageConfig:
     follower_lag_bytes: int = size(
         256 * MIB, "in a cluster, newest log kept for followers that are behind, unless a snapshot is smaller; it replaces more"
     )
-    reserve_bytes: int = size(MIB, "disk space set aside for the work that frees more when the disk is full", at_least=0)
+    reserve_bytes: int = size(
+        MIB, "disk space set aside for the work that frees more when the disk is full; at most half of the free space", at_least=0
+    )
     scrub_interval_hours: float = setting(
         24.0,
         "files that no longer change are read again this often, for damage; 0: never",
@@ -241,7 +245,7 @@ def _twice(values: Iterable[str]) -> str:
 class ClusterConfig:
     """The nodes that keep one log together. Every node is given the same ``nodes``, and its own ``raft.node_id``.
 
-    The first start needs all of them up once; ``/ready`` names those that were not heard. From then on a majority is enough, and
+    The first election needs all of them up; ``/ready`` names those that are missing. From then on a majority is enough, and
     the log says which nodes vote. A node whose disk lost bytes or was replaced gets them from the others, for which a majority
     without it must be up. A node that is added later begins with an empty directory, ``join``, and all present members in
     ``nodes``; then call ``POST /ha/membership/add``.
