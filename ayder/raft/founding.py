@@ -31,7 +31,8 @@ class FoundingNode(ReportingNode):
         Empty once this node has a term, because the node that started that term has waited already. A peer whose release sends no
         reports is not waited for once it has been heard.
         """
-        if not self.is_blank or self.damaged or not self.rollback.run_id:
+        has_founded = self.repair.incarnation > 0 and not self.damaged  # in incarnation 0 a node was never damaged
+        if not (has_founded and self.is_blank and self.rollback.run_id):
             return []
         unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
         return [name for name in self._other_voters if (reports[name].damaged if name in reports else name in unheard)]

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from ayder.raft.messages import AppendEntries, HeartbeatReply, PeerReport
+from ayder.raft.peers.frames import FrameType
 from ayder.raft.peers.handshake import HandshakeReader, Hello, encode_hello
 from ayder.raft.peers.network import PeerNetwork
 from ayder.raft.peers.tls import is_loopback
@@ -178,7 +179,7 @@ async def test_an_oversized_frame_ends_the_connection(nursery: trio.Nursery, cap
     await start(nursery, here, there)
     await until(lambda: there.network.facts().peers[A].connected_to_us)
     async with await raw_peer(there, Hello(CLUSTER, A, B)) as impostor:
-        await impostor.send_all(struct.pack("<I", 16 * MIB))
+        await impostor.send_all(struct.pack("<IIBB", 16 * MIB, 0, FrameType.HEARTBEAT, 1))
         assert await impostor.receive_some() == b""
     assert "a frame of 16777216 bytes" in caplog.text
     await until(lambda: here.network.facts().peers[B].counters.connects == 2)

@@ -169,16 +169,9 @@ class PeerNetwork:
         self.bound: list[Address] = []
         """The addresses of the listener, once ``run`` has started."""
         self._inbound = InboundPeers(
-            node_id,
-            cluster_id,
-            limits=limits,
-            counters=self._counters,
-            receive=receive,
-            heard=self._heard,
-            poller=poller,
-            strange_cluster=strange_cluster,
-            receiving=receiving,
-        )
+            node_id, cluster_id, limits=limits, counters=self._counters, poller=poller,
+            receive=receive, receiving=receiving, heard=self._heard, strange_cluster=strange_cluster,
+        )  # fmt: skip
         self.set_addresses(addresses)
 
     # -- for the node: none of these waits -----------------------------------------------------------------------

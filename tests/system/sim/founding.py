@@ -3,7 +3,7 @@
 ``World`` selects the majority that must recover from the nodes that do not consider themselves damaged, so it accepts a node that
 is wrongly marked as damaged. This oracle counts only the disks that the run really wiped. Once faults stop:
 
-* if the cluster ever had a leader, any majority with intact disks commits a new entry within the bound, with all other nodes down;
+* if the cluster ever had a leader, any majority with intact disks commits a new entry within the bound, even on its own;
 * otherwise, all founders together do.
 
 Search with ``python -m tests.system.sim --founding --seed N --minutes M``.
