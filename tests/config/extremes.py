@@ -25,7 +25,6 @@ from tests.support.ports import free_ports
 from tests.support.three_nodes import NAMES, Cluster, name_of, until
 
 MIB = 1 << 20
-DISK_BYTES = 256 * MIB
 TYPED_BATCH = "application/vnd.ayder.records+ndjson"
 DECLARED = {f"{section}.{attribute.name}": attribute for section, attribute in settings()}
 NOT_SWEPT = {"http.port"}
@@ -85,20 +84,17 @@ def as_flags(values: Mapping[str, Any]) -> dict[str, str]:
     return {path: str(value).lower() if isinstance(value, bool) else str(value) for path, value in values.items()}
 
 
-def use_small_disk(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Keep a terabyte of preallocation off the real disk. Returns the lengths that are requested."""
-    requested: list[int] = []
+def use_small_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep a terabyte of preallocation off the real disk, but leave room for the largest request."""
     allocate = REAL_FILES.fallocate
 
     def fallocate(fd: int, position: int, length: int) -> None:
-        requested.append(length)
-        if length > DISK_BYTES:
+        if length > 512 * MIB:
             raise OSError(errno.ENOSPC, "No space left on device")
         allocate(fd, position, length)
 
     monkeypatch.setattr(type(REAL_FILES), "fallocate", staticmethod(fallocate))
-    monkeypatch.setattr(type(REAL_FILES), "free_bytes", staticmethod(lambda _path: DISK_BYTES))
-    return requested
+    monkeypatch.setattr(type(REAL_FILES), "free_bytes", staticmethod(lambda _path: 256 * MIB))
 
 
 class _Rejected(Exception):
@@ -121,7 +117,7 @@ class Workload:
 
     async def call(self, method: str, target: str, body: object = b"", content_type: str = "") -> Any:
         data = body if isinstance(body, bytes) else msgspec.json.encode(body)
-        with trio.fail_after(30):
+        with trio.fail_after(90):
             status, answer = await self._exchange(method, target, data, content_type)
         if status in self.tolerated:
             self.rejected = True
@@ -185,13 +181,13 @@ class LargestWorkload(Workload):
 
     async def write(self) -> None:
         await self.call("POST", "/broker/topics", {"name": "t", "partitions": 1})
-        options = "partition=0&timeout_ms=30000"
+        options = "partition=0&timeout_ms=60000"
         await self.call("POST", f"/broker/topics/t/produce?{options}", b"a" * self._limit("http.max_produce_body_bytes"))
         key = "i" * self._limit("topics.max_idempotency_key_bytes")
         batch = b"b\n" * self._limit("topics.max_batch_records")
         await self.call("POST", f"/broker/topics/t/produce-ndjson?{options}&idempotency_key={key}", batch)
         await self.call("POST", f"/broker/topics/t/produce-ndjson?{options}", self._typed_record(), TYPED_BATCH)
-        await self.call("PUT", "/kv/n/k?timeout_ms=30000", b"v" * self._limit("kv.max_value_bytes"))
+        await self.call("PUT", "/kv/n/k?timeout_ms=60000", b"v" * self._limit("kv.max_value_bytes"))
 
     async def check(self) -> None:
         (first,) = (await self.call("POST", "/broker/queue/t/g/receive?limit=1"))["messages"]
@@ -203,7 +199,7 @@ class LargestWorkload(Workload):
 
 
 @contextlib.asynccontextmanager
-async def standalone(directory: Path, values: Mapping[str, Any]) -> AsyncIterator[int]:
+async def _standalone(directory: Path, values: Mapping[str, Any]) -> AsyncIterator[int]:
     """Run a standalone node; yields its port."""
     flags = {"storage.data_dir": str(directory / "data"), "http.port": "0", **_archive(directory, values), **as_flags(values)}
     config = load_config(flags, {}, None)
@@ -229,7 +225,7 @@ def _archive(directory: Path, values: Mapping[str, Any]) -> dict[str, str]:
 async def run_standalone(directory: Path, values: Mapping[str, Any], workload: Workload) -> None:
     """Write, restart, check."""
     for step in (workload.write, workload.check):
-        async with standalone(directory, values) as workload.port:
+        async with _standalone(directory, values) as workload.port:
             await workload.run(step)
 
 

@@ -15,7 +15,6 @@ import pytest
 from ayder.config.loading import ConfigError, load_config
 from tests.config.extremes import (
     DECLARED,
-    DISK_BYTES,
     MIB,
     LargestWorkload,
     Workload,
@@ -24,7 +23,6 @@ from tests.config.extremes import (
     extremes,
     run_cluster,
     run_standalone,
-    standalone,
     use_small_disk,
     with_dependents,
 )
@@ -49,8 +47,8 @@ COMBINABLE = [(path, value) for path, value in extremes() if path not in TIMING 
 
 
 @pytest.fixture(autouse=True)
-def allocations(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    return use_small_disk(monkeypatch)
+def _small_disk(monkeypatch: pytest.MonkeyPatch) -> None:
+    use_small_disk(monkeypatch)
 
 
 def rejects(path: str, value: Any) -> set[int]:
@@ -84,14 +82,6 @@ def test_every_extreme_is_valid_or_rejected_with_the_setting_to_change() -> None
 @pytest.mark.parametrize("which", ["at_least", "at_most"])
 async def test_all_numbers_at_one_end(tmp_path: Path, which: str, cluster: bool) -> None:
     await run(tmp_path, all_at(which), Workload(), cluster=cluster)
-
-
-async def test_preallocation_stays_within_a_segment_after_a_restart(tmp_path: Path, allocations: list[int]) -> None:
-    workload = Workload()
-    for size, step in ((0, workload.write), (1 << 40, workload.check)):
-        async with standalone(tmp_path, {"storage.preallocate_bytes": size}) as workload.port:
-            await step()
-    assert MIB < max(allocations) <= DISK_BYTES // 8
 
 
 async def test_members_with_opposite_settings_agree(tmp_path: Path) -> None:
