@@ -37,6 +37,8 @@ __all__ = ["SegmentChanges"]
 
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
+_SMALL_RESERVE_BYTES = 1 << 20
+"""A reserve beyond this size takes at most half of the free disk space."""
 
 
 class SegmentChanges:
@@ -259,7 +261,10 @@ class SegmentChanges:
         except OSError:
             return  # there is no room for a name
         try:
-            for size in (self._reserve_bytes, self._reserve_bytes // 2, self._reserve_bytes // 4):
+            wanted = self._reserve_bytes
+            if wanted > _SMALL_RESERVE_BYTES:  # a reserve that does not fit would make an empty disk count as full
+                wanted = min(wanted, max(_SMALL_RESERVE_BYTES, (self._files.free_bytes(self._directory) + self._reserved) // 2))
+            for size in (wanted, wanted // 2, wanted // 4):
                 if size <= self._reserved:
                     break
                 try:
