@@ -80,7 +80,8 @@ def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], d
                 is_comma = False  # what programs write; where the sign is a comma, spreadsheets choose another delimiter
             if is_point or is_comma:
                 kind = "either" if is_point and is_comma else "point" if is_point else "comma"
-                first.setdefault(kind, f"line {line}: {name!r} is {cell}")
+                if kind not in first:
+                    first[kind] = f"line {line}: {name!r} is {cell}"
     if "point" in first and ("comma" not in first or delimiter == ","):
         return "point"
     if "comma" in first and "point" not in first:

@@ -6,6 +6,7 @@ Owns: delimiters, the header, which cells are numbers. Must not know: where the 
 The first row names the fields. A cell that is a number becomes one, an empty one ``null``, any other a text. In a column with
 codes such as ``007`` or ``A12`` whole numbers are codes too, and stay text: otherwise only some would be equal to those of a JSON
 source. A column with nothing but true and false has booleans. A row that does not fit the header is refused.
+The file is read twice, first to check it and to find the column types, so only a few rows are in memory at a time.
 Source: RFC 4180; semicolons, tabs and the line ``sep=;`` are what Excel writes where the decimal sign is a comma.
 """
 
@@ -14,14 +15,17 @@ from __future__ import annotations
 import csv
 import io
 import re
+import sys
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Any, Final
 
 import msgspec
 
 from ayder.model.csv_numbers import Decimals, number_reader
 from ayder.model.saved_text import decode_text
+from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["csv_objects", "delimiter_of"]
 
@@ -36,6 +40,11 @@ _SEPARATOR_LINE: Final = re.compile(r"sep=(.)\r?\n", re.IGNORECASE)
 _LOOKED_AT_CHARACTERS: Final = 1 << 16
 _LOOKED_AT_LINES: Final = 10
 """To find the delimiter."""
+_MAX_COLUMNS: Final = 100_000
+_BLOCK_CHARACTERS: Final = 16 << 10
+_MAX_CELL_CHARACTERS: Final = 1 << 20
+"""Including quotes and leading spaces. The ``csv`` module has a lower limit for the content of a cell."""
+_CELLS_AT_ONCE: Final = 1024
 _CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
 _BOOLEANS: Final = {"true": True, "false": False, "": None}
 """Excel writes TRUE, Python True."""
@@ -44,27 +53,35 @@ _encode: Final = msgspec.json.Encoder().encode
 
 def delimiter_of(lines: Sequence[bytes]) -> str | None:
     """The delimiter of lines that look like rows of one CSV file: there are several, and each has it as often as the others."""
+    if any(len(line) > _LOOKED_AT_CHARACTERS for line in lines):
+        return None
     texts = [_QUOTED.sub(_CELL, line.decode("utf-8", "replace")).strip() for line in lines]
     if len(texts) < 2 or any(text.startswith(("{", "[")) or "\n" in text for text in texts):
         return None
     return next((one for one in _DELIMITERS if texts[0].count(one) and len({text.count(one) for text in texts}) == 1), None)
 
 
-def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None) -> Iterator[bytes]:
+def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED) -> Iterator[bytes]:
     """The rows behind the header as JSON objects, at most ``max_rows`` of them. ``decimals`` says how numbers are written.
 
-    Raises ``ValueError`` with a sentence that says what is wrong, and in which line.
+    Raises ``ValueError``, before it returns the iterator, with a sentence that says what is wrong and in which line.
     """
     text = decode_text(data)
+    meter.allocate(sys.getsizeof(text))
     given = _SEPARATOR_LINE.match(text)
     if given is not None:
         text = text[given.end() :]
     delimiter = given[1] if given is not None else _delimiter(text)
-    names, rows = _table(text, delimiter, max_rows, 0 if given is None else 1)
-    number = number_reader(rows, names, delimiter, decimals)
-    columns = [(name, _cell_reader([row[at] for _, row in rows], number)) for at, name in enumerate(names)]
-    for _, row in rows:
-        yield _encode({name: read(cell) for (name, read), cell in zip(columns, row, strict=False)})
+    lines_before = 0 if given is None else 1
+    names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    columns = _ColumnTypes(len(names))
+    observed = columns.observe(rows)
+    number = number_reader(observed, names, delimiter, decimals)
+    for _ in observed:  # ``number_reader`` reads no rows when ``decimals`` is given
+        pass
+    readers = list(zip(names, columns.readers(number), strict=True))
+    _, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
 
 
 def _delimiter(text: str) -> str:
@@ -77,25 +94,79 @@ def _delimiter(text: str) -> str:
     return max(even or found, key=lines[0].count)
 
 
-def _table(text: str, delimiter: str, max_rows: int, lines_before: int) -> tuple[list[str], list[tuple[int, list[str]]]]:
-    """The names of the header, and the rows behind it, each with the number of its last line."""
-    reader = csv.reader(io.StringIO(text, newline=""), delimiter=delimiter, skipinitialspace=True, strict=True)
-    names, rows = list[str](), list[tuple[int, list[str]]]()
-    try:
-        for row in reader:
-            cells = [cell.strip(_BLANKS) for cell in row]
-            if not any(map(str.strip, cells)):
-                continue
-            if not names:
-                names = _header(cells)
-                continue
-            if len(rows) == max_rows:
-                break
-            _demand_fit(names, cells)
-            rows.append((reader.line_num + lines_before, cells))
-    except (csv.Error, ValueError) as error:
-        raise ValueError(f"line {reader.line_num + lines_before}: {error}") from None
-    return names, rows
+class _Rows:
+    """Iterates over the rows that are not blank.
+
+    ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
+    delimiter. Inside quotes the reader just continues with the next piece. Outside quotes it returns a partial row.
+    """
+
+    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
+        self._meter = meter
+        self._line_shift = lines_before
+        self._is_partial = False
+        lines = chain.from_iterable(self._blocks(text, delimiter))
+        self._reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
+
+    @property
+    def line(self) -> int:
+        """The number of the line read last."""
+        return self._reader.line_num + self._line_shift
+
+    def _blocks(self, text: str, delimiter: str) -> Iterator[list[str]]:
+        boundary = re.compile(rf"\r\n?|\n|({re.escape(delimiter)})(?=[^\r\n])")
+        start = 0
+        while start < len(text):
+            after = start + _BLOCK_CHARACTERS
+            found = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
+            end = min(len(text), after + _MAX_CELL_CHARACTERS) if found is None else found.end()
+            lines = io.StringIO(text[start:end], newline="").readlines()
+            self._meter.spend(len(lines) // 4)
+            if end == len(text) or (found is not None and found[1] is None):
+                yield lines
+            else:
+                yield lines[:-1]
+                self._is_partial = True
+                yield lines[-1:]
+                if found is None:
+                    raise ValueError(f"a cell is longer than {_MAX_CELL_CHARACTERS} characters")
+                self._is_partial = False
+                self._line_shift -= 1
+            start = end
+
+    def __iter__(self) -> Iterator[list[str]]:
+        cells = list[str]()
+        for piece in filter(None, self._reader):
+            self._meter.spend(2 + len(piece))
+            cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
+            if len(cells) > _MAX_COLUMNS:
+                raise ValueError(
+                    f"it has more than {_MAX_COLUMNS} columns; curl -d removes the line feeds, --data-binary @FILE keeps them"
+                )
+            if not self._is_partial:
+                if any(map(str.strip, cells)):
+                    yield cells
+                cells = []
+
+
+def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[tuple[int, list[str]]]]:
+    """The column names, and the rows after them, each with the number of its last line."""
+
+    def checked() -> Iterator[tuple[int, list[str]]]:
+        names = list[str]()
+        try:
+            for row in islice(source, min(max_rows + 1, sys.maxsize)):
+                if names:
+                    _demand_fit(names, row)
+                    yield source.line, row
+                else:
+                    names = _header(row)
+                    yield source.line, names
+        except (csv.Error, ValueError) as error:
+            raise ValueError(f"line {source.line}: {error}") from None
+
+    rows = checked()
+    return next(rows, (0, []))[1], rows
 
 
 def _header(row: list[str]) -> list[str]:
@@ -104,7 +175,7 @@ def _header(row: list[str]) -> list[str]:
         names.pop()
     if "" in names:
         raise ValueError(f"column {names.index('') + 1} has no name; the first line must name every column")
-    twice = next((name for name in names if names.count(name) > 1), None)
+    twice = next((name for name, count in Counter(names).items() if count > 1), None)
     if twice is not None:
         raise ValueError(f"two columns are named {twice!r}")
     return names
@@ -120,15 +191,38 @@ def _demand_fit(names: list[str], row: list[str]) -> None:
     raise ValueError(f"it has {len(row)} values, and the first line names {len(names)} columns")
 
 
-def _cell_reader(cells: Sequence[str], number: Callable[[str], str | None]) -> Callable[[str], Any]:
-    """A function that gives the value of a cell in the column that has these."""
-    if any(cells) and all(cell.lower() in _BOOLEANS for cell in cells):
-        return lambda cell: _BOOLEANS[cell.lower()]
+class _ColumnTypes:
+    """Finds the columns that hold only booleans, and those that hold codes."""
 
-    def read(cell: str) -> Any:
-        if not cell:
-            return None
-        found = number(cell)
-        return cell if found is None else msgspec.Raw(found.encode())
+    def __init__(self, count: int) -> None:
+        self._is_boolean = [True] * count
+        """An empty column counts as boolean: its cells are ``null`` either way."""
+        self._has_codes = [False] * count
 
-    return (lambda cell: cell if cell.isdecimal() else read(cell)) if any(map(_CODE.fullmatch, cells)) else read
+    def observe(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, list[str]]]:
+        """Pass the rows through, and examine them on the way."""
+        count = len(self._has_codes)
+        while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(count, 1))):
+            for at, column in zip(range(count), zip(*(row for _, row in block), strict=False), strict=False):
+                cells = set(column)
+                self._is_boolean[at] = self._is_boolean[at] and all(cell.lower() in _BOOLEANS for cell in cells)
+                self._has_codes[at] = self._has_codes[at] or any(_CODE.fullmatch(cell) for cell in cells)
+            yield from block
+
+    def readers(self, number: Callable[[str], str | None]) -> list[Callable[[str], Any]]:
+        """For each column, a function that returns the value of a cell."""
+
+        def boolean(cell: str) -> Any:
+            return _BOOLEANS[cell.lower()]
+
+        def plain(cell: str) -> Any:
+            if not cell:
+                return None
+            found = number(cell)
+            return cell if found is None else msgspec.Raw(found.encode())
+
+        def code(cell: str) -> Any:
+            return cell if cell.isdecimal() else plain(cell)
+
+        kinds = zip(self._is_boolean, self._has_codes, strict=True)
+        return [boolean if is_boolean else code if has_codes else plain for is_boolean, has_codes in kinds]

@@ -42,8 +42,9 @@ _ESCAPE: Final = re.compile(rb"\\(?:u([0-9a-fA-F]{4})|.)", re.DOTALL)
 _MAX_SEARCHED_BYTES: Final = 64 << 10
 """Halves of characters and ``NaN`` are looked for up to here: a search through more would hold the event loop."""
 _REPLACEMENT: Final = rb"\ufffd"
-_NOT_FINITE: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"|(-?(?:NaN|Infinity))\b', re.DOTALL)
-"""A text, or a number that JSON does not have and Python writes."""
+_NOT_FINITE: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|(-?(?:NaN|Infinity))\b', re.DOTALL)
+"""A string, or a non-finite number as Python writes it. An unterminated string matches too: otherwise the search would start
+again at each of its escaped quotes, which takes quadratic time."""
 
 
 def as_utf8(data: bytes) -> bytes:
@@ -59,7 +60,7 @@ def as_utf8(data: bytes) -> bytes:
         return decode_text(data).encode()
     if b"\0" in data[:4]:
         for beginning, encoding in _UTF16:
-            if beginning.match(data):
+            if beginning.match(data, 0, _MAX_SEARCHED_BYTES):
                 return data.decode(encoding).encode()
     return data
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import csv
 import io
 import json
+import random
 from typing import Any
 
 import pytest
 
+from ayder.model import csv_text
 from ayder.model.csv_text import csv_objects, delimiter_of
 
 ROWS = [b'{"name":"Ann","amount":12.50}', b'{"name":"Bob","amount":7}']
@@ -91,3 +93,29 @@ def test_which_lines_look_like_csv() -> None:
     assert delimiter_of([b"a;b;c", b"1,5;2;3"]) == ";"
     for lines in ([b"a,b"], [b"a,b", b"a"], [b'{"a":1,"b":2}', b'{"a":1,"b":2}'], [b"hello", b"world"], []):
         assert delimiter_of(lines) is None
+
+
+def test_long_lines_are_read_in_pieces_with_the_same_result(monkeypatch: pytest.MonkeyPatch) -> None:
+    def outcome(data: bytes) -> list[bytes] | str:
+        try:
+            return list(csv_objects(data, 10))
+        except ValueError as error:
+            return str(error)
+
+    chance = random.Random(5)
+    cells = ["", "1", " a", '"x,y"', '"x,\r\n,""y"', '","', "TRUE", '"a"b']
+    for _ in range(300):
+        rows = [",".join(chance.choices(cells, [9] * 7 + [1], k=chance.choice([3] * 9 + [0, 4]))) for _ in range(4)]
+        data = chance.choice(["\n", "\r\n", "\r"]).join(["a,b,c", *rows]).encode()
+        whole = outcome(data)
+        with monkeypatch.context() as patched:
+            patched.setattr(csv_text, "_BLOCK_CHARACTERS", chance.randrange(1, 8))
+            assert outcome(data) == whole, data
+
+
+def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
+    header = b",".join(b"c%d" % number for number in range(100_000))
+    with pytest.raises(ValueError, match="two columns are named 'c99999'"):
+        csv_objects(header.removeprefix(b"c0,") + b",c99999", 10)
+    with pytest.raises(ValueError, match="line 1: it has more than 100000 columns"):
+        csv_objects(header + b",x", 10)

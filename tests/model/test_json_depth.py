@@ -7,6 +7,7 @@ import json
 import msgspec
 import pytest
 
+from ayder.model import json_depth
 from ayder.model.json_depth import MAX_JSON_DEPTH, nests_too_deeply
 
 
@@ -40,3 +41,12 @@ def test_the_limit_is_one_number_and_parsers_reach_it(pair: tuple[bytes, bytes])
 )
 def test_only_levels_count(text: bytes, too_deep: bool) -> None:
     assert nests_too_deeply(text) is too_deep
+
+
+@pytest.mark.parametrize("slice_bytes", [1, 2, 3, 7])
+def test_slices_may_end_inside_strings_and_escapes(slice_bytes: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(json_depth, "_SLICE_BYTES", slice_bytes)
+    strings = rb'"[\"[[\\","\\\"]]]","",'
+    text = b"[" + strings + b"[" * (MAX_JSON_DEPTH - 1) + strings + b"1" + b"]" * MAX_JSON_DEPTH
+    assert not nests_too_deeply(text)
+    assert nests_too_deeply(text.replace(b"1", b"[]"))

@@ -97,3 +97,9 @@ def test_only_so_much_is_searched() -> None:
     """A search through a megabyte of escapes would hold the event loop."""
     long = b'"' + b"\\u0041" * 20_000 + b'\\ud83d"'
     assert whole_characters(long) is long
+
+
+def test_an_unterminated_string_is_scanned_once() -> None:
+    """Starting again at each escaped quote takes quadratic time, and finds a number inside the string."""
+    text = b'"' + rb"\"" * 1000 + b" NaN"
+    assert readable(text) is text
