@@ -11,10 +11,12 @@ refused; no more than ``limit`` + 1 bytes are ever unpacked. Source: RFC 9110 se
 
 from __future__ import annotations
 
+import io
 import zlib
 from typing import Any, Final
 
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["CODINGS", "MAX_SMALL_BYTES", "coding_of", "unpack", "unpack_small"]
 
@@ -23,8 +25,9 @@ MAX_SMALL_BYTES: Final = 32 << 10
 """Of what ``unpack_small`` takes, and of what it gives: a tenth of a millisecond."""
 _MAX_MEMBERS: Final = 10_000
 """Of a gzip body: each costs some microseconds, even an empty one."""
-_PIECE_BYTES: Final = 64 << 10
-"""zlib copies what follows the end of a member, so it gets pieces."""
+_PIECE_BYTES: Final = 16 << 10
+"""zlib copies the input that it has not consumed, so it gets pieces."""
+_OUTPUT_STEP_BYTES: Final = 256 << 10
 _GZIP, _ZLIB, _BARE = 16 + zlib.MAX_WBITS, zlib.MAX_WBITS, -zlib.MAX_WBITS
 _NAMES: Final = {b"gzip": "gzip", b"x-gzip": "gzip", b"deflate": "deflate"}
 
@@ -58,29 +61,38 @@ def unpack_small(coding: str, body: bytes) -> bytes | None:
     return content if machine.eof and not machine.unused_data else None
 
 
-def unpack(coding: str, body: bytes, limit: int) -> bytes:
-    """Unpack a whole body. Raises ``AyderError``: payload_too_large, invalid_request for anything but one whole stream."""
+def unpack(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERED) -> bytes:
+    """Decompress a whole body. The result replaces the body, so ``meter`` is told only of the bytes by which it is larger.
+
+    Raises ``AyderError``: payload_too_large, invalid_request for anything but one whole stream.
+    """
     machine, members = _machine(coding, body), 1
-    unpacked, size, position = [], 0, 0
-    while position < len(body):
+    unpacked, position, counted = io.BytesIO(), 0, len(body)
+    has_output = False
+    while position < len(body) or has_output:
         if machine.eof:
             members += 1
             if coding != "gzip" or members > _MAX_MEMBERS:
                 raise _broken(coding, "bytes follow its end" if coding != "gzip" else f"it has more than {_MAX_MEMBERS} members")
             machine = _machine(coding, body)
         piece = body[position : position + _PIECE_BYTES]
+        step = min(_OUTPUT_STEP_BYTES, limit + 1 - unpacked.tell())
         try:
-            content = machine.decompress(piece, limit + 1 - size)
+            content = machine.decompress(piece, step)
         except zlib.error as error:
             raise _broken(coding, str(error) if members == 1 else f"what follows its end is no other member ({error})") from None
-        size += len(content)
+        size = unpacked.tell() + len(content)
         if size > limit:
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, f"the body is larger than {limit} bytes when it is unpacked")
-        unpacked.append(content)
-        position += len(piece) - len(machine.unused_data)
+        meter.allocate(max(0, size - counted))
+        meter.spend(10 + len(content) // 256)
+        counted = max(counted, size)
+        unpacked.write(content)
+        position += len(piece) - len(machine.unused_data if machine.eof else machine.unconsumed_tail)
+        has_output = len(content) == step and not machine.eof
     if not machine.eof:
         raise _broken(coding, "its end is missing")
-    return b"".join(unpacked)
+    return unpacked.getvalue()
 
 
 def _machine(coding: str, body: bytes) -> Any:

@@ -6,14 +6,14 @@ After 4xx, 503 and 507 the operation did not happen and never will; after 504 an
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 
 from ayder.http.messages import Response
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 
-__all__ = ["STATUS", "error_response"]
+__all__ = ["STATUS", "abbreviated", "error_response"]
 
 STATUS: Final[dict[ErrorCode, int]] = {
     ErrorCode.INVALID_REQUEST: 400,
@@ -77,6 +77,24 @@ for _code, _status in STATUS.items():
 
 _RATE_HEADERS: Final = tuple((f"rate_{name}", b"x-ratelimit-" + name.encode()) for name in ("limit", "remaining", "reset"))
 _encode = msgspec.json.Encoder().encode
+_MAX_TEXT_CHARACTERS: Final = 4096
+
+
+def abbreviated(text: str) -> str:
+    """Shorten a text that may echo input of any size. The middle is removed, since advice tends to come at the end."""
+    if len(text) <= _MAX_TEXT_CHARACTERS:
+        return text
+    kept = _MAX_TEXT_CHARACTERS // 4
+    return f"{text[:kept]}[{len(text) - 2 * kept} characters omitted]{text[-kept:]}"
+
+
+def _bounded(value: Any) -> Any:
+    """A JSON value with all of its strings abbreviated. Lists stay complete, because programs act on their elements."""
+    if isinstance(value, str):
+        return abbreviated(value)
+    if isinstance(value, dict):
+        return {name: _bounded(one) for name, one in value.items()}
+    return [_bounded(one) for one in value] if isinstance(value, list | tuple) else value
 
 
 def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:
@@ -93,4 +111,4 @@ def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:
         headers.append((b"allow", ", ".join(error.facts.get("allow", ())).encode()))
     elif status == 415 and "codings" in error.facts:  # RFC 9110 section 12.5.3
         headers.append((b"accept-encoding", ", ".join(error.facts["codings"]).encode()))
-    return Response(status, _encode(body), headers=tuple(headers), error=error)
+    return Response(status, _encode(_bounded(body)), headers=tuple(headers), error=error)

@@ -1,26 +1,124 @@
-"""Runs what takes long to parse or to encode in a worker thread, so that the event loop serves others meanwhile.
+"""Runs slow parsing and encoding in worker threads, so that the event loop keeps serving other requests.
 
-Such work is done one at a time: it keeps the interpreter busy, so that several threads would not be faster, and the event loop
-would wait for each of them. For the same reason the work calls the ``pause`` that it gets every millisecond or so.
+This work holds the GIL, so more threads would not finish it sooner and the event loop would wait for each of them. Each kind of
+work therefore gets one thread, which pauses regularly. A thread cannot be interrupted inside a C function, so parsers also keep
+each such call short.
+
+Work that needs the node's state stays on the event loop. It is written as a generator of steps, with other tasks in between.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Final, TypeVar
 
 import trio
 
-__all__ = ["run_long"]
+from ayder.http.messages import ReservedMemory
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["Threads", "parse_if_quick", "parse_in_thread", "run_first_steps", "run_long", "run_steps"]
 
 T = TypeVar("T")
 
 _PAUSE_S: Final = 0.001
-_one_at_a_time: Final = trio.CapacityLimiter(1)
+_CPU_BETWEEN_PAUSES_S: Final = 0.003
+_CLOCK_CHECK_US: Final = 500
+_MAX_INLINE_US: Final = 15_000
+_STEPS_AT_ONCE_US: Final = 2_500
+_RESERVATION_STEP_BYTES: Final = 64 << 10
+
+
+class Threads:
+    """The thread limit for each kind of work. They are separate so that quick work does not queue up behind slow work."""
+
+    ENCODING = trio.CapacityLimiter(1)
+    PARSING = trio.CapacityLimiter(1)
+    CSV = trio.CapacityLimiter(1)
+    DECOMPRESSION = trio.CapacityLimiter(2)  # zlib releases the GIL
 
 
 async def run_long(work: Callable[[Callable[[], None]], T]) -> T:
-    """The result of ``work(pause)``. Raises what it raises."""
-    return await trio.to_thread.run_sync(work, partial(time.sleep, _PAUSE_S), limiter=_one_at_a_time)
+    """Return ``work(pause)``, computed in a thread. ``work`` should call ``pause`` about once a millisecond."""
+    return await trio.to_thread.run_sync(work, partial(time.sleep, _PAUSE_S), limiter=Threads.ENCODING)
+
+
+def run_first_steps(steps: Iterator[int]) -> bool:
+    """Advance a generator for a few milliseconds, and return whether it has finished.
+
+    Each step yields an estimate of the CPU time it took, in microseconds.
+    """
+    spent_us = 0
+    for step_us in steps:
+        spent_us += step_us
+        if spent_us > _STEPS_AT_ONCE_US:
+            return False
+    return True
+
+
+async def run_steps(steps: Iterator[int]) -> None:
+    """Run a generator of steps to its end, letting other tasks run every few milliseconds."""
+    while not run_first_steps(steps):
+        await trio.lowlevel.checkpoint()
+
+
+class _TooSlow(Exception):
+    """The parser has used up the time it may spend on the event loop."""
+
+
+class _InlineMeter(WorkMeter):
+    __slots__ = ("_spent_us",)
+
+    def __init__(self) -> None:
+        self._spent_us = 0
+
+    def spend(self, microseconds: int) -> None:
+        self._spent_us += microseconds
+        if self._spent_us > _MAX_INLINE_US:
+            raise _TooSlow
+
+
+def parse_if_quick(parse: Callable[[WorkMeter], T]) -> T | None:
+    """Run ``parse`` on the event loop. Return ``None`` if it takes too long; the caller then starts over in a thread."""
+    try:
+        return parse(_InlineMeter())
+    except _TooSlow:
+        return None
+
+
+class _ThreadMeter(WorkMeter):
+    __slots__ = ("_next_pause", "_reservation", "_unchecked_us", "_unreserved")
+
+    def __init__(self, reservation: ReservedMemory | None) -> None:
+        self._reservation = reservation
+        self._unreserved = 0
+        self._unchecked_us = 0
+        self._next_pause = time.thread_time() + _CPU_BETWEEN_PAUSES_S
+
+    def spend(self, microseconds: int) -> None:
+        self._unchecked_us += microseconds
+        if self._unchecked_us < _CLOCK_CHECK_US:
+            return
+        self._unchecked_us = 0
+        trio.from_thread.check_cancelled()
+        if time.thread_time() >= self._next_pause:
+            time.sleep(_PAUSE_S)
+            self._next_pause = time.thread_time() + _CPU_BETWEEN_PAUSES_S
+
+    def allocate(self, size: int) -> None:
+        self._unreserved += size
+        if self._unreserved >= _RESERVATION_STEP_BYTES and self._reservation is not None:
+            self._reservation.grow(self._unreserved)
+            self._unreserved = 0
+
+
+async def parse_in_thread(
+    parse: Callable[[WorkMeter], T], reservation: ReservedMemory | None, threads: trio.CapacityLimiter = Threads.PARSING
+) -> T:
+    """Run ``parse`` in a thread, adding the memory it reports to ``reservation``. Cancellation stops it at its next report.
+
+    Raises what ``parse`` raises, and ``AyderError`` (overloaded) when the memory budget is used up.
+    """
+    return await trio.to_thread.run_sync(lambda: parse(_ThreadMeter(reservation)), limiter=threads)

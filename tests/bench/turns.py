@@ -5,6 +5,9 @@ that neighbours on the machine cannot lengthen: the processor time of the loop i
 far as the loop stood still for them (they held the interpreter, or did what it waited for). Collections of the oldest generation
 are recorded with their processor time too. From SIGUSR2 to the next one; the second one has ``FILE`` written, JSON.
 
+A thread that holds the GIL while the loop is idle delays the loop's wake-up instead. That delay is recorded as a turn of its own.
+With ``BENCH_TURNS=wake`` the loop wakes every 2 ms while recording, so that no such delay is missed.
+
 How: a Trio instrument reads the scheduler's statistics of each thread (``/proc/self/task/*/schedstat``) at each turn, about
 0.1 ms. ``python -m tests.bench.stalls --turns`` starts nodes so. Meaningless when: rates are high, for that reason; on anything
 but Linux.
@@ -31,6 +34,7 @@ __all__ = ["Turns", "line"]
 
 _TASKS = Path("/proc/self/task")
 _LOOK_FOR_THREADS_EVERY = 100
+_MIN_DELAY_NS = 2_000_000
 
 
 class Turns(trio.abc.Instrument):
@@ -43,6 +47,7 @@ class Turns(trio.abc.Instrument):
         self._others: dict[str, int] = {}
         self._looks = 0
         self._began: tuple[int, int, int, int] | None = None
+        self._wait: tuple[float, tuple[int, int, int, int]] | None = None
         self._collection_began = 0
         self.turns: list[tuple[float, float]] = []
         """Milliseconds: of the loop; of the loop and of those it stood still for."""
@@ -61,13 +66,27 @@ class Turns(trio.abc.Instrument):
     def before_io_wait(self, timeout: float) -> None:
         """A turn ends."""
         if self._on and self._began is not None:
-            wall, loop, queued, others = (now - then for now, then in zip(self._look(), self._began, strict=True))
-            stood_still = max(0, wall - loop - queued)
-            self.turns.append((loop / 1e6, (loop + min(others, stood_still)) / 1e6))
+            self._wait = timeout, self._record(self._began, 0)
 
     def after_io_wait(self, timeout: float) -> None:
         """A turn begins."""
+        if self._on and self._wait is not None and self._wait[0] > 0:
+            self._record(self._wait[1], self._wait[0], only_delays=True)
+        self._wait = None
         self._began = self._look() if self._on else None
+
+    def _record(self, since: tuple[int, int, int, int], idle_s: float, *, only_delays: bool = False) -> tuple[int, int, int, int]:
+        look = self._look()
+        wall, loop, queued, others = (now - then for now, then in zip(look, since, strict=True))
+        stood_still = min(others, max(0, wall - loop - queued - idle_s * 1e9))
+        if not only_delays or stood_still > _MIN_DELAY_NS:
+            self.turns.append((loop / 1e6, (loop + stood_still) / 1e6))
+        return look
+
+    async def keep_awake(self) -> None:
+        """See the module header."""
+        while True:
+            await trio.sleep(0.002 if self._on else 0.01)
 
     def collected(self, phase: str, info: dict[str, Any]) -> None:
         """See ``gc.callbacks``."""
@@ -123,8 +142,13 @@ def main() -> int:
     gc.callbacks.append(turns.collected)
     run = trio.run
 
-    def instrumented(*args: Any, instruments: Any = (), **options: Any) -> Any:
-        return run(*args, instruments=[*instruments, turns], **options)
+    def instrumented(function: Any, *args: Any, instruments: Any = (), **options: Any) -> Any:
+        async def start() -> Any:
+            if os.environ.get("BENCH_TURNS") == "wake":
+                trio.lowlevel.spawn_system_task(turns.keep_awake)
+            return await function(*args)
+
+        return run(start, instruments=[*instruments, turns], **options)
 
     trio.run = instrumented  # type: ignore[assignment]
     serve_sockets = Poller._turn

@@ -54,7 +54,7 @@ def test_what_curl_leaves_of_a_file() -> None:
     with pytest.raises(AyderError, match="--data-binary"):
         values(LINES.encode("utf-16").translate(None, b"\0\r\n"), FORM)
     with pytest.raises(AyderError, match="--data-binary"):
-        csv_lines(b"name,amountann,12bob,7", 10)
+        csv_lines(b"name,amountann,12bob,7", 10, 1000)
 
 
 def test_files_that_were_joined() -> None:

@@ -18,7 +18,7 @@ are compared by name, not by a hash. Source: docs/http/groups.md. Guarantees: G-
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Annotated, Final, NamedTuple
 
@@ -32,8 +32,11 @@ from ayder.broker.state.machine import Committed
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
+from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, demand_ready, topic_cursors
+from ayder.http.cursors import TopicCursors
+from ayder.http.long_work import run_first_steps, run_steps
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import decode_json, invalid
 from ayder.http.router import Route, Scope
@@ -41,11 +44,14 @@ from ayder.model.commands import GROUPS_LEVEL, CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, check_name, partition_of
 
-__all__ = ["ROUTES", "CommitBody", "last_processed", "make_room", "remember_start", "up_to_cursor"]
+__all__ = ["ROUTES", "CommitBody", "last_processed", "make_room", "max_expanded", "position_of", "remember_start", "up_to_cursor"]
 
 logger = logging.getLogger("ayder.groups")
 
 INT64_MAX: Final = (1 << 63) - 1
+_MAX_EXPANDED: Final = 10_000
+_MAX_CURSOR_CHARACTERS: Final = 16 << 10
+"""The longest cursor, with 1,024 offsets of 63 bits, has about 12,400."""
 
 
 class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -84,7 +90,53 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
     bodies = body if isinstance(body, list) else [body]
     if not bodies:
         raise AyderError(ErrorCode.MISSING_FIELDS, "an empty array commits nothing")
-    asked = [_commits(context, request.principal, each) for each in bodies]
+    asked = list[list[_Commit]]()
+    steps = _expand(context, request.principal, bodies, asked)
+    if run_first_steps(steps):
+        return _submit(context, body, asked)
+
+    async def finish() -> Response:
+        await run_steps(steps)
+        demand_ready(context)
+        _require_same_epochs(context, asked)
+        return await response_of(_submit(context, body, asked))
+
+    return Work(finish)
+
+
+def max_expanded(context: Context) -> int:
+    """The maximum number of operations in a request, where a cursor counts once for each partition.
+
+    They are applied in one step. A low ``topics.max_batch_records`` does not lower this limit, or no cursor of a wide topic fits.
+    """
+    return max(_MAX_EXPANDED, context.config.topics.max_batch_records)
+
+
+def _expand(context: Context, principal: Principal, bodies: list[CommitBody], asked: list[list[_Commit]]) -> Iterator[int]:
+    """Steps that append the commits of each body to ``asked``. Raises ``AyderError``."""
+    count, limit = 0, max_expanded(context)
+    for body in bodies:
+        asked.append(_commits(context, principal, body))
+        count += len(asked[-1])
+        if count > limit:
+            raise AyderError(
+                ErrorCode.PAYLOAD_TOO_LARGE,
+                f"a request holds at most {limit} commits, and a cursor counts as one for each partition: send several requests",
+                max_operations=limit,
+            )
+        yield 2 * len(asked[-1])
+
+
+def _require_same_epochs(context: Context, asked: list[list[_Commit]]) -> None:
+    """Raise ``AyderError`` if a rocket topic was deleted, or began a new epoch, after its commits were checked."""
+    for first, *_ in asked:
+        if isinstance(first.partition, RocketPartition):
+            topic = context.broker.topic(first.topic.name)
+            partitions = topic_cursors(context, topic).partitions
+            demand_epoch(first.partition.epoch, partitions[0])
+
+
+def _submit(context: Context, body: CommitBody | list[CommitBody], asked: list[list[_Commit]]) -> Answer:
     commits = [one for of_body in asked for one in of_body]
     commands = tuple([one.command for one in commits])
     removed = make_room(context, commands)
@@ -184,8 +236,15 @@ def up_to_cursor(context: Context, body: CommitBody, topic: Topic, cursor: str) 
     cursors = topic_cursors(context, topic)
     return [
         _Commit(_commit_offset(body, topic, partition, next_offset - 1), topic, partition)
-        for partition, next_offset in zip(cursors.partitions, cursors.position(cursor.encode()).offsets, strict=False)
+        for partition, next_offset in zip(cursors.partitions, position_of(cursors, cursor), strict=False)
     ]
+
+
+def position_of(cursors: TopicCursors, cursor: str, name: str = "cursor") -> tuple[int, ...]:
+    """The offsets in a cursor from a JSON body, which unlike a query string can be megabytes long. Raises ``AyderError``."""
+    if len(cursor) > _MAX_CURSOR_CHARACTERS:
+        raise invalid(name, "is too long to be a cursor: send next_cursor of a page unchanged")
+    return cursors.position(cursor.encode(), name).offsets
 
 
 def _partition_number(body: CommitBody) -> int:

@@ -15,12 +15,17 @@ from typing import Final
 import msgspec
 
 from ayder.model.saved_json import json_fault
+from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["BrokenJson", "array_elements", "joined_objects"]
 
 _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
-_ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*\[\s*\{\s*"')
-_FORMATTED_OBJECT: Final = re.compile(rb'\s*\{\s*\n\s*"[^"\n]*"\s*:')
+_ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
+_FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')
+_OPENING_BYTES: Final = 256 << 10
+"""How far the two patterns above look. A regular expression holds the GIL until it is done."""
+_VALUE_US: Final = 6
+"""Approximate CPU time needed to find the end of a small value."""
 _SPACE: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -54,7 +59,14 @@ def _end_of_value(text: memoryview, at: int) -> int | None:
     return None
 
 
-def joined_objects(text: bytes, max_records: int) -> list[bytes] | None:
+def _value_between(text: bytes, at: int, end: int | None, meter: WorkMeter) -> bytes:
+    value = text[at:end].strip()
+    meter.spend(_VALUE_US + len(value) // 256)
+    meter.allocate(len(value))
+    return value
+
+
+def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
     """The JSON objects that a text consists of, at most one more than ``max_records``.
 
     ``None`` if it is anything else, or if every object is a line of its own, which is stored as it stands. Raises ``BrokenJson``
@@ -66,10 +78,10 @@ def joined_objects(text: bytes, max_records: int) -> list[bytes] | None:
         try:
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
-            if not found and _FORMATTED_OBJECT.match(text) and "truncated" not in str(error):
+            if not found and _FORMATTED_OBJECT.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
                 raise _broken(text, at, error) from None
             return None
-        value = text[at:end].strip(_SPACE)
+        value = _value_between(text, at, end, meter)
         found.append(value)
         are_lines = are_lines and b"\n" not in value
         if end is None:
@@ -81,7 +93,7 @@ def joined_objects(text: bytes, max_records: int) -> list[bytes] | None:
     return None if are_lines else found
 
 
-def array_elements(text: bytes, max_records: int) -> list[bytes] | None:
+def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
     """The elements of the JSON array that a text is, at most one more than ``max_records``; ``None`` if it is none.
 
     Raises ``BrokenJson`` where it begins with an object and has a mistake.
@@ -93,10 +105,10 @@ def array_elements(text: bytes, max_records: int) -> list[bytes] | None:
         try:
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
-            if _ARRAY_OF_OBJECTS.match(text) and "truncated" not in str(error):
+            if _ARRAY_OF_OBJECTS.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
                 raise _broken(text, at, error) from None
             return None
-        found.append(text[at:end].strip(_SPACE))
+        found.append(_value_between(text, at, end, meter))
         if end is None or text[end : end + 1] not in (b",", b"]"):
             return None
         if text[end : end + 1] == b"]":

@@ -10,16 +10,17 @@ The usual body (LF between lines, no line a JSON string) is stored as it is: the
 
 from __future__ import annotations
 
+import io
 import operator
-import re
 from array import array
 from codecs import BOM_UTF8
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator
 from itertools import accumulate, islice
 from typing import NamedTuple
 
 import msgspec
 
+from ayder.http.calls.large_json import decode_in_steps
 from ayder.http.calls.saved_records import JSON, begins_objects, demand_utf8, in_utf8, json_records
 from ayder.http.params import check_depth, refused_field
 from ayder.model.csv_numbers import Decimals
@@ -28,16 +29,16 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import encode_headers
 from ayder.model.saved_json import json_fault
+from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["GivenRecord", "GivenValue", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
 
-_LINE = re.compile(rb"(?!\r?(?:\n|\Z))[^\n]+")
-"""A line that is not empty, its CR included."""
-_TYPED_LINE = re.compile(rb"[^ \t\r\n][^\n]*")
-"""From the first byte of a line that is not blank."""
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
 """Up to here a body is split before its lines are counted: counting takes longer, and millions of lines cannot be in it."""
-_PAUSE_BYTES = 16 << 10
+_BLOCK_BYTES = 16 << 10
+"""Lines that need more than a split are found one block at a time, so that no single call holds the GIL for long."""
+_RECORD_OVERHEAD_BYTES = 256
+"""Approximate size of the Python objects that make up a parsed record."""
 _decode_string = msgspec.json.Decoder(str).decode
 
 
@@ -58,62 +59,91 @@ class Lines(NamedTuple):
         return found
 
 
-def split_lines(body: bytes, max_records: int, content_type: bytes = b"") -> Lines:
+def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter: WorkMeter = UNMETERED) -> Lines:
     """Lines of ``body``: LF or CRLF, empty lines skipped; or the records of a JSON body that has them otherwise.
 
     Raises ``AyderError``: payload_too_large beyond ``max_records`` (a batch is never cut), invalid_request for no line at all and
     for JSON that cannot be read.
     """
-    body = in_utf8(body)
+    body = in_utf8(body, meter)
     text = body[:-1] if body.endswith(b"\n") else body
+    meter.allocate(len(text))  # the values of the run
     lines = text.split(b"\n") if len(text) <= _SPLIT_UNCOUNTED_BYTES else []
     breaks = len(lines) - 1 if lines else text.count(b"\n")
     are_objects = begins_objects(text, breaks)
-    values = json_records(text, max_records, content_type, are_objects=are_objects)
+    values = json_records(text, max_records, content_type, meter, are_objects=are_objects)
     demand_utf8(text, is_json=values is not None)
     if values is not None:
         _check_count(len(values), max_records)
-        return _joined(list(map(_value, values)))
+        return _joined(map(_value, values))
     if b"\r" not in text and (are_objects or _is_plain(text)):
         _check_count(breaks + 1, max_records)
         lines = lines or text.split(b"\n")
         ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
         return Lines(len(lines), ends.tobytes(), text, 1)
-    found = list(islice(_LINE.finditer(text), max_records + 1))  # no need to split the rest of a batch that is refused
+    stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
+    found = list(islice(filter(None, stripped), max_records + 1))  # no need to split the rest of a batch that is refused
     _check_count(len(found), max_records)
-    return _joined([_value(line.group().removesuffix(b"\r").removeprefix(BOM_UTF8)) for line in found])
+    meter.spend(len(found))
+    return _joined(_value(line.removeprefix(BOM_UTF8)) for line in found)
 
 
-def csv_lines(body: bytes, max_records: int, decimals: Decimals | None = None) -> Lines:
-    """The rows of a CSV file as JSON objects. Raises ``AyderError`` as ``split_lines``."""
+def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
+    start = 0
+    while start < len(text):
+        end = text.find(b"\n", start + _BLOCK_BYTES) + 1 or len(text)
+        lines = text[start:end].split(b"\n")
+        meter.spend(len(lines) // 4)
+        yield from filter(None, lines)
+        start = end
+
+
+def csv_lines(
+    body: bytes, max_records: int, max_bytes: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED
+) -> Lines:
+    """The rows of a CSV file as JSON objects.
+
+    Raises ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
+    """
     try:
-        values = list(csv_objects(body, max_records + 1, decimals))
+        lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter), max_bytes, meter))
     except ValueError as error:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
-    if not values:
+    if not lines.count:
         message = (
             "the body has no row behind the header of a CSV file; curl -d removes the line feeds, --data-binary @FILE keeps them"
         )
         raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="body")
-    _check_count(len(values), max_records)
-    return _joined(values)
+    _check_count(lines.count, max_records)
+    return lines
 
 
-def _joined(values: list[bytes]) -> Lines:
-    return Lines(len(values), array("I", accumulate(map(len, values))).tobytes(), b"".join(values), 0)
+def _within(rows: Iterable[bytes], max_bytes: int, meter: WorkMeter) -> Iterator[bytes]:
+    size = 0
+    for count, row in enumerate(rows, 1):
+        size += len(row) + 4  # and its end offset
+        if size > max_bytes:
+            raise AyderError(
+                ErrorCode.PAYLOAD_TOO_LARGE,
+                f"as JSON, where every row repeats the column names, this CSV file exceeds {max_bytes} bytes in row {count}. "
+                "Send it in smaller parts, each with the header line, or use `ayder produce --csv`, which splits it",
+                max_bytes=max_bytes,
+            )
+        meter.allocate(len(row))
+        yield row
+
+
+def _joined(values: Iterable[bytes]) -> Lines:
+    joined = io.BytesIO()  # unlike ``bytes.join``, it does not need all values and their copy in memory at once
+    ends = array("I", accumulate(joined.write(value) for value in values))
+    return Lines(len(ends), ends.tobytes(), joined.getvalue(), 0)
 
 
 def _is_plain(text: bytes) -> bool:
     """Whether every line of a text without CR is stored unchanged: none empty, none that could be a JSON string."""
-    return not (
-        text[:1] in (b"", b"\n", b'"', b" ", b"\t")
-        or text.endswith(b"\n")
-        or b"\n\n" in text
-        or b'\n"' in text
-        or b"\n " in text
-        or b"\n\t" in text
-        or b"\n" + BOM_UTF8 in text
-    )
+    if text[:1] in (b"", b"\n", b'"', b" ", b"\t") or text.endswith(b"\n"):
+        return False
+    return not any(mark in text for mark in (b"\n\n", b'\n"', b"\n ", b"\n\t", b"\n" + BOM_UTF8))
 
 
 def _value(line: bytes) -> bytes:
@@ -182,27 +212,23 @@ class TypedRecord(NamedTuple):
 
 
 def parse_records(
-    body: bytes, *, max_records: int, max_key_bytes: int, max_headers: int, pause: Callable[[], None] | None = None
+    body: bytes, *, max_records: int, max_key_bytes: int, max_headers: int, meter: WorkMeter = UNMETERED
 ) -> list[TypedRecord]:
-    """The records of a typed batch. Raises ``AyderError`` naming the line (from 1) of the first mistake.
-
-    A worker gives ``pause``, which is called after each 16 KiB or so: parsing keeps the interpreter from the event loop.
-    """
-    body = in_utf8(body)
-    found = json_records(body, max_records, JSON, are_objects=begins_objects(body, body.count(b"\n")))
+    """The records of a typed batch. Raises ``AyderError`` naming the line (from 1) of the first mistake."""
+    body = in_utf8(body, meter)
+    found = json_records(body, max_records, JSON, meter, are_objects=begins_objects(body, body.count(b"\n")))
     if found is None:
-        found = [match.group() for match in islice(_TYPED_LINE.finditer(body), max_records + 1)]
+        meter.allocate(len(body))
+        stripped = (line.lstrip(b" \t\r") for line in _non_empty_lines(body, meter))
+        found = list(islice(filter(None, stripped), max_records + 1))
     _check_count(len(found), max_records)
     records = []
-    since_pause = 0
     for number, line in enumerate(found, 1):
-        since_pause += len(line)
-        if since_pause > _PAUSE_BYTES and pause is not None:
-            since_pause = 0
-            pause()
+        meter.spend(5 + len(line) // 20)
+        meter.allocate(_RECORD_OVERHEAD_BYTES)
         try:
             check_depth(line)
-            records.append(typed_record(_decode_line(line), max_key_bytes, max_headers))
+            records.append(typed_record(decode_in_steps(_decode_line, line, meter), max_key_bytes, max_headers))
         except AyderError as error:
             raise AyderError(error.code, f"line {number}: {error.message}", **{**error.facts, "line": number}) from None
         except msgspec.ValidationError as error:

@@ -20,6 +20,9 @@ from ayder.model.records import check_name
 
 __all__ = ["Submission", "choose_partition", "demand_no_epoch"]
 
+_VALUE_OVERHEAD_BYTES = 64
+"""Approximate memory of a ``bytes`` object in a list, apart from its content."""
+
 
 def choose_partition(
     broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes, among: int | None = None
@@ -142,7 +145,10 @@ class Submission(ABC):
                 await growth_settled(context.broker, topic)
             elif topic.schema is not None and topic.schema != checked_by and not self.is_retry(topic):
                 checked_by = topic.schema
-                await context.schema_check.check_all(checked_by, self.values())
+                values = self.values()
+                if self._request.reservation is not None:
+                    self._request.reservation.grow(sum(map(len, values)) + _VALUE_OVERHEAD_BYTES * len(values))
+                await context.schema_check.check_all(checked_by, values)
             else:
                 break
             demand_ready(context)

@@ -16,6 +16,7 @@ import msgspec
 from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.saved_json import as_utf8
+from ayder.model.work_meter import WorkMeter
 
 __all__ = ["JSON", "begins_objects", "demand_utf8", "in_utf8", "json_records"]
 
@@ -26,14 +27,17 @@ _BLANK: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-def in_utf8(body: bytes) -> bytes:
+def in_utf8(body: bytes, meter: WorkMeter) -> bytes:
     """The body without a byte-order mark; text in UTF-16 becomes UTF-8. Raises ``AyderError``: invalid_request."""
     if body.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not _is_utf16(body):
         return body
     try:
-        return as_utf8(body)
+        text = as_utf8(body)
     except ValueError as error:
         raise _refused(f"the body is a text file, but {error}") from None
+    if text is not body:
+        meter.allocate(len(text))
+    return text
 
 
 def _is_utf16(body: bytes) -> bool:
@@ -55,7 +59,9 @@ def begins_objects(text: bytes, line_feeds: int) -> bool:
     return text[:1] == b"{" and text.count(b"\n{") == line_feeds
 
 
-def json_records(text: bytes, max_records: int, content_type: bytes, *, are_objects: bool) -> list[bytes] | None:
+def json_records(
+    text: bytes, max_records: int, content_type: bytes, meter: WorkMeter, *, are_objects: bool
+) -> list[bytes] | None:
     """The records of JSON that is not one value a line, at most one more than ``max_records``; ``None`` for lines.
 
     ``are_objects`` is what ``begins_objects`` says: callers may need it too, and each search through the text takes time.
@@ -67,8 +73,8 @@ def json_records(text: bytes, max_records: int, content_type: bytes, *, are_obje
         return None
     try:
         if begin == b"[":
-            return _elements(text, max_records, content_type)
-        records = joined_objects(text, max_records)
+            return _elements(text, max_records, content_type, meter)
+        records = joined_objects(text, max_records, meter)
     except BrokenJson as error:
         line, byte = _place(text, error.at)
         raise _refused(f"the body is JSON that is broken in line {line}, byte {byte}: {error}", line=line) from None
@@ -84,11 +90,11 @@ def _has_one_a_line(text: bytes) -> bool:
     return b"\n" in text or b"}\r{" not in text  # a file with CR alone between its lines
 
 
-def _elements(text: bytes, max_records: int, content_type: bytes) -> list[bytes] | None:
+def _elements(text: bytes, max_records: int, content_type: bytes, meter: WorkMeter) -> list[bytes] | None:
     is_one_line = b"\n" not in text.strip(_BLANK)
     if is_one_line and content_type not in (JSON, _FORM):
         return None  # a value like any other
-    values = array_elements(text, max_records)
+    values = array_elements(text, max_records, meter)
     if values is None or not is_one_line:
         return values
     if not values or not all(value.startswith(b"{") for value in values):

@@ -5,7 +5,7 @@ Owns: the fields of each operation, the scope that it needs. Must not know: how 
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Iterator, Sequence
 from typing import Annotated
 
 import attrs
@@ -15,12 +15,12 @@ from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, Key
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
-from ayder.http.calls.commit import INT64_MAX, CommitBody, last_processed, up_to_cursor
+from ayder.http.calls.commit import INT64_MAX, CommitBody, last_processed, max_expanded, position_of, up_to_cursor
 from ayder.http.calls.ndjson import GivenRecord, GivenValue, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
 from ayder.http.calls.queue_answers import ranges_of
-from ayder.http.calls.queues import MOST_REASON, AckBody, Milliseconds, existing
+from ayder.http.calls.queues import MOST_REASON, MOST_RECORDS, AckBody, Milliseconds, existing
 from ayder.http.context import Context, topic_cursors
 from ayder.http.messages import Request
 from ayder.http.params import invalid
@@ -29,8 +29,9 @@ from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_steps import BACKOFF_MS, StepKind
 from ayder.model.records import Record, check_name
+from ayder.model.runs import encode_records
 
-__all__ = ["OperationBody", "Plan", "TransactionBody", "begin", "demand_judgeable"]
+__all__ = ["OperationBody", "Plan", "TransactionBody", "begin", "too_many_operations"]
 
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
 _OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
@@ -129,14 +130,61 @@ class Plan:
     """Why records are given back that were tried for the last time, by number of the operation."""
     key_bytes: int = 0
     """What the puts add to the key-value store."""
+    _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
+    """The encoded run of ``records``, by partition uid."""
+    _expanded: int = attrs.field(default=0, init=False)
+    """The number of operations so far, where a cursor counts once for each partition."""
+    _receipts: int = attrs.field(default=0, init=False)
 
     @property
     def commits(self) -> tuple[CommitOffset, ...]:
         """The offsets that are committed."""
         return tuple(command for one in self.operations if isinstance(one, Commit | CommitAll) for command in one.commands)
 
-    def add(self, number: int, body: OperationBody) -> None:
+    def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
+        """Steps (see ``long_work.run_steps``) that read, check and encode the operations. Raises ``AyderError``.
+
+        The state may change between steps. That is safe because conditions are evaluated later, when the block is formed.
+        """
+        for number, body in enumerate(bodies):
+            before = self._expanded + self._receipts
+            self._add_numbered(number, body)
+            self._check_limits()
+            headers = len(body.produce.headers) if body.produce is not None else 0
+            yield 5 + 3 * (self._expanded + self._receipts - before) + headers // 2
+        changed = set[Hashable]()
+        for number, operation in enumerate(self.operations):
+            looks_at, changes = operation.looks_at, operation.changes
+            if not changed.isdisjoint(looks_at):  # the client could not have known what to expect
+                text = f"operation {number}: an earlier one changes what this one depends on"
+                raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
+            changed.update(changes)
+            yield 1 + (len(looks_at) + len(changes)) // 4
+        for uid, records in self.records.items():
+            yield 8 + len(records) + len(self._run(uid)) // 512
+
+    def _run(self, uid: int) -> bytes:
+        if uid not in self._encoded:
+            self._encoded[uid] = encode_records(uid >> 16, uid & 0xFFFF, self.records[uid])
+        return self._encoded[uid]
+
+    def runs(self) -> list[tuple[int, int, bytes]]:
+        """Partition uid, number of records and encoded run, for each partition that gets records."""
+        return [(uid, len(self.records[uid]), self._run(uid)) for uid in sorted(self.records)]
+
+    def _check_limits(self) -> None:
+        """A transaction is evaluated and applied in one step, so the work that it expands to is limited."""
+        limit = max_expanded(self.context)
+        if self._expanded > limit:
+            raise too_many_operations(limit, "; a cursor counts as one for each partition of its topic")
+        limit = max(limit, 2 * MOST_RECORDS)
+        if self._receipts > limit:
+            message = f"a transaction holds at most {limit} receipts, this one has more: split it"
+            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_receipts=limit)
+
+    def _add_numbered(self, number: int, body: OperationBody) -> None:
         """Read the operation of that number. Raises ``AyderError``."""
+        self._expanded += 1
         try:
             self._add(body)
         except AyderError as error:
@@ -228,8 +276,9 @@ class Plan:
             topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset, cursor=body.cursor
         )
         commands = up_to_cursor(self.context, commit, topic, body.cursor)
+        self._expanded += len(commands) - 1
         expected = (
-            topic_cursors(self.context, topic).position(body.expected_cursor.encode(), "expected_cursor").offsets
+            position_of(topic_cursors(self.context, topic), body.expected_cursor, "expected_cursor")
             if body.expected_cursor is not None
             else ()
         )
@@ -238,6 +287,7 @@ class Plan:
     def _settle(self, body: AckOperation, kind: StepKind, delay_ms: int, reason: str = "") -> None:
         topic = self._topic("consume", body.topic)
         queue = existing(self.context, topic, check_name("group", body.group))
+        self._receipts += len(body.receipts)
         ranges = ranges_of(list(dict.fromkeys(body.receipts)))
         if kind is StepKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
             self.reasons[len(self.operations)] = reason
@@ -262,6 +312,7 @@ class Plan:
             self.operations[number] = attrs.evolve(given_back, ranges=found.again, buried=found.last, into=into)
             for uid, record in found.records:
                 self.records.setdefault(uid, []).append(record)
+                self._encoded.pop(uid, None)
                 most -= len(record.value) + len(record.key)
 
 
@@ -271,18 +322,11 @@ def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
     if not body.operations:
         raise AyderError(ErrorCode.MISSING_FIELDS, "operations: a transaction without any does nothing", parameter="operations")
     if len(body.operations) > most:
-        raise AyderError(
-            ErrorCode.PAYLOAD_TOO_LARGE, f"a transaction holds at most {most} operations, this one {len(body.operations)}",
-            max_operations=most,
-        )  # fmt: skip
+        raise too_many_operations(most)
     return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))
 
 
-def demand_judgeable(operations: Sequence[Operation]) -> None:
-    """Raise ``AyderError`` where an operation depends on what an earlier one changes: its condition could not have been known."""
-    changed = set[Hashable]()
-    for number, operation in enumerate(operations):
-        if not changed.isdisjoint(operation.looks_at):
-            text = f"operation {number}: an earlier one changes what this one depends on"
-            raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
-        changed.update(operation.changes)
+def too_many_operations(limit: int, note: str = "") -> AyderError:
+    """The error for a transaction with more than ``limit`` operations."""
+    message = f"a transaction holds at most {limit} operations, this one has more: split it{note}"
+    return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)

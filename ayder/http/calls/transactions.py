@@ -10,22 +10,24 @@ from __future__ import annotations
 
 import hashlib
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final
 
 import msgspec
-import trio
 
 from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Settle
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
+from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import make_room
+from ayder.http.calls.large_json import TooManyElements
 from ayder.http.calls.receipts import WriteReceipt, ack_options
-from ayder.http.calls.transaction_plan import OperationBody, Plan, TransactionBody, begin, demand_judgeable
+from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin, too_many_operations
 from ayder.http.context import Context, demand_ready
 from ayder.http.errors import error_response
+from ayder.http.long_work import run_first_steps, run_steps
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.params import Query, decode_json
 from ayder.http.router import Body, Route, Scope
@@ -36,14 +38,11 @@ from ayder.kv.transactions import NO_USE, first_outcome
 from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_steps import StepKind
-from ayder.model.runs import encode_records
 
 __all__ = ["ROUTES", "TransactionBody"]
 
 _OPERATION_BYTES: Final = 64
 """Headers and columns of one operation in the log, about."""
-_OPERATIONS_AT_ONCE: Final = 200
-"""To read them takes a millisecond or two."""
 _decode = msgspec.json.Decoder(TransactionBody).decode
 _encode = msgspec.json.Encoder().encode
 
@@ -105,27 +104,34 @@ class _Receipt(WriteReceipt):
 def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/transaction``."""
     demand_ready(context)
+    if len(request.body) > MAX_INLINE_BYTES:
+        return Work(partial(_decode_large, context, request))
     body: TransactionBody = decode_json(_decode, request.body)
     plan = begin(context, request, body)
-    if len(body.operations) > _OPERATIONS_AT_ONCE:
-        return Work(partial(_read_many, context, request, plan, body.operations))
-    for number, operation in enumerate(body.operations):
-        plan.add(number, operation)
-    return _answer(context, request, plan)
+    steps = plan.read(body.operations)
+    if run_first_steps(steps):
+        return _answer(context, request, plan)
+    return Work(partial(_read_rest, context, request, plan, steps))
 
 
-async def _read_many(context: Context, request: Request, plan: Plan, operations: Sequence[OperationBody]) -> Response:
-    """Read so many operations that others have their turn now and then. What changes meanwhile is judged later anyway."""
-    for number, operation in enumerate(operations):
-        plan.add(number, operation)
-        if number % _OPERATIONS_AT_ONCE == 0:
-            await trio.lowlevel.checkpoint()
+async def _decode_large(context: Context, request: Request) -> Response:
+    limit = context.config.topics.max_batch_records
+    try:
+        body: TransactionBody = await decode_in_thread(_decode, request, limit)
+    except TooManyElements:
+        raise too_many_operations(limit) from None
+    demand_ready(context)
+    plan = begin(context, request, body)
+    return await _read_rest(context, request, plan, plan.read(body.operations))
+
+
+async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iterator[int]) -> Response:
+    await run_steps(steps)
     demand_ready(context)
     return await response_of(_answer(context, request, plan))
 
 
 def _answer(context: Context, request: Request, plan: Plan) -> Answer:
-    demand_judgeable(plan.operations)
     use = _use(context, request, plan)
     room = make_room(context, plan.commits)
     has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
@@ -161,18 +167,17 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use, roo
 async def _check_values(context: Context, plan: Plan) -> None:
     """Check the values for topics with a schema; again, if one changes meanwhile. Raises ``AyderError``."""
     checked_by: dict[str, TopicSchema] = {}
-    while True:
-        unchecked = (one for one in plan.values.values() if one[0].schema not in (None, checked_by.get(one[0].name)))
-        topic, numbers, values = next(unchecked, (None, [], []))
-        if topic is None or topic.schema is None:
-            return
-        checked_by[topic.name] = topic.schema
-        try:
-            await context.schema_check.check_all(topic.schema, values)
-        except AyderError as error:
-            if error.code is ErrorCode.SCHEMA_MISMATCH:
-                error.facts["operation"] = numbers[error.facts["record"]]
-            raise
+    while unchecked := [one for one in plan.values.values() if one[0].schema not in (None, checked_by.get(one[0].name))]:
+        for topic, numbers, values in unchecked:
+            if topic.schema is None:
+                continue  # it was removed while an earlier topic was checked
+            checked_by[topic.name] = topic.schema
+            try:
+                await context.schema_check.check_all(topic.schema, values)
+            except AyderError as error:
+                if error.code is ErrorCode.SCHEMA_MISMATCH:
+                    error.facts["operation"] = numbers[error.facts["record"]]
+                raise
 
 
 def _is_known(context: Context, use: Use) -> bool:
@@ -187,9 +192,7 @@ def _is_known(context: Context, use: Use) -> bool:
 def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     if (plan.key_bytes or use.identity) and not _is_known(context, use):
         context.kv.check_room(plan.key_bytes)
-    runs = [
-        (uid, len(records), encode_records(uid >> 16, uid & 0xFFFF, records)) for uid, records in sorted(plan.records.items())
-    ]
+    runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
     receipt = _Receipt(context, request, plan)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, receipt, size))

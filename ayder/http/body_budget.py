@@ -1,0 +1,62 @@
+"""Accounts for the memory of request bodies against ``http.max_bodies_in_flight_bytes``.
+
+A body counts while a connection receives it, and again while a task works on its request. Data derived from a body (decompressed
+bytes, re-encoded text, parsed records) counts from the moment it is produced until the response is ready.
+
+One request may exceed the limit while all others together use at most an eighth of it. Otherwise a request that expands to more
+than the whole budget would get a retryable 503 forever. Other limits bound the size of a single request.
+"""
+
+from __future__ import annotations
+
+import threading
+
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["BodyBudget", "Reservation"]
+
+
+class BodyBudget:
+    """The bytes that all requests of a node hold. Worker threads update it too."""
+
+    def __init__(self, limit: int) -> None:
+        self.limit = limit
+        self.held = 0
+        self._lock = threading.Lock()
+
+    def add(self, size: int) -> None:
+        """Count bytes that are already in memory; a negative size releases them."""
+        with self._lock:
+            self.held += size
+
+    def try_add(self, size: int, own: int) -> bool:
+        """Count more bytes for a request that holds ``own`` bytes, if they fit or other requests hold very little."""
+        with self._lock:
+            if self.held + size > self.limit and self.held - own > self.limit // 8:
+                return False
+            self.held += size
+            return True
+
+
+class Reservation:
+    """One request's share of the budget."""
+
+    __slots__ = ("_budget", "size")
+
+    def __init__(self, budget: BodyBudget) -> None:
+        self._budget = budget
+        self.size = 0
+
+    def grow(self, size: int) -> None:
+        """Reserve ``size`` more bytes. Raises ``AyderError`` (overloaded) if other requests leave no room for them."""
+        if not self._budget.try_add(size, self.size):
+            raise AyderError(
+                ErrorCode.OVERLOADED,
+                "request bodies in progress have reached http.max_bodies_in_flight_bytes; nothing was changed, retry later",
+            )
+        self.size += size
+
+    def resize(self, size: int) -> None:
+        """Set the reservation to ``size`` bytes without checking the limit."""
+        self._budget.add(size - self.size)
+        self.size = size

@@ -1,0 +1,55 @@
+"""Decodes the JSON bodies of transactions and queue requests, which may be as large as a produce request, in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from ayder.http.awaiting import response_of
+from ayder.http.calls.large_json import decode_in_steps
+from ayder.http.context import Context
+from ayder.http.long_work import parse_in_thread
+from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.params import decode_json
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
+
+MAX_INLINE_BYTES: Final = 256 << 10
+"""Any JSON body up to this size can be decoded on the event loop in about 20 ms."""
+
+_Decode = Callable[[bytes], Any]
+_Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
+
+
+async def decode_in_thread(decode: _Decode, request: Request, max_elements: int = 0) -> Any:
+    """Like ``decode_json``, for a large body. Also raises ``TooManyElements``, and ``AyderError`` (overloaded)."""
+
+    def work(meter: WorkMeter) -> Any:
+        def in_steps(text: bytes) -> Any:
+            meter.allocate(len(text))  # the decoded values
+            return decode_in_steps(decode, text, meter, max_elements)
+
+        return decode_json(decode, request.body, in_steps)
+
+    return await parse_in_thread(work, request.reservation)
+
+
+def with_large_bodies(handler: _Handler, decode: _Decode) -> _Handler:
+    """Wrap a handler that calls ``decode_json(decode, request.body)``, so that it only gets valid, compact large bodies."""
+
+    async def compact_and_handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Response:
+        request.body = msgspec.json.encode(await decode_in_thread(decode, request))
+        if request.reservation is not None:
+            request.reservation.resize(len(request.body))
+        return await response_of(handler(context, request, parameters))
+
+    def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+        if len(request.body) <= MAX_INLINE_BYTES:
+            return handler(context, request, parameters)
+        return Work(partial(compact_and_handle, context, request, parameters))
+
+    return handle
