@@ -31,7 +31,8 @@ from ayder.client import AyderError, Refused
 
 __all__ = ["add_arguments", "run"]
 
-_MAX_FILE_BYTES: Final = 8 << 20
+_MAX_BODY_BYTES: Final = 8 << 20
+"""The default of ``http.max_produce_body_bytes``."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -68,18 +69,18 @@ def run(options: Options) -> int:
         raise WrongUsage("--batch is 1 to 10000")
     form = _form(options)
     sender = _Sender(options)
-    if options.file:
-        calls = _files(options, form)
-    elif options.values and not options.json and len(options.values) == 1 and not form.separator:
-        calls = iter([(_single(options, form, options.values[0].encode(errors="surrogateescape")), 1)])
-    elif options.curl and not options.values:
-        sender.send(_whole_input(options, form), 0)
+    if options.curl and not options.values and not options.file:
+        sender.send(_whole_input(options, form))
         return DONE
-    else:
-        calls = _encoded(options, form)
     try:
-        for call, count in calls:
-            sender.send(call, count)
+        if options.file:
+            for call in _files(options, form):
+                sender.send(call)
+        elif len(options.values) == 1 and not options.json and not form.separator:
+            sender.send(_single(options, form, options.values[0].encode(errors="surrogateescape")))
+        else:
+            for batch in _batches(options, form):
+                sender.send_batch(batch, form)
     except (NoCsv, BrokenDocument) as error:
         raise WrongUsage(f"{error}; nothing was stored") from None
     except NoKey as error:
@@ -111,18 +112,48 @@ class _Sender:
         self._repeated = 0
         self._last: dict[str, Any] = {}
 
-    def send(self, call: Call, count: int) -> None:
+    def send(self, call: Call) -> None:
+        """Send one record."""
         self._calls += 1
-        if self._options.once:
-            call = call._replace(headers={**call.headers, "Idempotency-Key": f"{self._options.once}-{self._calls}"})
         try:
-            answer = self._last = self._node.json(call)
+            self._send(call, 1, 0)
         except Refused as refused:
-            if refused.code != "idempotency_key_reused" or not self._options.once:
-                raise
-            raise Ended(
-                REFUSED, f"the input is not that of the first run: call {self._calls} had other records; choose another --once"
-            ) from None
+            raise self._explained(refused) from None
+
+    def send_batch(self, batch: Batch, form: RecordForm) -> None:
+        """Send a batch, in halves (and so on) if it is too large for the node.
+
+        With ``--once``, the first part keeps the idempotency key of the whole. So if a later run finds the limit raised, the node
+        refuses the whole batch as a reuse of that key, instead of storing it again, and the batch is split as before.
+        """
+        self._calls += 1
+        parts = [batch]
+        while parts:
+            part = parts.pop()
+            body, content_type = encode(part, form)
+            can_split = len(part.lines) > 1
+            if len(body) <= _MAX_BODY_BYTES or not can_split:
+                try:
+                    self._send(_batch_call(self._options, body, content_type), len(part.lines), part.first - batch.first)
+                    continue
+                except Refused as refused:
+                    if not can_split or refused.code not in ("payload_too_large", "idempotency_key_reused"):
+                        raise self._explained(refused) from None
+            parts += reversed(part.halves())
+
+    def _explained(self, refused: Refused) -> Exception:
+        if refused.code != "idempotency_key_reused" or not self._options.once:
+            return refused
+        return Ended(
+            REFUSED, f"the input is not that of the first run: call {self._calls} had other records; choose another --once"
+        )
+
+    def _send(self, call: Call, count: int, skipped: int) -> None:
+        """``skipped`` is the number of records of the same batch that come before these."""
+        if self._options.once:
+            key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
+            call = call._replace(headers={**call.headers, "Idempotency-Key": key})
+        answer = self._last = self._node.json(call)
         self._repeated += count if answer.get("duplicate") else 0
         self._progress.add(count, len(call.body or b""))
         if self._options.output == "json":
@@ -196,29 +227,26 @@ def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
     return Call("POST", path, _parameters(options), body, {"Content-Type": content_type}, needs_key=True)
 
 
-def _encoded(options: Options, form: RecordForm) -> Iterator[tuple[Call, int]]:
+def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
     if options.csv:
-        source: Iterator[Batch] = csv_batches(read_bytes("-"), options.batch, options.decimal)
-    elif options.values:
+        return csv_batches(read_bytes("-"), options.batch, options.decimal)
+    if options.values:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
-        source = (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
-    else:
-        if sys.stdin.isatty() and not options.quiet:
-            say("each line is a record; Ctrl-D ends")
-        read = batches if options.json or form.separator else input_batches
-        source = read(sys.stdin.fileno(), options.batch, None if options.once else options.linger / 1000)
-    for batch in source:
-        yield _batch_call(options, *encode(batch, form)), len(batch.lines)
+        return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
+    if sys.stdin.isatty() and not options.quiet:
+        say("each line is a record; Ctrl-D ends")
+    read = batches if options.json or form.separator else input_batches
+    return read(sys.stdin.fileno(), options.batch, None if options.once else options.linger / 1000)
 
 
-def _files(options: Options, form: RecordForm) -> Iterator[tuple[Call, int]]:
+def _files(options: Options, form: RecordForm) -> Iterator[Call]:
     for name in options.file:
         try:
             with open(name, "rb") as file:
-                value = file.read(_MAX_FILE_BYTES + 1)
+                value = file.read(_MAX_BODY_BYTES + 1)
         except OSError as error:
             raise WrongUsage(f"--file {name}: {error.strerror}") from None
-        yield _single(options, form, value), 1
+        yield _single(options, form, value)
 
 
 def _whole_input(options: Options, form: RecordForm) -> Call:

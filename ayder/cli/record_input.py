@@ -14,7 +14,7 @@ import re
 import select
 import sys
 from base64 import b64encode
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ayder.cli.calls import RECORDS
@@ -60,6 +60,11 @@ class Batch(NamedTuple):
 
     lines: list[bytes]
     first: int
+
+    def halves(self) -> tuple[Batch, Batch]:
+        """Split a batch of two or more records."""
+        middle = len(self.lines) // 2
+        return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle)
 
 
 def input_batches(descriptor: int, most: int, linger_s: float | None) -> Iterator[Batch]:
@@ -109,15 +114,15 @@ def csv_batches(data: bytes, most: int, decimals: Decimals | None) -> Iterator[B
     from ayder.model.csv_text import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
-        rows = list(csv_objects(data, sys.maxsize, decimals))
+        rows = csv_objects(data, sys.maxsize, decimals)
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
         raise NoCsv(f"not a CSV file: {said}") from None
     return _cut(rows, most)
 
 
-def _cut(rows: list[bytes], most: int) -> Iterator[Batch]:
-    """Records that are all there as batches, by number and size."""
+def _cut(rows: Iterable[bytes], most: int) -> Iterator[Batch]:
+    """Group records into batches by number and size."""
     waiting, size, number = list[bytes](), 0, 1
     for row in rows:
         if len(waiting) == most or (waiting and size + len(row) > MAX_BATCH_BYTES):
