@@ -78,6 +78,8 @@ for _code, _status in STATUS.items():
 _RATE_HEADERS: Final = tuple((f"rate_{name}", b"x-ratelimit-" + name.encode()) for name in ("limit", "remaining", "reset"))
 _encode = msgspec.json.Encoder().encode
 _MAX_TEXT_CHARACTERS: Final = 4096
+_SMALL_ELEMENT_BYTES: Final = 128
+"""A list whose elements average less than this is not searched for long strings: it may have 10,000 of them."""
 
 
 def abbreviated(text: str) -> str:
@@ -89,12 +91,14 @@ def abbreviated(text: str) -> str:
 
 
 def _bounded(value: Any) -> Any:
-    """A JSON value with all of its strings abbreviated. Lists stay complete, because programs act on their elements."""
+    """A JSON value with its long strings abbreviated. Lists stay complete, because programs act on their elements."""
     if isinstance(value, str):
         return abbreviated(value)
     if isinstance(value, dict):
         return {name: _bounded(one) for name, one in value.items()}
-    return [_bounded(one) for one in value] if isinstance(value, list | tuple) else value
+    if isinstance(value, list | tuple) and len(_encode(value)) > _SMALL_ELEMENT_BYTES * len(value):
+        return [_bounded(one) for one in value]
+    return value
 
 
 def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 import trio
 
 from ayder.http.messages import ReservedMemory
+from ayder.model.errors import AyderError
 from ayder.model.work_meter import WorkMeter
 
 __all__ = ["Threads", "parse_if_quick", "parse_in_thread", "run_first_steps", "run_long", "run_steps"]
@@ -60,7 +61,9 @@ def run_first_steps(steps: Iterator[int]) -> bool:
 
 async def run_steps(steps: Iterator[int]) -> None:
     """Run a generator of steps to its end, letting other tasks run every few milliseconds."""
-    while not run_first_steps(steps):
+    while True:
+        if run_first_steps(steps):
+            return
         await trio.lowlevel.checkpoint()
 
 
@@ -121,4 +124,20 @@ async def parse_in_thread(
 
     Raises what ``parse`` raises, and ``AyderError`` (overloaded) when the memory budget is used up.
     """
-    return await trio.to_thread.run_sync(lambda: parse(_ThreadMeter(reservation)), limiter=threads)
+
+    # An exception that crosses from the thread ends up in a reference cycle. Its traceback would keep the body and everything
+    # parsed from it in memory until the next full garbage collection, so expected exceptions are returned as values instead.
+    def attempt() -> T | AyderError | None:
+        try:
+            return parse(_ThreadMeter(reservation))
+        except AyderError as error:
+            return AyderError(error.code, error.message, **error.facts)
+        except trio.Cancelled:
+            return None
+
+    result = await trio.to_thread.run_sync(attempt, limiter=threads)
+    await trio.lowlevel.checkpoint_if_cancelled()
+    assert result is not None, "a request stays cancelled"
+    if isinstance(result, AyderError):
+        raise AyderError(result.code, result.message, **result.facts)
+    return result

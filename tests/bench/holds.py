@@ -125,14 +125,24 @@ def cursor_commits(node: Node, count: int) -> list[dict[str, str]]:
     return [{"topic": "wide-0", "group": f"g{number}", "cursor": cursor} for number in range(count)]
 
 
+def scattered_receipts(node: Node) -> list[str]:
+    """Receipts of 10,000 new records, in an order in which no two form a range."""
+    node.call("POST", "/broker/topics/jobs/produce-ndjson", records(10_000, "x"))
+    received = json.loads(node.call("POST", "/broker/queue/jobs/g0/receive?limit=10000&lease_ms=3600000")[0])["messages"]
+    return [one["receipt"] for one in reversed(received)]
+
+
 def acknowledgements(node: Node) -> list[object]:
-    """Two operations that acknowledge 10,000 records each."""
-    operations = list[object]()
+    """As many receipts, and as many ranges of them, as a transaction may have."""
+    consecutive, scattered = scattered_receipts(node)[::-1], scattered_receipts(node)[1:]
+    return [{"ack": {"topic": "jobs", "group": "g0", "receipts": receipts}} for receipts in (consecutive, scattered)]
+
+
+def acknowledge_twice(node: Node) -> None:
+    """The second request is refused, with a reason for each receipt."""
+    body = json.dumps({"receipts": scattered_receipts(node)}).encode()
     for _ in range(2):
-        node.call("POST", "/broker/topics/jobs/produce-ndjson", records(10_000, "x"))
-        received = json.loads(node.call("POST", "/broker/queue/jobs/g0/receive?limit=10000")[0])["messages"]
-        operations.append({"ack": {"topic": "jobs", "group": "g0", "receipts": [one["receipt"] for one in received]}})
-    return operations
+        attempt("/broker/queue/jobs/g0/ack", lambda _: body)(node)
 
 
 def large_transactions() -> Iterator[tuple[str, Call]]:
@@ -153,7 +163,8 @@ def large_transactions() -> Iterator[tuple[str, Call]]:
     yield "transaction: records in 10,000 partitions", produces(10_000, value="v")
     yield "transaction: 9 cursors of 1,024", transaction(lambda node: [{"commit": one} for one in cursor_commits(node, 9)])
     yield "transaction: 500 cursors", transaction(lambda node: [{"commit": one} for one in cursor_commits(node, 500)], attempt)
-    yield "transaction: 20,000 receipts", transaction(acknowledgements)
+    yield "transaction: 20,000 receipts, half scattered", transaction(acknowledgements)
+    yield "ack: 10,000 scattered receipts", acknowledge_twice
     for count in (9, 40):
         yield (
             f"commit {count} cursors",
@@ -189,7 +200,7 @@ def awkward_bodies() -> Iterator[tuple[str, Call]]:
         ("typed", lines, TYPED, 256 << 10, shapes | typed),
         ("CSV", f"{lines}?format=csv", {}, 0, shapes),
         ("transaction", actions, {}, 256 << 10, shapes | operations),
-        ("ack", "/broker/queue/jobs/g0/ack", {}, 256 << 10, receipts),
+        ("ack", "/broker/queue/jobs/g0/ack", {}, 384 << 10, receipts),
     ):
         for name, shape in bodies.items():
             for size in filter(None, (inline_bytes, 8 << 20)):

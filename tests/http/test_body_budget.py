@@ -1,5 +1,6 @@
 """Request bodies, and the data expanded from them, count against ``http.max_bodies_in_flight_bytes``."""
 
+import gc
 import gzip
 
 import pytest
@@ -7,6 +8,7 @@ import trio
 
 from ayder.broker.proposals import Proposals
 from ayder.http.connection.server_state import ServerState
+from ayder.http.long_work import parse_in_thread
 from ayder.http.serve import ServedNode
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running
@@ -38,6 +40,17 @@ async def test_a_decompressed_body_counts_until_its_long_poll_is_cancelled():
         assert budget.held == 0
 
 
+async def test_a_long_poll_does_not_keep_a_large_body(memory_peak):
+    body = gzip.compress(b"{}" + b" " * MIB)
+    async with running() as client, trio.open_nursery() as nursery:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        with memory_peak(6 * MIB):
+            for count in range(1, 11):
+                nursery.start_soon(client.ask, "POST", "/broker/queue/t/g/receive?wait_ms=20000", body, GZIP)
+                await until(lambda count=count: client.application.bodies.held == count * len(b'{"ack":[]}'))
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize(
     ("target", "body", "headers"),
     [
@@ -60,6 +73,17 @@ async def test_expansion_is_refused_while_others_hold_the_budget_and_succeeds_la
         assert budget.held == 100
 
 
+async def test_cancellation_stops_a_parser_in_its_thread():
+    def parse(meter):
+        trio.from_thread.run_sync(scope.cancel)
+        meter.spend(1000)
+        raise AssertionError("the parser went on")
+
+    with trio.CancelScope() as scope:
+        await parse_in_thread(parse, None)
+    assert scope.cancelled_caught
+
+
 async def test_connections_and_handlers_share_one_budget():
     async with running() as client:
         served = ServedNode(client.node)
@@ -71,8 +95,13 @@ async def test_connections_and_handlers_share_one_budget():
 
 async def test_csv_conversion_stops_at_the_size_that_can_be_stored(memory_peak):
     async with running(raft__max_queued_bytes=8 * MIB) as client:
-        with memory_peak(16 * MIB):
-            refused = await client.post(BATCH + "?format=csv", table(100_000, 10_000), ok=413)  # 1 GB as JSON
+        gc.disable()  # what a refused request built must be freed at once, not by a later collection
+        try:
+            with memory_peak(16 * MIB):
+                for _ in range(3):
+                    refused = await client.post(BATCH + "?format=csv", table(125_000, 2000), ok=413)  # 250 MB as JSON
+        finally:
+            gc.enable()
         assert "ayder produce --csv" in refused["message"] and refused["max_bytes"] == 8 * MIB
         assert client.application.bodies.held == 0
 

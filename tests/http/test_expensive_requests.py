@@ -70,7 +70,7 @@ async def test_a_large_acknowledgement_works():
     async with running() as client:
         await client.produce("t", b"x")
         (record,) = (await client.post("/broker/queue/t/g/receive"))["messages"]
-        body = json.dumps({"receipts": [record["receipt"]]}).encode() + b" " * 300_000
+        body = json.dumps({"receipts": [record["receipt"]]}).encode() + b" " * 500_000
         assert (await client.post("/broker/queue/t/g/ack", body))["acked"] == 1
 
 
@@ -97,6 +97,8 @@ async def test_receipts_and_cursor_length_are_limited_in_a_transaction():
         (record,) = (await client.post("/broker/queue/t/g/receive"))["messages"]
         ack = {"ack": {"topic": "t", "group": "g", "receipts": [record["receipt"]] * 7000}}
         assert (await client.post("/broker/transaction", {"operations": [ack] * 3}, ok=413))["max_receipts"] == 20_000
+        ack["ack"]["receipts"] = [f"{2 * number:016x}{1:016x}" for number in range(5001)]
+        assert "ranges" in (await client.post("/broker/transaction", {"operations": [ack] * 2}, ok=413))["message"]
         commit = {"commit": {"topic": "t", "group": "g", "cursor": "A" * 20_000}}
         assert "too long" in (await client.post("/broker/transaction", {"operations": [commit]}, ok=400))["message"]
 

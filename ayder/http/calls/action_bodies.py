@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import partial, wraps
 from typing import Any, Final
 
 import msgspec
@@ -20,6 +20,8 @@ __all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
 
 MAX_INLINE_BYTES: Final = 256 << 10
 """Any JSON body up to this size can be decoded on the event loop in about 20 ms."""
+_MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
+"""Enough for 10,000 receipts, so that the largest ordinary acknowledgement is not decoded twice."""
 
 _Decode = Callable[[bytes], Any]
 _Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
@@ -39,7 +41,7 @@ async def decode_in_thread(decode: _Decode, request: Request, max_elements: int 
 
 
 def with_large_bodies(handler: _Handler, decode: _Decode) -> _Handler:
-    """Wrap a handler that calls ``decode_json(decode, request.body)``, so that it only gets valid, compact large bodies."""
+    """Wrap a queue handler that decodes its body with ``decode``. A large body is first validated and compacted in a thread."""
 
     async def compact_and_handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Response:
         request.body = msgspec.json.encode(await decode_in_thread(decode, request))
@@ -47,8 +49,9 @@ def with_large_bodies(handler: _Handler, decode: _Decode) -> _Handler:
             request.reservation.resize(len(request.body))
         return await response_of(handler(context, request, parameters))
 
+    @wraps(handler)
     def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-        if len(request.body) <= MAX_INLINE_BYTES:
+        if len(request.body) <= _MAX_INLINE_QUEUE_BYTES:
             return handler(context, request, parameters)
         return Work(partial(compact_and_handle, context, request, parameters))
 

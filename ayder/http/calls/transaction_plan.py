@@ -20,7 +20,7 @@ from ayder.http.calls.ndjson import GivenRecord, GivenValue, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
 from ayder.http.calls.queue_answers import ranges_of
-from ayder.http.calls.queues import MOST_REASON, MOST_RECORDS, AckBody, Milliseconds, existing
+from ayder.http.calls.queues import MOST_REASON, AckBody, Milliseconds, existing
 from ayder.http.context import Context, topic_cursors
 from ayder.http.messages import Request
 from ayder.http.params import invalid
@@ -135,6 +135,7 @@ class Plan:
     _expanded: int = attrs.field(default=0, init=False)
     """The number of operations so far, where a cursor counts once for each partition."""
     _receipts: int = attrs.field(default=0, init=False)
+    _receipt_ranges: int = attrs.field(default=0, init=False)
 
     @property
     def commits(self) -> tuple[CommitOffset, ...]:
@@ -177,10 +178,9 @@ class Plan:
         limit = max_expanded(self.context)
         if self._expanded > limit:
             raise too_many_operations(limit, "; a cursor counts as one for each partition of its topic")
-        limit = max(limit, 2 * MOST_RECORDS)
-        if self._receipts > limit:
-            message = f"a transaction holds at most {limit} receipts, this one has more: split it"
-            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_receipts=limit)
+        if self._receipts > 2 * limit or self._receipt_ranges > limit:
+            message = f"a transaction holds at most {2 * limit} receipts, in at most {limit} consecutive ranges: split it"
+            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_receipts=2 * limit)
 
     def _add_numbered(self, number: int, body: OperationBody) -> None:
         """Read the operation of that number. Raises ``AyderError``."""
@@ -289,6 +289,7 @@ class Plan:
         queue = existing(self.context, topic, check_name("group", body.group))
         self._receipts += len(body.receipts)
         ranges = ranges_of(list(dict.fromkeys(body.receipts)))
+        self._receipt_ranges += len(ranges)
         if kind is StepKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
             self.reasons[len(self.operations)] = reason
         self.operations.append(Settle(queue, kind, tuple(ranges), delay_ms))
