@@ -91,23 +91,36 @@ def parse_if_quick(parse: Callable[[WorkMeter], T]) -> T | None:
         return None
 
 
+class _Abandoned(Exception):
+    """The request was cancelled while its parser ran."""
+
+
 class _ThreadMeter(WorkMeter):
-    __slots__ = ("_next_pause", "_reservation", "_unchecked_us", "_unreserved")
+    __slots__ = ("_is_stopped", "_next_pause", "_reservation", "_unchecked_us", "_unreserved")
 
     def __init__(self, reservation: ReservedMemory | None) -> None:
         self._reservation = reservation
         self._unreserved = 0
         self._unchecked_us = 0
-        self._next_pause = time.thread_time() + _CPU_BETWEEN_PAUSES_S
+        self._next_pause = 0.0
+        self._is_stopped = False
+
+    async def stop_when_cancelled(self) -> None:
+        try:
+            await trio.sleep_forever()
+        finally:
+            self._is_stopped = True
 
     def spend(self, microseconds: int) -> None:
         self._unchecked_us += microseconds
         if self._unchecked_us < _CLOCK_CHECK_US:
             return
         self._unchecked_us = 0
-        trio.from_thread.check_cancelled()
+        if self._is_stopped:
+            raise _Abandoned
         if time.thread_time() >= self._next_pause:
-            time.sleep(_PAUSE_S)
+            if self._next_pause:  # else this is the first reading of this thread's clock
+                time.sleep(_PAUSE_S)
             self._next_pause = time.thread_time() + _CPU_BETWEEN_PAUSES_S
 
     def allocate(self, size: int) -> None:
@@ -124,18 +137,22 @@ async def parse_in_thread(
 
     Raises what ``parse`` raises, and ``AyderError`` (overloaded) when the memory budget is used up.
     """
+    meter = _ThreadMeter(reservation)
 
     # An exception that crosses from the thread ends up in a reference cycle. Its traceback would keep the body and everything
     # parsed from it in memory until the next full garbage collection, so expected exceptions are returned as values instead.
     def attempt() -> T | AyderError | None:
         try:
-            return parse(_ThreadMeter(reservation))
+            return parse(meter)
         except AyderError as error:
             return AyderError(error.code, error.message, **error.facts)
-        except trio.Cancelled:
+        except _Abandoned:
             return None
 
-    result = await trio.to_thread.run_sync(attempt, limiter=threads)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(meter.stop_when_cancelled)
+        result = await trio.to_thread.run_sync(attempt, limiter=threads)
+        nursery.cancel_scope.cancel()
     await trio.lowlevel.checkpoint_if_cancelled()
     assert result is not None, "a request stays cancelled"
     if isinstance(result, AyderError):

@@ -17,7 +17,7 @@ import io
 import re
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
@@ -105,15 +105,15 @@ class _Rows:
         self._meter = meter
         self._line_shift = lines_before
         self._is_partial = False
-        lines = chain.from_iterable(self._blocks(text, delimiter))
-        self._reader = csv.reader(lines, delimiter=delimiter, skipinitialspace=True, strict=True)
+        self._source = self._blocks(text, delimiter)
+        self._reader = csv.reader(chain.from_iterable(self._source), delimiter=delimiter, skipinitialspace=True, strict=True)
 
     @property
     def line(self) -> int:
         """The number of the line read last."""
         return self._reader.line_num + self._line_shift
 
-    def _blocks(self, text: str, delimiter: str) -> Iterator[list[str]]:
+    def _blocks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
         boundary = re.compile(rf"\r\n?|\n|({re.escape(delimiter)})(?=[^\r\n])")
         start = 0
         while start < len(text):
@@ -135,6 +135,12 @@ class _Rows:
             start = end
 
     def __iter__(self) -> Iterator[list[str]]:
+        try:
+            yield from self._rows()
+        finally:
+            self._source.close()  # it refers to ``self``, and that cycle would keep the text in memory
+
+    def _rows(self) -> Iterator[list[str]]:
         cells = list[str]()
         for piece in filter(None, self._reader):
             self._meter.spend(2 + len(piece))

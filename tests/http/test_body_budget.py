@@ -76,7 +76,9 @@ async def test_expansion_is_refused_while_others_hold_the_budget_and_succeeds_la
 async def test_cancellation_stops_a_parser_in_its_thread():
     def parse(meter):
         trio.from_thread.run_sync(scope.cancel)
-        meter.spend(1000)
+        for _ in range(100):
+            meter.spend(1000)
+            trio.from_thread.run_sync(lambda: None)  # waits for an iteration of the event loop
         raise AssertionError("the parser went on")
 
     with trio.CancelScope() as scope:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import csv
+import gc
 import io
 import json
 import random
@@ -119,3 +120,14 @@ def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
         csv_objects(header.removeprefix(b"c0,") + b",c99999", 10)
     with pytest.raises(ValueError, match="line 1: it has more than 100000 columns"):
         csv_objects(header + b",x", 10)
+
+
+def test_a_partly_read_file_is_freed_without_the_garbage_collector(memory_peak) -> None:
+    data = b"a\n" + b"1\n" * 500_000
+    gc.disable()
+    try:
+        with memory_peak(3 * len(data)):
+            for _ in range(5):
+                assert len(list(csv_objects(data, 1))) == 1
+    finally:
+        gc.enable()
