@@ -27,13 +27,13 @@ _Decode = Callable[[bytes], Any]
 _Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
 
 
-async def decode_in_thread(decode: _Decode, request: Request, max_elements: int = 0) -> Any:
-    """Like ``decode_json``, for a large body. Also raises ``TooManyElements``, and ``AyderError`` (overloaded)."""
+async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
+    """Like ``decode_json``, for a large body. Also raises ``AyderError``: payload_too_large, overloaded."""
 
     def work(meter: WorkMeter) -> Any:
         def in_steps(text: bytes) -> Any:
             meter.allocate(len(text))  # the decoded values
-            return decode_in_steps(decode, text, meter, max_elements)
+            return decode_in_steps(decode, text, meter, max_operations)
 
         return decode_json(decode, request.body, in_steps)
 

@@ -15,28 +15,31 @@ from typing import Annotated, Any, Final, Union, get_args, get_origin
 import msgspec
 
 from ayder.http.calls.json_documents import array_elements
+from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["TooManyElements", "decode_in_steps"]
+__all__ = ["decode_in_steps", "too_many_operations"]
 
 _MAX_VALUES_AT_ONCE: Final = 50_000
 """Decoding this many values takes about 10 ms. No valid list of receipts or object of headers comes close to it."""
 _AT: Final = " - at `$"
 
 
-class TooManyElements(Exception):
-    """An array of objects has more than ``max_elements`` elements."""
-
-
-def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_elements: int = 0) -> Any:
+def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
     """Return ``decode(text)``, where ``decode`` is the method of a msgspec decoder for a struct that forbids unknown fields.
 
-    Raises what ``decode`` raises, and ``TooManyElements``. Arrays of objects that are short enough to decode in one call are not
-    checked against ``max_elements``.
+    Raises what ``decode`` raises, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations`` objects.
+    Only a transaction has such an array. One that is short enough to decode in one call is left to the caller to check.
     """
     if _is_narrow(text):
         return decode(text)
-    return _Steps(meter, max_elements).decode(decode.__self__.type, text, "")  # type: ignore[attr-defined]
+    return _Steps(meter, max_operations).decode(decode.__self__.type, text, "")  # type: ignore[attr-defined]
+
+
+def too_many_operations(limit: int, note: str = "") -> AyderError:
+    """The error for a transaction with more than ``limit`` operations."""
+    message = f"a transaction holds at most {limit} operations, this one has more: split it{note}"
+    return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
 
 
 def _is_narrow(text: bytes) -> bool:
@@ -46,9 +49,9 @@ def _is_narrow(text: bytes) -> bool:
 class _Steps:
     """Decodes one document."""
 
-    def __init__(self, meter: WorkMeter, max_elements: int) -> None:
+    def __init__(self, meter: WorkMeter, max_operations: int) -> None:
         self._meter = meter
-        self._max_elements = max_elements
+        self._max_operations = max_operations
 
     def decode(self, kind: Any, text: bytes, path: str) -> Any:
         """Decode the value at ``path``."""
@@ -77,10 +80,10 @@ class _Steps:
         return kind(**values)
 
     def _structs(self, kind: Any, text: bytes, path: str) -> list[Any]:
-        elements = array_elements(text, self._max_elements, self._meter)
+        elements = array_elements(text, self._max_operations, self._meter)
         assert elements is not None, "the enclosing object was valid JSON"
-        if len(elements) > self._max_elements:
-            raise TooManyElements
+        if len(elements) > self._max_operations:
+            raise too_many_operations(self._max_operations)
         return [self.decode(kind, element, f"{path}[{number}]") for number, element in enumerate(elements)]
 
 

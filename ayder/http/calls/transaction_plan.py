@@ -16,6 +16,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
 from ayder.http.calls.commit import INT64_MAX, CommitBody, last_processed, max_expanded, position_of, up_to_cursor
+from ayder.http.calls.large_json import too_many_operations
 from ayder.http.calls.ndjson import GivenRecord, GivenValue, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
@@ -31,7 +32,7 @@ from ayder.model.queue_steps import BACKOFF_MS, StepKind
 from ayder.model.records import Record, check_name
 from ayder.model.runs import encode_records
 
-__all__ = ["OperationBody", "Plan", "TransactionBody", "begin", "too_many_operations"]
+__all__ = ["OperationBody", "Plan", "TransactionBody", "begin"]
 
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
 _OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
@@ -325,9 +326,3 @@ def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
     if len(body.operations) > most:
         raise too_many_operations(most)
     return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))
-
-
-def too_many_operations(limit: int, note: str = "") -> AyderError:
-    """The error for a transaction with more than ``limit`` operations."""
-    message = f"a transaction holds at most {limit} operations, this one has more: split it{note}"
-    return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)

@@ -22,9 +22,8 @@ from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
 from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import make_room
-from ayder.http.calls.large_json import TooManyElements
 from ayder.http.calls.receipts import WriteReceipt, ack_options
-from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin, too_many_operations
+from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.context import Context, demand_ready
 from ayder.http.errors import error_response
 from ayder.http.long_work import run_first_steps, run_steps
@@ -115,11 +114,7 @@ def transaction(context: Context, request: Request, _parameters: tuple[bytes, ..
 
 
 async def _decode_large(context: Context, request: Request) -> Response:
-    limit = context.config.topics.max_batch_records
-    try:
-        body: TransactionBody = await decode_in_thread(_decode, request, limit)
-    except TooManyElements:
-        raise too_many_operations(limit) from None
+    body: TransactionBody = await decode_in_thread(_decode, request, context.config.topics.max_batch_records)
     demand_ready(context)
     plan = begin(context, request, body)
     return await _read_rest(context, request, plan, plan.read(body.operations))
