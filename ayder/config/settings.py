@@ -84,7 +84,9 @@ class HttpConfig:
         8 * MIB, "maximum body size of produce, produce-ndjson, transaction and queue requests; beyond it 413", at_most=256 * MIB
     )
     max_control_body_bytes: int = size(64 * KIB, "largest body of any other call; beyond it 413", at_least=KIB, at_most=64 * MIB)
-    max_bodies_in_flight_bytes: int = size(64 * MIB, "bodies held for all clients together; beyond it 503", at_least=MIB)
+    max_bodies_in_flight_bytes: int = size(
+        64 * MIB, "memory for all request bodies and the data expanded from them; beyond it 503", at_least=MIB
+    )
     max_answers_in_flight_bytes: int = size(
         256 * MIB, "answers that wait for slow clients, all together; beyond it large ones are 503", at_least=MIB
     )

@@ -62,7 +62,7 @@ class ServedNode:
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)
         supply("ayder_http_active_connections", lambda: sum(server.clients for server in servers))
-        supply("ayder_http_bodies_in_flight_bytes", lambda: sum(server.held_body_bytes for server in servers))
+        supply("ayder_http_bodies_in_flight_bytes", lambda: self.application.bodies.held)
         supply("ayder_http_answers_in_flight_bytes", lambda: sum(server.held_answer_bytes for server in servers))
 
     def _make_application(self) -> HttpApplication:
@@ -91,6 +91,7 @@ class ServedNode:
     def add_server(self, server: ServerState) -> None:
         """Add a server that answers for this node. Its responses carry the node's id and term."""
         self._servers.append(server)
+        server.bodies = self.application.bodies
         self._write_node_headers()
 
     def _write_node_headers(self) -> None:
