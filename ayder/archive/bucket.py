@@ -38,7 +38,10 @@ class Bucket(Protocol):
     """Objects by name. Every method raises ``BucketError`` and returns within a bounded time."""
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """Durably write an object, which appears whole or not at all; False, and nothing changes, if the name is taken."""
+        """Durably write an object, which appears whole or not at all; False, and nothing changes, if the name is taken.
+
+        Either way an object of that name is durably stored on return, so callers may delete what it replaces.
+        """
         ...
 
     def get(self, name: str) -> bytes:

@@ -11,6 +11,7 @@ import os
 import secrets
 import stat
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
@@ -48,21 +49,23 @@ class DirectoryBucket:
             try:
                 _write(aside, data)
                 os.link(aside, path)
+                is_new = True
             except FileExistsError:
-                return False
+                is_new = False
             finally:
                 _remove(aside)
-            _sync_directory(os.path.dirname(path))
+            _sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
-        return True
+        return is_new
 
     def _make_folder(self, folder: str) -> None:
         path = self._root
         for part in folder.split("/"):
             parent, path = path, f"{path}/{part}"
             if not os.path.isdir(path):
-                os.makedirs(path, mode=0o750, exist_ok=True)
+                with suppress(FileExistsError):
+                    os.mkdir(path, mode=0o750)  # not makedirs, which would recreate a root that has just disappeared
                 _sync_directory(parent)
 
     def get(self, name: str) -> bytes:
@@ -71,6 +74,7 @@ class DirectoryBucket:
             with open(f"{self._root}/{name}", "rb") as file:
                 return file.read()
         except FileNotFoundError:
+            self._demand_root()  # an outage must not look like a pruned object
             raise MissingObject(f"{self._root}/{name}: there is no such object") from None
         except OSError as error:
             raise BucketError(f"{self._root}/{name}: {error.strerror}") from error
@@ -108,6 +112,7 @@ class DirectoryBucket:
 
     def delete(self, names: Iterable[str]) -> None:
         """See ``Bucket.delete``. Folders that become empty go too."""
+        self._demand_root()
         try:
             for name in names:
                 _remove(f"{self._root}/{name}")

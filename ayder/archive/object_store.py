@@ -9,12 +9,14 @@ The service must refuse to write a name that is taken (``If-None-Match: *``). Am
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 from urllib.parse import urlsplit
 
 import obstore
-from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError
+from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError, UnknownConfigurationKeyError
 from obstore.store import S3Store
 
 from ayder.archive.bucket import BucketError, MissingObject, Stored
@@ -38,14 +40,19 @@ def open_bucket(url: str, config: ArchiveConfig) -> ObjectStoreBucket:
     settings: Any = {"region": config.region}
     if config.endpoint:
         settings["endpoint"] = config.endpoint
-    store = S3Store(
+    new_store = partial(
+        S3Store,
         parts.netloc,
-        config=settings,
         client_options={"allow_http": config.endpoint.startswith("http:"), "connect_timeout": _CONNECT, "timeout": _CALL},
         retry_config={"max_retries": _RETRIES, "retry_timeout": _CALL},
         # Only this key: otherwise the library looks for one in the environment and asks the machine's metadata service.
         credential_provider=lambda: key,  # type: ignore[arg-type, return-value, unused-ignore]
     )
+    try:
+        # The library also reads AWS_* variables, and AWS_ENDPOINT_URL_S3 takes precedence over its plain "endpoint" option.
+        store = new_store(config=settings | ({"aws_endpoint_url_s3": config.endpoint} if config.endpoint else {}))
+    except UnknownConfigurationKeyError:  # an older obstore, which ignores that variable too
+        store = new_store(config=settings)
     return ObjectStoreBucket(store, parts.path.strip("/"), url)
 
 
@@ -63,13 +70,18 @@ class ObjectStoreBucket:
 
     def put_new(self, name: str, data: bytes) -> bool:
         """See ``Bucket.put_new``."""
-        try:
-            obstore.put(self._store, self._prefix + name, data, mode="create", use_multipart=False)
-        except AlreadyExistsError:
-            return False
-        except _ERRORS as error:
-            raise self._failed(name, error) from error
-        return True
+        for _ in range(1 + _RETRIES):
+            try:
+                obstore.put(self._store, self._prefix + name, data, mode="create", use_multipart=False)
+                return True
+            except AlreadyExistsError:
+                # Also raised for 409 ConditionalRequestConflict, after which nothing is stored and S3 expects a retry.
+                with suppress(MissingObject):
+                    self.get(name)
+                    return False
+            except _ERRORS as error:
+                raise self._failed(name, error) from error
+        raise BucketError(f"{self._url}/{name}: was not written: the service keeps reporting a conflicting request")
 
     def get(self, name: str) -> bytes:
         """See ``Bucket.get``."""

@@ -11,7 +11,7 @@ import pytest
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder.archive import object_store
-from ayder.archive.bucket import Bucket, BucketError, bucket_of
+from ayder.archive.bucket import Bucket, BucketError, MissingObject, bucket_of
 from ayder.archive.envelope import Envelope
 from ayder.archive.survey import Archived
 from ayder.config.settings import ArchiveConfig
@@ -92,3 +92,26 @@ def test_an_object_whose_answer_was_lost_is_recognised(service: UnreliableS3, bu
             continue
     assert writer.course is not None and writer.course.end.index == 4
     assert len({name.split("/")[1] for name in service.held}) == 1, "the same line goes on"
+
+
+def test_a_conflict_is_retried_and_never_taken_for_an_existing_object(service: UnreliableS3, bucket: Bucket) -> None:
+    service.conflicts = 2
+    assert bucket.put_new("a", b"x") and service.held == {"folder/a": b"x"}
+    service.conflicts = 1
+    assert not bucket.put_new("a", b"y")
+    service.conflicts = 99
+    with pytest.raises(BucketError, match="b: was not written") as caught:
+        bucket.put_new("b", b"x")
+    assert not isinstance(caught.value, MissingObject), "the eraser deletes a snapshot that has a missing object"
+
+
+@pytest.mark.parametrize("variable", ["AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"])
+def test_the_environment_cannot_override_the_endpoint(
+    service: UnreliableS3, variable: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with unreliable_s3() as other:
+        monkeypatch.setenv(variable, other.url)
+        monkeypatch.setenv("AWS_BUCKET", "another")
+        config = ArchiveConfig(endpoint=service.url, access_key_id="key", secret_access_key="of the test")
+        assert bucket_of("s3://b/folder", config).put_new("a", b"x")
+        assert (other.requests, service.held) == (0, {"folder/a": b"x"})

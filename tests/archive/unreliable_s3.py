@@ -30,6 +30,8 @@ class UnreliableS3:
         self.held: dict[str, bytes] = {}
         self.faults: deque[str] = deque()
         """For each of the next requests: ``busy``, ``silent``, ``lost answer``, ``cut``, or nothing."""
+        self.conflicts = 0
+        """The number of writes still to be answered with 409, without storing anything."""
         self.requests = 0
         self.released = threading.Event()
         self.url = ""
@@ -70,6 +72,10 @@ def _handler(service: UnreliableS3) -> type[http.server.BaseHTTPRequestHandler]:
 
         def on_put(self, body: bytes, fault: str) -> None:
             assert self.headers["If-None-Match"] == "*"
+            if service.conflicts:
+                service.conflicts -= 1
+                self.answer(409, b"<Error><Code>ConditionalRequestConflict</Code></Error>")
+                return
             if self.key in service.held:
                 self.answer(412, _TAKEN)
                 return
