@@ -30,6 +30,20 @@ class ArchivedNode(Protocol):
         """How far the log is applied."""
         ...
 
+    @property
+    def is_following(self) -> bool:
+        """Whether another member leads the cluster, or nobody does."""
+        ...
+
+    @property
+    def is_erasing(self) -> bool:
+        """Whether this node has yet to remove an erasure from its files."""
+        ...
+
+    def oldest_held(self) -> LogIndex:
+        """The entry after which the log is small enough to be kept for the archive (``archive.max_lag_bytes``)."""
+        ...
+
     def erased_everywhere(self) -> LogIndex:
         """The newest erasure of which no member of the cluster has anything left, as far as this node knows."""
         ...

@@ -19,7 +19,7 @@ from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
 from ayder.archive.copy_writer import CopyWriter, KnownSegments, known_segments, still_there
 from ayder.archive.course import Course
-from ayder.archive.layout import CopyName
+from ayder.archive.layout import CopyName, LineName
 from ayder.archive.pruner import Pruner
 from ayder.archive.pruning_rules import YOUNG_MS
 from ayder.archive.survey import Archived
@@ -67,6 +67,11 @@ class Copier:
         self.busy = False
         self.problem = ""
         """Why the last copy failed; empty: it did not."""
+
+    @property
+    def unrelated(self) -> list[LineName]:
+        """See ``Pruner.unrelated``."""
+        return self._pruner.unrelated
 
     def note_copy(self) -> None:
         """Tell its course of a copy that became whole."""

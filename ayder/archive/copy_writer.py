@@ -29,6 +29,8 @@ __all__ = ["PIECE_BYTES", "CopyWriter", "KnownSegments", "PinnedParts", "known_s
 
 PIECE_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
+_MIXING_RELEASE: Final = "0.1.0"
+"""The version that release 0.2.0 reports. Its encrypted manifests may refer to pieces from before the key was set."""
 
 KnownSegments = dict[tuple[str, int, str], CopyPart]
 """Sealed segments whose pieces are in the archive, by name, size and identity."""
@@ -144,6 +146,8 @@ def known_segments(archived: Archived, node_id: str, now_ms: int, keep_ms: int) 
         try:
             manifest = archived.read_copy(line, copy)
         except (CorruptLog, MissingObject):
+            continue
+        if archived.envelope.encrypts and manifest.backup.release == _MIXING_RELEASE:
             continue
         if manifest.backup.node_id == node_id:
             parts = zip(manifest.backup.parts, manifest.parts, strict=True)

@@ -5,7 +5,8 @@ how an object is written.
 
 There is one entry for each index that is committed, so any node may continue what another one wrote. What may not happen is that
 two histories are mixed: a node that was restored to an earlier moment has other entries under the same indices. So a line is
-continued only by a node whose own log has the last entry in it.
+continued only by a node whose own log has the last entry in it. A line also belongs to one cluster: a new cluster that was
+restored from it has other members and another id, so it begins a line of its own.
 
 Invariant: the log objects of a line follow each other, without a gap and without an entry in two of them: whoever writes begins
 where one ends, and a name is written once.
@@ -36,6 +37,8 @@ class FoundLine:
     copies: tuple[CopyName, ...]
     log_bytes: int
     """Size of the log objects behind the newest copy."""
+    cluster_id: str = ""
+    """The cluster that made the newest copy; empty if there is no copy."""
 
 
 @attrs.frozen(slots=True)

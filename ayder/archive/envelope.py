@@ -46,11 +46,26 @@ class DamagedObject(CorruptLog):
 
 
 class Envelope:
-    """Closes and opens objects with one key; none: they are not encrypted."""
+    """Closes and opens objects. With a key it encrypts them, and rejects unencrypted ones, which anybody could have written."""
 
-    def __init__(self, key: bytes = b"") -> None:
+    def __init__(self, key: bytes = b"", *, allow_unencrypted: bool = False) -> None:
         """``key`` has 32 bytes, or none."""
+        self._key = key
         self._cipher: Any = AESGCM(key) if key else None
+        self._allows_unencrypted = allow_unencrypted or not key
+
+    @property
+    def encrypts(self) -> bool:
+        """Whether there is a key."""
+        return bool(self._key)
+
+    def allowing_unencrypted(self) -> Envelope:
+        """An envelope with the same key that also opens unencrypted objects."""
+        return Envelope(self._key, allow_unencrypted=True)
+
+    def like(self, data: bytes) -> Envelope:
+        """The envelope for rewriting the valid object ``data``. Encrypting an unencrypted object would authenticate it."""
+        return self if _HEADER.unpack_from(data, PREFIX_BYTES)[2] == _AES_GCM else Envelope()
 
     def close(self, name: str, *content: bytes) -> bytes:
         """The object that holds ``content``, in one piece, under ``name``."""
@@ -75,6 +90,11 @@ class Envelope:
         packed = data[PREFIX_BYTES + _HEADER.size :]
         if encryption == _AES_GCM:
             packed = self._decrypt(name, header, packed)
+        elif not self._allows_unencrypted:
+            raise DamagedObject(
+                f"{name}: is not encrypted, although archive.encryption_key is set. If it was written before the key was set, "
+                "restore with --allow-unencrypted"
+            )
         if length > MAX_CONTENT_BYTES:
             raise DamagedObject(f"{name}: says that it holds {length} bytes")
         try:

@@ -22,7 +22,7 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import LOG
 
-__all__ = ["Replace", "erase_file", "forget_keys"]
+__all__ = ["Replace", "erase_file", "forget_keys", "opened_segment"]
 
 Replace = Callable[[str, Callable[[Files, str], None]], None]
 """Called with the name of a file, and with what writes the new one to the path that it is given, front to back."""
@@ -49,13 +49,14 @@ def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace
     def change(frame: Frame, payload: bytes) -> bytes:
         return mask.applied(frame.index, frame.log_time_ms, payload)
 
-    with _opened(source, f"{root}{LOG}", name.removeprefix(f"{LOG}/")) as segment:
+    with opened_segment(source, f"{root}{LOG}", name.removeprefix(f"{LOG}/")) as segment:
         if not mask.ends_before(segment.trailer.first_index) and is_changed(segment, change):
             replace(name, lambda files, path: replace_payloads(files, path, segment, change))
 
 
 @contextmanager
-def _opened(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
+def opened_segment(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
+    """Open a sealed segment for the length of the block. Raises ``CorruptLog``, ``OSError``."""
     trailer, size = read_trailer(files, f"{directory}/{name}")
     if trailer is None:
         raise CorruptLog(f"{directory}/{name} is not a sealed segment")

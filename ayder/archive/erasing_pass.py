@@ -51,7 +51,7 @@ class ErasingPass:
     def __init__(
         self, archived: Archived, erasures: Sequence[ArchivedErasure], began: Position, new_nonce: Callable[[], str]
     ) -> None:
-        self._archived = archived
+        self._archived = archived.allowing_unencrypted()
         self._masks = EntryMasks(erasures, self._looked)
         self._began = began
         self._new_nonce = new_nonce
@@ -80,6 +80,11 @@ class ErasingPass:
         if not self.problems:
             yield
             self._drop_pieces()
+
+    def _rewriter_of(self, name: str) -> Archived:
+        """The archive with the envelope for objects that replace the object ``name``."""
+        bucket, envelope = self._archived.bucket, self._archived.envelope
+        return Archived(bucket, envelope.like(bucket.get(name)) if envelope.encrypts else envelope)
 
     def _looked(self, size: int) -> None:
         self._since_pause += size
@@ -123,7 +128,8 @@ class ErasingPass:
         if new is found:
             return True
         new_name = log_name(line, found.first, edition_of(name) + 1)
-        if self._archived.bucket.put_new(new_name, self._archived.envelope.close(new_name, *new.encode())):
+        envelope = self._rewriter_of(name).envelope
+        if self._archived.bucket.put_new(new_name, envelope.close(new_name, *new.encode())):
             self.written += 1
         elif (theirs := self._read_log(new_name)) is None or not self._erase_log_object(line, new_name, theirs):
             return False  # another node did the same, perhaps for fewer erasures
@@ -154,9 +160,10 @@ class ErasingPass:
 
     def _erase_files(self, line: LineName, copy: CopyName, manifest: CopyManifest) -> Iterator[None]:
         mask = self._masks.of(line, copy.timestamp_ms - manifest.backup.log_time_ms)
-        files = ArchivedFiles(manifest, self._read_piece)
+        files = ArchivedFiles(manifest, self._archived.read_piece)
         new_copy = CopyName(copy.index, copy.timestamp_ms, self._new_nonce())
-        writer = _PieceWriter(self._archived, line, new_copy)
+        rewriter = self._rewriter_of(f"{line}/{COPIES}/{copy}")
+        writer = _PieceWriter(rewriter, line, new_copy)
         new: dict[str, _Described] = {}
 
         def replace(name: str, write: Callable[[Files, str], None]) -> None:
@@ -180,14 +187,11 @@ class ErasingPass:
         backup = msgspec.structs.replace(manifest.backup, parts=tuple(facts for facts, _ in files_now))
         renewed = msgspec.structs.replace(manifest, backup=backup, parts=tuple(part for _, part in files_now))
         name = f"{line}/{COPIES}/{new_copy}"
-        self._archived.bucket.put_new(name, self._archived.envelope.close(name, renewed.encode()))
+        self._archived.bucket.put_new(name, rewriter.envelope.close(name, renewed.encode()))
         self._copies_done.add((line, new_copy))
         self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])
         self.written += 1
         yield
-
-    def _read_piece(self, name: str) -> bytes:
-        return self._archived.envelope.open(name, self._archived.bucket.get(name))
 
     def _drop_pieces(self) -> None:
         """Delete the pieces that no copy names, but those of a copy that was begun since by another node."""
@@ -202,7 +206,8 @@ class ErasingPass:
 
     def _is_older(self, piece: str) -> bool:
         copy = CopyName.read(piece.split("/")[2])
-        return copy is None or copy.timestamp_ms <= self._began.timestamp_ms
+        began = self._began  # the index decides for a copy that was made while the clock was ahead
+        return copy is None or copy.timestamp_ms <= began.timestamp_ms or copy.index <= began.mark.index
 
 
 class _PieceWriter:

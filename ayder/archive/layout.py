@@ -6,6 +6,7 @@ Owns: how names are made and read. Must not know: buckets, what is inside an obj
 <line>/log/<first index>[-<edition>]          committed entries, from that one on
 <line>/copies/<copy>                          the manifest of a full copy, written last
 <line>/pieces/<copy>/<number>                 the pieces of its files
+<line>/heads/<index>-<log time>               up to that log time, that entry was the last one
 erasures/<timestamp>-<line>-<index>           what is to be erased from all of these; it goes when that is done
 ```
 
@@ -25,13 +26,14 @@ import attrs
 from ayder.model.entries import LogIndex, Term
 
 __all__ = [
-    "BEFORE_ALL", "COPIES", "ERASURES", "LOG", "PIECES", "CopyName", "LineName", "Mark", "Position", "edition_of", "erasure_name",
-    "erasure_time_of", "log_index_of", "log_name",
+    "BEFORE_ALL", "COPIES", "ERASURES", "HEADS", "LOG", "PIECES", "CopyName", "LineName", "Mark", "Position", "edition_of",
+    "erasure_name", "erasure_time_of", "log_index_of", "log_name",
 ]  # fmt: skip
 
 LOG: Final = "log"
 COPIES: Final = "copies"
 PIECES: Final = "pieces"
+HEADS: Final = "heads"
 ERASURES: Final = "erasures"
 _INDEX_DIGITS: Final = 16
 
@@ -60,6 +62,9 @@ class Position:
     mark: Mark
     correction_ms: int
     """What is added to log time to get timestamps now."""
+    now_ms: int = 0
+    """The current log time."""
+    cluster_id: str = ""
 
     @property
     def timestamp_ms(self) -> int:

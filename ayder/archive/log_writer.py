@@ -12,8 +12,9 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from ayder.archive.course import Course, CourseLimits
+from ayder.archive.course import Course, CourseLimits, FoundLine
 from ayder.archive.erasure_list import ErasureList, archived_erasure, erasures_in
+from ayder.archive.heads import Head, write_head
 from ayder.archive.layout import BEFORE_ALL, LineName, Mark, Position, log_name
 from ayder.archive.log_object import LogObject
 from ayder.archive.survey import Archived
@@ -50,19 +51,39 @@ class LogWriter:
         self._clock_ms = clock_ms
         self._new_nonce = new_nonce
         self._known = known
-        self.erasures = ErasureList(archived)
+        self.erasures = ErasureList(archived.allowing_unencrypted())  # erasures outlive a change of the key setting
         self.course: Course | None = None
         """Where this writer stands; ``None`` until it has looked, and after the leadership was lost."""
 
     def take_up(self, applied: Position) -> Course:
         """Find the line that goes on with this node's log, or begin one. Raises ``BucketError``."""
-        lines = self._archived.find_lines()
+        lines = self._own_lines(applied)
         self.erasures.load()
         for damage in (*self._archived.damages, *self.erasures.damages):
             logger.error("an object of the archive is damaged", extra={"reason": damage})
         self._archived.damages.clear()
         self.course = Course.take_up(lines, self._recaller(applied), self._limits) or self._begin_line(applied)
         return self.course
+
+    def _own_lines(self, applied: Position) -> list[FoundLine]:
+        lines = self._archived.find_lines()
+        return [one for one in lines if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
+
+    def archived_by_leader(self, applied: Position) -> LogIndex:
+        """The last entry that a follower need not keep for the archive. Raises ``BucketError``."""
+        recall = self._recaller(applied)
+        ends = [one.end for one in self._own_lines(applied)]
+        self._archived.damages.clear()  # the leader reports them
+        ends = [end for end in ends if end.index > applied.mark.index or recall(end.index) == end]
+        return max((end.index for end in ends), default=applied.mark.index)  # no line could be continued from this log anyway
+
+    def write_head(self, applied: Position) -> None:
+        """Record that the archive is complete as of ``applied``, if it is. Raises ``BucketError``."""
+        if self.course is not None and self.course.end == applied.mark:
+            log_time_ms = max(applied.now_ms, applied.mark.log_time_ms)
+            write_head(
+                self._archived, self.course.line, Head(applied.mark.index, log_time_ms, applied.correction_ms, self._clock_ms())
+            )
 
     def _begin_line(self, applied: Position) -> Course:
         """Begin a line with the last entry that is applied: the copy that follows holds all before."""

@@ -29,6 +29,7 @@ __all__ = [
     "needless_log",
     "needless_pieces",
     "old_copies",
+    "old_heads",
     "old_lines",
     "old_lists",
     "remains",
@@ -47,12 +48,13 @@ class LineContent:
     name: LineName
     copies: Sequence[CopyName]
     log: Sequence[Stored]
+    heads: Sequence[Stored] = ()
 
     @property
     def last_written_ms(self) -> int:
         """When the line was written last."""
         copied = [copy.timestamp_ms for copy in self.copies]
-        return max(self.name.began_ms, *copied, *(one.modified_ms for one in self.log), 0)
+        return max(self.name.began_ms, *copied, *(one.modified_ms for one in (*self.log, *self.heads)), 0)
 
 
 def old_lines(lines: Sequence[LineContent], current: LineName, oldest_ms: int) -> list[LineName]:
@@ -75,6 +77,11 @@ def needless_log(log: Sequence[Stored], kept: Sequence[CopyName]) -> list[str]:
     first = min(kept).index + 1
     objects = [(index, one.name) for one in log if (index := log_index_of(one.name)) is not None]
     return [name for (_, name), (following, _) in pairwise(objects) if following <= first]
+
+
+def old_heads(heads: Sequence[Stored], now_ms: int) -> list[str]:
+    """All heads of a line except the newest, and what interrupted writes of heads left."""
+    return [one.name for one in heads if not one.name.endswith(_REMAINS)][:-1] + remains(heads, now_ms)
 
 
 def replaced_log(log: Sequence[Stored]) -> list[str]:

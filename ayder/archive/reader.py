@@ -1,7 +1,4 @@
-"""Finds the state of an archive at a moment, and reads its files and the entries behind it.
-
-Owns: which line and copy a moment belongs to, the order of entries over objects, reading ahead. Must not know: the data directory
-that is made of them. Everything here blocks.
+"""Reads the files of a copy and the log entries after it, several objects at a time. Everything here blocks.
 
 A log object that is damaged or missing ends the log: what comes before it is whole. ``LogEnd`` says where that is.
 """
@@ -20,19 +17,17 @@ from ayder.archive.bucket import MissingObject
 from ayder.archive.copy_manifest import CopyManifest
 from ayder.archive.layout import COPIES, CopyName, LineName, Mark, log_index_of
 from ayder.archive.log_object import LogObject
-from ayder.archive.survey import Archived, copies_of, lines_of, log_of
-from ayder.model.entries import LogEntry
+from ayder.archive.survey import Archived, log_of
+from ayder.model.commands import Command, decode_block
+from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.snapshot_set import Manifest
 
-__all__ = ["ArchivedSet", "FoundCopy", "LogEnd", "copies_until", "entries_behind"]
+__all__ = ["ArchivedSet", "FoundCopy", "LogEnd", "entries_behind", "later_commands", "read_ahead"]
 
 _AHEAD: Final = 8
 """Objects that are read at the same time; each holds 8 MiB at most."""
-
-_CLOCKS_MS: Final = 60_000
-"""The name of a line is of a wall clock, and timestamps follow that one slowly."""
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -47,29 +42,6 @@ class FoundCopy:
 
     def __str__(self) -> str:
         return f"{self.line}/{COPIES}/{self.name}"
-
-
-def copies_until(archived: Archived, until_ms: int | None) -> list[FoundCopy]:
-    """The copies that lead to the state at a moment, the best one first; ``None``: the newest state. Raises ``BucketError``.
-
-    The history that counts is the line that was written last, of those that had begun. All copies of one line lead to the same
-    state; the older ones only have more log behind them.
-    """
-    lines = []
-    for line in lines_of(archived.bucket):
-        copies = [copy for copy in copies_of(archived.bucket, line) if until_ms is None or copy.timestamp_ms <= until_ms]
-        if copies and (until_ms is None or line.began_ms <= until_ms + _CLOCKS_MS):
-            lines.append((_last_written_ms(archived, line, copies[-1]), line, copies))
-    return [FoundCopy(line, copy) for _, line, copies in sorted(lines, reverse=True) for copy in reversed(copies)]
-
-
-def _last_written_ms(archived: Archived, line: LineName, copy: CopyName) -> int:
-    """When a line was written last, by the clock of who wrote: the times of a listing change when an archive is moved."""
-    log = log_of(archived.bucket, line, copy.index)
-    try:
-        return archived.read_log(log[-1].name).written_ms if log else archived.read_copy(line, copy).written_ms
-    except (CorruptLog, MissingObject):
-        return log[-1].modified_ms if log else line.began_ms
 
 
 # -- files ------------------------------------------------------------------------------------------------------------
@@ -94,7 +66,7 @@ class ArchivedSet:
         self.begun = True
         crc = size = 0
         trailer = b""
-        for piece in read_ahead(self._parts[name].pieces, self._read):
+        for piece in read_ahead(self._parts[name].pieces, self._archived.read_piece):
             crc = crc32c(piece, crc)
             size += len(piece)
             trailer = (trailer + piece[-TRAILER_BYTES:])[-TRAILER_BYTES:]
@@ -103,9 +75,6 @@ class ArchivedSet:
         if (size, crc) != (self._sizes[name], self._crcs[name]):
             raise CorruptLog(f"{name} in {self.path} fails its checksum")
         self._trailers[name] = trailer
-
-    def _read(self, name: str) -> bytes:
-        return self._archived.envelope.open(name, self._archived.bucket.get(name))
 
     def size_of(self, name: str) -> int:
         """The size of a file."""
@@ -126,6 +95,8 @@ class LogEnd:
 
     mark: Mark
     timestamp_ms: int
+    expected_index: LogIndex = 0
+    """The log is known to have been archived at least up to this entry."""
     damage: str = ""
     """What is wrong with the object behind them; empty: there is nothing behind, or it is later than the wanted moment."""
 
@@ -137,9 +108,9 @@ def entries_behind(
     until_ms: int | None,
     change: Callable[[LogObject], LogObject] = lambda found: found,
 ) -> Iterator[list[LogEntry]]:
-    """The entries behind a copy up to a moment, in order, object by object. ``end`` follows them. Raises ``BucketError``.
+    """The entries after a copy up to the log time ``until_ms``, in order, object by object. Raises ``BucketError``.
 
-    ``change`` is called with each object, in several threads.
+    ``end`` follows them. ``change`` is called with each object, in several threads.
     """
     log = log_of(archived.bucket, copy.line, 0)
     first = max((at for at, one in enumerate(log) if (log_index_of(one.name) or 0) <= copy.name.index + 1), default=0)
@@ -160,7 +131,7 @@ def entries_behind(
             end.damage = f"entry {end.mark.index + 1} is missing in {copy.line}"
             return
         entries = found.entries[end.mark.index + 1 - found.first :]
-        wanted = [one for one in entries if until_ms is None or one.log_time_ms + found.correction_ms <= until_ms]
+        wanted = [one for one in entries if until_ms is None or one.log_time_ms <= until_ms]
         if wanted:
             last = wanted[-1]
             end.mark = Mark(last.index, last.term, last.log_time_ms)
@@ -168,6 +139,16 @@ def entries_behind(
             yield wanted
         if len(wanted) < len(entries):
             return
+    if end.mark.index < end.expected_index:
+        end.damage = f"entries {end.mark.index + 1} to {end.expected_index} were archived and are missing in {copy.line}"
+
+
+def later_commands(archived: Archived, copy: FoundCopy, end: LogEnd, until_ms: int | None) -> Iterator[tuple[LogEntry, Command]]:
+    """The decoded commands in ``entries_behind``, each with its entry. Raises ``BucketError``, ``CorruptLog``."""
+    for entries in entries_behind(archived, copy, end, until_ms):
+        for entry in entries:
+            if entry.kind is EntryKind.BLOCK:
+                yield from ((entry, command) for *_, command in decode_block(entry.payload) if command is not None)
 
 
 def read_ahead(items: Iterable[_Item], read: Callable[[_Item], _Result]) -> Iterator[_Result]:

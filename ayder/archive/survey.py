@@ -32,6 +32,14 @@ class Archived:
     damages: list[str] = attrs.field(factory=list)
     """A sentence for each object that ``find_lines`` could not read."""
 
+    def allowing_unencrypted(self) -> Archived:
+        """The same archive, including the objects that were written before the encryption key was set."""
+        return Archived(self.bucket, self.envelope.allowing_unencrypted())
+
+    def read_piece(self, name: str) -> bytes:
+        """The content of an object. Raises ``BucketError``, ``DamagedObject``."""
+        return self.envelope.open(name, self.bucket.get(name))
+
     def read_log(self, name: str) -> LogObject:
         """The log object of that name. Raises ``BucketError``, ``DamagedObject``, ``CorruptLog``."""
         return LogObject.decode(name, self.envelope.open(name, self.bucket.get(name)))
@@ -53,7 +61,7 @@ class Archived:
         return CopyManifest.decode(name, self.envelope.open(name, self.bucket.get(name)))
 
     def find_lines(self) -> list[FoundLine]:
-        """Every line with a log object, oldest first; one whose end is damaged is left out. Raises ``BucketError``."""
+        """Every line with a log object, oldest first; one that is damaged is left out. Raises ``BucketError``."""
         found = []
         for line in lines_of(self.bucket):
             try:
@@ -70,7 +78,9 @@ class Archived:
         objects = log_of(self.bucket, line, copies[-1].index if copies else 0) or log_of(self.bucket, line, 0)
         if not objects:
             return None
-        return FoundLine(line, self.read_newest_log(line, objects[-1].name).end, tuple(copies), sum(one.size for one in objects))
+        end = self.read_newest_log(line, objects[-1].name).end
+        cluster_id = self.read_copy(line, copies[-1]).backup.cluster_id if copies else ""
+        return FoundLine(line, end, tuple(copies), sum(one.size for one in objects), cluster_id)
 
 
 def lines_of(bucket: Bucket) -> list[LineName]:

@@ -9,8 +9,8 @@ Clients never wait for the archive. An error of the bucket is logged once, and t
 from __future__ import annotations
 
 import logging
-from functools import partial
-from typing import Final
+from collections.abc import Callable
+from typing import Final, TypeVar
 
 import trio
 
@@ -19,6 +19,7 @@ from ayder.archive.bucket import BucketError
 from ayder.archive.copier import Copier
 from ayder.archive.course import Course
 from ayder.archive.eraser import ArchiveEraser
+from ayder.archive.layout import LineName, Position
 from ayder.archive.log_writer import LogWriter
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
@@ -27,9 +28,13 @@ __all__ = ["ArchiveWriter"]
 
 logger = logging.getLogger("ayder.archive")
 
+_Result = TypeVar("_Result")
+
 _REST_SHARE: Final = 4
 """After an object that took a second, the next one of a backlog waits a quarter of one: the node has clients to serve."""
 _LONGEST_RETRY_S: Final = 10.0
+_MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
+"""While the log is idle, a head is written after an eighth of the idle time, within these bounds."""
 
 
 class ArchiveWriter:
@@ -48,6 +53,10 @@ class ArchiveWriter:
         """When the archive had everything last; ``None`` while this node does not write it."""
         self._restorable: LogIndex | None = None
         """The last entry that a restore would find; ``None``: this node has not looked yet."""
+        self._seen_archived: LogIndex | None = None
+        """On a follower, how far the leader had archived when this node last looked."""
+        self._head: tuple[tuple[LineName, LogIndex], float, float] | None = None
+        """The line and entry of the last head, and when a head was first and last written for them."""
         self.problem = ""
         """Why the last attempt failed; empty: it did not."""
 
@@ -55,7 +64,7 @@ class ArchiveWriter:
     @property
     def lag_entries(self) -> int:
         """Entries that are applied and that a restore would lack; 0 on a node that does not write the archive."""
-        return 0 if self._restorable is None else max(0, self._node.position().mark.index - self._restorable)
+        return max(0, self._node.position().mark.index - (self._restorable or 0)) if self._node.leads else 0
 
     @property
     def lag_seconds(self) -> float:
@@ -64,13 +73,21 @@ class ArchiveWriter:
         return 0.0 if self._complete_at is None or is_complete else trio.current_time() - self._complete_at
 
     def reach(self) -> LogIndex | None:
-        """The last entry that is archived; ``None`` while this node does not write the archive."""
-        return None if self._log.course is None else self._log.course.end.index
+        """The entry after which this node must keep its log for the archive; ``None``: it need not keep any.
+
+        A node that could not read the archive yet, for example after a restart during an outage, keeps as much as it may. A
+        follower only holds back erasures: they rewrite the newest segments, which it needs if it becomes the leader.
+        """
+        if (course := self._log.course) is not None:
+            return course.end.index
+        if not self._node.is_following:
+            return self._node.oldest_held()
+        return max(self._node.oldest_held(), self._seen_archived or 0) if self._node.is_erasing else None
 
     def has_erased(self, index: LogIndex) -> bool:
         """Whether nothing is left of an erasure in the archive; False too while this node does not know."""
-        reached = self.reach()
-        return reached is not None and reached >= index and not self._log.erasures.has(index)
+        course = self._log.course
+        return course is not None and course.end.index >= index and not self._log.erasures.has(index)
 
     def warnings(self) -> list[str]:
         """What an operator should know."""
@@ -78,6 +95,7 @@ class ArchiveWriter:
             ("the archive is not written", self.problem),
             ("no full copy can be archived", self._copier.problem),
             ("the archive still has what was erased", self._eraser.problem),
+            ("the archive holds unrelated histories, which are never pruned", ", ".join(map(str, self._copier.unrelated))),
         )
         return [f"{what}: {problem}" for what, problem in problems if problem]
 
@@ -91,7 +109,31 @@ class ArchiveWriter:
                 else:
                     self._log.course = self._complete_at = self._restorable = None
                     self.problem, self._failures = "", 0
+                    if self._node.is_following and self._node.is_erasing:
+                        await self._watch_leader()
                 await trio.sleep(min(max(_LONGEST_RETRY_S, self._interval_s), self._interval_s * 2 ** min(self._failures, 10)))
+
+    async def _watch_leader(self) -> None:
+        try:
+            self._seen_archived = await self._in_thread(self._log.archived_by_leader, self._node.position())
+        except (BucketError, CorruptLog, OSError) as error:
+            self.problem = f"an erasure waits until this node can read it: {error}"
+
+    async def _in_thread(self, call: Callable[[Position], _Result], applied: Position) -> _Result:
+        return await trio.to_thread.run_sync(call, applied, limiter=self._threads, abandon_on_cancel=True)
+
+    async def _write_head(self, applied: Position) -> None:
+        """Write a head after new entries, and at growing intervals while there are none."""
+        if self._log.course is None:
+            return
+        place, now = (self._log.course.line, applied.mark.index), trio.current_time()
+        first_at = now
+        if self._head is not None and self._head[0] == place:
+            _, first_at, last_at = self._head
+            if now - last_at < min(max(_MIN_HEAD_INTERVAL_S, (now - first_at) / _HEAD_BACKOFF), _MAX_HEAD_INTERVAL_S):
+                return
+        await self._in_thread(self._log.write_head, applied)
+        self._head = place, first_at, now
 
     async def _write_log(self, nursery: trio.Nursery) -> None:
         """Archive what is applied, and begin a copy if one is due."""
@@ -100,10 +142,8 @@ class ArchiveWriter:
         try:
             while self._node.leads:
                 applied, began = self._node.position(), trio.current_time()
-                more = await trio.to_thread.run_sync(
-                    partial(self._log.write_next, applied), limiter=self._threads, abandon_on_cancel=True
-                )
-                if not more:
+                if not await self._in_thread(self._log.write_next, applied):
+                    await self._write_head(applied)
                     break
                 await trio.sleep((trio.current_time() - began) / _REST_SHARE)
         except (BucketError, CorruptLog, OSError) as error:

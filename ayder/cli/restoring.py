@@ -21,6 +21,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """The flags of ``ayder restore``, besides the settings."""
     parser.add_argument("source", metavar="BACKUP|URL", help="what `ayder backup` wrote, or an archive: s3://… or file:///…")
     parser.add_argument("--until", metavar="TIME", help="of an archive: the state at that time, as 2026-01-31T12:00:00Z")
+    parser.add_argument(
+        "--history", metavar="NAME", help="the history to restore, if the archive has several; a refusal lists them"
+    )
+    parser.add_argument(
+        "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"
+    )
     parser.add_argument("--new-cluster", action="store_true", help="start a new cluster from it, with the configured nodes")
 
 
@@ -34,6 +40,8 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
         return _restore_moment(options, config, incarnation)
     if options.until is not None:
         raise ConfigError(["flag --until: a backup is of one moment; an archive (s3://… or file:///…) has many"])
+    if options.history is not None or options.allow_unencrypted:
+        raise ConfigError(["flags --history and --allow-unencrypted apply only to an archive (s3://… or file:///…)"])
     from ayder.node import restore as backups  # noqa: PLC0415  (slow, and only needed here)
 
     return backups.restore(options.source, config, new_cluster=options.new_cluster, incarnation=incarnation).facts
@@ -52,6 +60,8 @@ def _restore_moment(options: argparse.Namespace, config: Config, incarnation: in
             new_cluster=options.new_cluster,
             incarnation=incarnation,
             told=lambda size: progress.add(1, size),
+            history=options.history,
+            allow_unencrypted=options.allow_unencrypted,
         )
     finally:
         progress.clear()

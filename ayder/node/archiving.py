@@ -56,7 +56,28 @@ class _Archived:
         """See ``ArchivedNode.position``."""
         state = self._broker.state
         mark = Mark(state.applied_index, state.applied_term, state.log_time_ms)
-        return Position(mark, state.timestamps.correction_ms)
+        return Position(mark, state.timestamps.correction_ms, self._broker.driver.clock_ms(), self._broker.store.cluster_id)
+
+    @property
+    def is_following(self) -> bool:
+        """See ``ArchivedNode.is_following``."""
+        driver = self._broker.driver
+        return not driver.alone and driver.consensus.leader_id != driver.consensus.node_id
+
+    @property
+    def is_erasing(self) -> bool:
+        """See ``ArchivedNode.is_erasing``."""
+        known = self._broker.state.erasures.known
+        return bool(known) and known[-1].index > self._broker.erased.done_index
+
+    def oldest_held(self) -> LogIndex:
+        """See ``ArchivedNode.oldest_held``."""
+        room = self._broker.config.archive.max_lag_bytes
+        for info in reversed(self._broker.store.segments()):
+            room -= info.size_bytes
+            if room < 0:
+                return info.end_index
+        return 0
 
     def erased_everywhere(self) -> LogIndex:
         """See ``ArchivedNode.erased_everywhere``."""

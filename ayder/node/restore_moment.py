@@ -1,7 +1,7 @@
 """Restores the state of any kept moment from an archive into an empty data directory.
 
-Owns: the order: the files of the newest copy before the moment, the entries behind it, then everything is verified. Must not
-know: objects and their names (``ayder/archive/``), how a data directory is written (``storage/snapshots/restore.py``). Blocking.
+``archive/restore_point.py`` chooses the history and the point in it. This module writes the files of the newest copy before that
+point, appends the entries after the copy, and verifies the result. Everything here blocks.
 
 The entries are appended to the log as a node does it, and applied at its first start. Where a copy is damaged, the one before it
 leads to the same state. Where the log is damaged, the newest whole state before that is offered, and nothing is restored unless
@@ -10,7 +10,6 @@ it is asked for.
 
 from __future__ import annotations
 
-import datetime
 import os
 import shutil
 import time
@@ -24,11 +23,16 @@ from ayder.archive.bucket import MissingObject
 from ayder.archive.erased_entries import EntryMasks
 from ayder.archive.erased_files import erase_file, forget_keys
 from ayder.archive.erasure_list import ErasureList
+from ayder.archive.histories import Histories
+from ayder.archive.later_erasures import LaterErasures
 from ayder.archive.log_object import LogObject
-from ayder.archive.reader import ArchivedSet, FoundCopy, LogEnd, copies_until, entries_behind
+from ayder.archive.reader import ArchivedSet, FoundCopy, LogEnd, entries_behind
+from ayder.archive.restore_point import RestorePoint, find_restore_point, time_text
 from ayder.archive.survey import Archived
-from ayder.broker.state.checkpoint import without_membership
+from ayder.archive.timeline import Timeline
+from ayder.broker.state.checkpoint import decode_image, without_membership
 from ayder.config.settings import Config
+from ayder.model.commands import PutStream, decode_block
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
@@ -36,13 +40,14 @@ from ayder.node.restore import identity_for
 from ayder.node.verify import Findings, verify_files
 from ayder.storage.backends import log_store_backend
 from ayder.storage.directory_lock import LOCK_FILE
-from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files
+from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files, read_file
+from ayder.storage.interface import LogStore
 from ayder.storage.meta import MetaState
-from ayder.storage.snapshots.checkpoints import checkpoint_name
+from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint
 from ayder.storage.snapshots.restore import RESTORING, restore_archive
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
-__all__ = ["restore_moment", "time_text"]
+__all__ = ["restore_moment"]
 
 _APPEND_BYTES: Final = 16 << 20
 """So much goes to disk with one sync."""
@@ -53,42 +58,55 @@ class _Wanted:
     """What is to be restored, and where to."""
 
     config: Config
-    until_ms: int | None
     new_cluster: bool
     incarnation: int
     told: Callable[[int], None]
     erased: EntryMasks
     """The erasures that the archive has not carried out yet."""
+    histories: Histories
+    point: RestorePoint
 
 
 def restore_moment(
-    url: str, config: Config, *, until_ms: int | None, new_cluster: bool, incarnation: int, told: Callable[[int], None]
+    url: str,
+    config: Config,
+    *,
+    until_ms: int | None,
+    new_cluster: bool,
+    incarnation: int,
+    told: Callable[[int], None],
+    history: str | None = None,
+    allow_unencrypted: bool = False,
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``; returns what was found.
 
     ``until_ms``: the last timestamp that counts; ``None``: all. ``incarnation`` is as for ``restore``. ``told`` is called with
-    the number of bytes that were read. Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``,
-    ``DirectoryInUse``, ``OSError``, and ``ConfigError`` where a library is missing; then the directory is empty again.
+    the number of bytes that were read. ``history`` names the only line to consider. Raises ``CorruptLog``, ``BucketError``,
+    ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, and ``ConfigError`` where a library is missing; then the
+    directory is empty again.
     """
     archived = open_archive(url, config.archive)
+    if allow_unencrypted:
+        archived = archived.allowing_unencrypted()
     erasures = ErasureList(archived)
     erasures.load()
     if erasures.damages:
         raise CorruptLog(f"{erasures.damages[0]}. It says what was erased: delete it only to restore that too")
-    wanted = _Wanted(config, until_ms, new_cluster, incarnation, told, EntryMasks(erasures.erasures))
     damages: dict[FoundCopy, str] = {}
-    while copies := [one for one in copies_until(archived, until_ms) if one not in damages]:  # some are written anew meanwhile
+    while True:
+        histories = Histories(archived)  # anew for each attempt: an erasure may have rewritten the copy that failed
+        point = find_restore_point(histories, until_ms, history)
+        copy = next((one for one in point.copies if one not in damages), None)
+        if copy is None:
+            raise CorruptLog("; ".join(list(damages.values())[:3]))
+        wanted = _Wanted(config, new_cluster, incarnation, told, EntryMasks(erasures.erasures), histories, point)
         try:
-            findings = _restore(archived, copies[0], wanted)
+            findings = _restore(archived, copy, wanted)
         except _DamagedCopy as damage:
-            damages[copies[0]] = str(damage)
+            damages[copy] = str(damage)
             continue
-        findings.facts[:0] = [f"passed over a damaged copy: {damage}" for damage in damages.values()]
+        findings.facts[:0] = [*point.notes, *(f"passed over a damaged copy: {damage}" for damage in damages.values())]
         return findings
-    if damages:
-        raise CorruptLog("; ".join(damages.values()))
-    when = "" if until_ms is None else f" that is as old as {time_text(until_ms)}"
-    raise CorruptLog(f"{url} has no whole copy{when}")
 
 
 class _DamagedCopy(CorruptLog):
@@ -105,7 +123,8 @@ def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
     state = without_membership if wanted.new_cluster else bytes
     was_there = os.path.isdir(directory)
     files = ArchivedSet(archived, manifest, str(copy), wanted.told)
-    end = LogEnd(manifest.mark, copy.name.timestamp_ms)
+    history = wanted.point.history
+    end = LogEnd(manifest.mark, copy.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
     if identity.damaged and any(one.keys for one in wanted.erased.erasures):
         # The log of the running cluster names keys as they were, and here some may have other names already.
         raise CorruptLog(
@@ -156,7 +175,11 @@ class _Rest:
     def add(self) -> None:
         """Append the entries and verify the directory. Raises ``CorruptLog``, ``BucketError``, ``OSError``."""
         self.begun = True
-        config, until_ms = self.wanted.config, self.wanted.until_ms
+        config, until_ms = self.wanted.config, self.wanted.point.log_time_ms
+        # A member gets later erasures from its running cluster, whose log it must not depart from.
+        is_latest = until_ms is None and len(self.wanted.histories.all) == 1 and not self.wanted.erased.erasures
+        may_erase = not (self.identity.damaged or is_latest)
+        has_queries = may_erase and self._copy_has_queries()
         if self.wanted.erased.erasures:
             self._erase_files(f"{config.storage.data_dir}/")
         backend = log_store_backend(config.storage.log)
@@ -173,16 +196,42 @@ class _Rest:
                 self.wanted.told(sum(len(one.payload) for one in entries))
                 kept = [_founding(one) for one in entries] if self.wanted.new_cluster else entries
                 log.append(kept, HardState(entries[-1].term, None))
+                has_queries = has_queries or (may_erase and any(map(_creates_query, entries)))
+            self._require_complete()
+            notes = self._repeat_later_erasures(log) if has_queries else []
         finally:
             log.close()
-        if self.end.damage and (until_ms is None or self.end.timestamp_ms < until_ms):
-            raise CorruptLog(
-                f"{self.end.damage}. The archive is whole up to entry {self.end.mark.index}: "
-                f"--until {time_text(self.end.timestamp_ms)} restores that"
-            )
         self.findings = verify_files(config.storage.data_dir)
         if self.findings.damages:
             raise CorruptLog("what was archived is damaged: " + "; ".join(self.findings.damages[:3]))
+        self.findings.facts += notes
+
+    def _require_complete(self) -> None:
+        end, point = self.end, self.wanted.point
+        is_short = end.damage and (point.log_time_ms is None or end.mark.log_time_ms < point.log_time_ms)
+        if is_short or point.log_time_ms is not None:  # a log object only has the correction of the time when it was written
+            end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.mark.log_time_ms)
+        if is_short:
+            offer = f"The archive is whole up to entry {end.mark.index}: --until {time_text(end.timestamp_ms)} restores that"
+            raise CorruptLog(f"{end.damage}. {offer}" if end.mark.log_time_ms else end.damage)
+
+    def _copy_has_queries(self) -> bool:
+        path = f"{self.wanted.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.copy.name.index)}"
+        return bool(decode_image(read_checkpoint(read_file(REAL_FILES, path))[1]).streams)
+
+    def _repeat_later_erasures(self, log: LogStore) -> list[str]:
+        """Append the erasures that came after the restored point; returns remarks for the operator."""
+        point, end = self.wanted.point, self.end
+        later = LaterErasures(point.history, end.mark, end.timestamp_ms)
+        later.add(self.wanted.erased.erasures)
+        for history in self.wanted.histories.all:
+            if point.log_time_ms is not None if history is point.history else history.written_ms > end.timestamp_ms:
+                later.search(history)
+        notes = [f"could not search for later erasures, so repeat recent ones: {damage}" for damage in later.damages[:3]]
+        if entries := list(later.entries()):
+            log.append(entries, HardState(entries[-1].term, None))
+            notes.append("later erasures were appended to the log: continuous queries drop the erased rows when the node starts")
+        return notes
 
     def _erase_files(self, root: str) -> None:
         mask = self.wanted.erased.of(self.copy.line, self.end.timestamp_ms - self.end.mark.log_time_ms)
@@ -208,6 +257,10 @@ class _Rest:
         return self.wanted.erased.without(self.copy.line, found) if self.wanted.erased.erasures else found
 
 
+def _creates_query(entry: LogEntry) -> bool:
+    return entry.kind is EntryKind.BLOCK and any(isinstance(command, PutStream) for *_, command in decode_block(entry.payload))
+
+
 def _founding(entry: LogEntry) -> LogEntry:
     """The entry for a new cluster, whose members are those of the configuration."""
     return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
@@ -225,9 +278,3 @@ def _joined(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
             joined, size = [], 0
     if joined:
         yield joined
-
-
-def time_text(time_ms: int) -> str:
-    """A time as ``--until`` takes it."""
-    moment = datetime.datetime.fromtimestamp(time_ms // 1000, datetime.UTC).replace(microsecond=time_ms % 1000 * 1000)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -81,6 +81,7 @@ class Log:
         self.history = history
         self.first_index = 1
         self.applied = 0
+        self.correction_ms = 0
 
     def read_entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         if not self.first_index <= first <= last <= len(self.history):
@@ -89,7 +90,7 @@ class Log:
 
     @property
     def position(self) -> Position:
-        return Position(mark_of(self.history[self.applied - 1]), 0)
+        return Position(mark_of(self.history[self.applied - 1]), self.correction_ms)
 
 
 def mark_of(entry: LogEntry) -> Mark:
@@ -123,6 +124,7 @@ class World:
 
     def __init__(self, seed: int = 0, key: bytes = b"") -> None:
         self.now_ms = 1_000 * HOUR
+        self.release = "0"
         self.chance = random.Random(seed)
         self.bucket = MemoryBucket(lambda: self.now_ms)
         self.archived = Archived(self.bucket, Envelope(key))
@@ -141,8 +143,10 @@ class World:
         data = [b"state %d" % mark.index, trailer]
         names = [f"{CHECKPOINTS}/{checkpoint_name(mark.index)}", f"{LOG}/seg-0000000000000001.log"]
         parts = tuple(PartFacts(name, len(one), f"{crc32c(one):08x}") for name, one in zip(names, data, strict=True))
-        backup = BackupManifest(1, "0", self.now_ms, node_id, False, "0" * 32, mark.index, mark.term, mark.log_time_ms, "", parts)
-        name = CopyName(mark.index, mark.log_time_ms, self.nonce())
+        backup = BackupManifest(
+            1, self.release, self.now_ms, node_id, False, "0" * 32, mark.index, mark.term, mark.log_time_ms, "", parts
+        )
+        name = CopyName(mark.index, log.position.timestamp_ms, self.nonce())
         return CopyWriter(self.archived, line, name, backup, _Pinned(data), dict(known or {}), lambda: self.now_ms)
 
 

@@ -15,6 +15,7 @@ from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node.restore_moment import restore_moment
 from tests.archive.test_erased import BODY, left_in
+from tests.archive.test_refusals import fill_table, rows_become
 from tests.broker.test_erase import KEY, VALUE, fill
 from tests.support.backups import everything, populate
 from tests.support.lives import SETTINGS
@@ -38,12 +39,14 @@ async def archived(cluster: Cluster) -> None:
             await trio.sleep(0.02)
 
 
-async def restored(source: Path, directory: Path, name: str, cluster: str, *, new_cluster: bool) -> None:
+async def restored(
+    source: Path, directory: Path, name: str, cluster: str, *, new_cluster: bool, until_ms: int | None = None
+) -> None:
     settings = {"storage.data_dir": str(directory / name), "raft.node_id": name, "cluster.name": cluster}
     config = load_config(settings, {}, TOML)
     await trio.to_thread.run_sync(
         lambda: restore_moment(
-            f"file://{source}", config, until_ms=None, new_cluster=new_cluster, incarnation=1 << 60, told=lambda _size: None
+            f"file://{source}", config, until_ms=until_ms, new_cluster=new_cluster, incarnation=1 << 60, told=lambda _size: None
         )
     )
 
@@ -116,3 +119,30 @@ async def test_a_member_comes_back_and_another_cluster_begins(tmp_path: Path) ->
         leader = await cluster.settle()
         assert leader.node.driver.consensus.membership.members == NAMES
         assert await everything(leader) == source
+
+
+@pytest.mark.soak
+async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Founders restored to a time in the outage agree on the erasure that is appended, and drop the erased row."""
+    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
+    archive = tmp_path / "archive"
+    archive.mkdir()
+    settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
+    async with three_nodes(tmp_path / "c", cluster__name="old", **settings) as cluster:
+        leader = await cluster.settle()
+        await archived(cluster)
+        archive.rename(tmp_path / "away")
+        await fill_table(leader)
+        moment = leader.node.broker.state.log_time_ms
+        await trio.sleep(0.002)
+        await leader.post("/broker/erase", {"keys": ["ann"], "topics": "*"})
+        await trio.sleep(5)  # ample time for followers to rewrite their segments, if they did not wait
+        await cluster.stop(name_of(leader))
+        await cluster.settle()
+        (tmp_path / "away").rename(archive)
+        await archived(cluster)
+    for name in NAMES:
+        await restored(archive, tmp_path / "new", name, "new", new_cluster=True, until_ms=moment)
+    async with three_nodes(tmp_path / "new", cluster__name="new", **SETTINGS) as cluster:
+        await rows_become(await cluster.settle(), "user=bob")

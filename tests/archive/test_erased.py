@@ -49,7 +49,7 @@ def left_in(archive: Path, *texts: bytes) -> list[str]:
     """The objects that hold one of these texts, when they are unpacked."""
     found = []
     for path in archive.rglob("*"):
-        if path.is_file():
+        if path.is_file() and path.parent.name != "heads":  # an idle node may be writing one
             name = str(path.relative_to(archive))
             content = Envelope().open(name, path.read_bytes())
             found += [name] if any(text in content for text in texts) else []

@@ -20,9 +20,11 @@ from ayder.archive.copy_writer import known_segments, still_there
 from ayder.archive.erased_entries import ArchivedErasure, EntryMasks
 from ayder.archive.erasing_pass import ErasingPass
 from ayder.archive.erasure_list import ErasureList, archived_erasure
+from ayder.archive.histories import Histories
 from ayder.archive.layout import CopyName, LineName
 from ayder.archive.pruner import Pruner
-from ayder.archive.reader import LogEnd, copies_until, entries_behind
+from ayder.archive.reader import LogEnd, entries_behind
+from ayder.archive.restore_point import NotRestorable, find_restore_point
 from ayder.archive.survey import lines_of, log_of
 from ayder.model.entries import LogEntry
 from tests.archive.small_world import HOUR, Log, World, entry, erasure, erasures_until, mark_of
@@ -33,12 +35,13 @@ KEEP_MS = 72 * HOUR
 
 def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], str]:
     """What a restore finds: where the copy stands, the entries behind it, and what is wrong with the rest."""
-    best = copies_until(world.archived, until_ms)[0]
+    point = find_restore_point(Histories(world.archived), until_ms, None)
+    best = point.copies[0]
     manifest = world.archived.read_copy(best.line, best.name)
     for piece in manifest.pieces:
         world.archived.envelope.open(piece, world.bucket.get(piece))
     end = LogEnd(manifest.mark, best.name.timestamp_ms)
-    behind = [one for block in entries_behind(world.archived, best, end, until_ms) for one in block]
+    behind = [one for block in entries_behind(world.archived, best, end, point.log_time_ms) for one in block]
     return best.name.index, behind, end.damage
 
 
@@ -92,10 +95,11 @@ def test_what_is_restored_is_one_history_whatever_failed(seed: int) -> None:
         objects = [world.archived.read_log(one.name) for one in log_of(world.bucket, line, 0)]
         assert all(one.end == following.before for one, following in pairwise(objects)), "no gap, and nothing twice"
     for until_ms in range(world.now_ms - KEEP_MS, world.now_ms + 1, 5 * HOUR):
-        if copies_until(world.archived, until_ms):
+        with suppress(NotRestorable):
             stands, behind, _ = state_at(world, until_ms)
             assert behind == history[stands : stands + len(behind)]
             assert all(one.log_time_ms <= until_ms for one in behind)
+            assert all(one.log_time_ms >= until_ms for one in history[stands + len(behind) :]), "nothing earlier is missing"
 
 
 class LogPass(ErasingPass):

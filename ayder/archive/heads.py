@@ -1,0 +1,50 @@
+"""Heads: small objects that record up to which time a line of the archive is complete.
+
+Log objects cannot tell an idle cluster from an archive that has lost its end, or never received it. A head can: it says that a
+given entry was still the last one at a given log time. Only the newest head of a line matters. Release 0.2.0 neither writes nor
+reads heads. Everything here blocks.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from ayder.archive.bucket import MissingObject
+from ayder.archive.layout import HEADS, LineName
+from ayder.archive.survey import Archived
+from ayder.model.entries import LogIndex
+from ayder.model.errors import CorruptLog
+
+__all__ = ["Head", "newest_head", "write_head"]
+
+_NAME: Final = re.compile(r".*/[0-9a-f]{16}-[0-9a-f]{12}")
+
+
+class Head(msgspec.Struct, array_like=True, frozen=True):
+    """At ``log_time_ms``, ``index`` was the last applied entry, and it was archived."""
+
+    index: LogIndex
+    log_time_ms: int
+    correction_ms: int
+    """The difference between timestamps and log time then."""
+    written_ms: int
+    """The writer's wall clock."""
+
+
+def write_head(archived: Archived, line: LineName, head: Head) -> None:
+    """Store a head. Raises ``BucketError``."""
+    name = f"{line}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
+    archived.bucket.put_new(name, archived.envelope.close(name, msgspec.msgpack.encode(head)))
+
+
+def newest_head(archived: Archived, line: LineName) -> Head | None:
+    """The newest readable head of a line. Raises ``BucketError``."""
+    names = [one.name for one in archived.bucket.objects(f"{line}/{HEADS}") if _NAME.fullmatch(one.name)]
+    for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
+        with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
+            return msgspec.msgpack.decode(archived.read_piece(name), type=Head)
+    return None

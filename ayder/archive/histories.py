@@ -1,0 +1,193 @@
+"""Works out how the histories (lines) in an archive relate to each other, and which one a restore may use.
+
+A history *supersedes* another if the same cluster's log went on in it, for example after a gap. It *descends* from another if it
+was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was typically
+written by a node that started on an empty disk. Cluster ids cannot tell, because they derive from the cluster name and change
+with ``--new-cluster``. The oldest entry of each log can: a descendant inherits old entries, whereas an unrelated log has newer
+entries at the same indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+
+Everything here blocks and may raise ``BucketError``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import cached_property
+
+from ayder.archive.bucket import MissingObject
+from ayder.archive.copy_manifest import CopyManifest
+from ayder.archive.erased_files import opened_segment
+from ayder.archive.heads import newest_head
+from ayder.archive.layout import BEFORE_ALL, LOG, CopyName, LineName, Mark, log_index_of
+from ayder.archive.log_object import LogObject
+from ayder.archive.piece_files import ArchivedFiles
+from ayder.archive.survey import Archived, copies_of, lines_of, log_of
+from ayder.model.entries import LogIndex
+from ayder.model.errors import CorruptLog
+from ayder.storage.segments.frame import HARD_STATE
+
+__all__ = ["Histories", "History"]
+
+
+class History:
+    """One line of the archive, as it was when this object was made."""
+
+    def __init__(self, archived: Archived, name: LineName) -> None:
+        self.archived = archived
+        self.name = name
+        self.head = newest_head(archived, name)  # first, so that the listings below include everything it vouches for
+        self.copies = copies_of(archived.bucket, name)
+        self.log = log_of(archived.bucket, name, 0)
+        self.damage = ""
+        """The first unreadable object that was met, if any."""
+        self.newest = self._first_readable(reversed(self.copies))
+        """The manifest of the newest readable copy."""
+        self.last = self._read_log(self.log[-1].name) if self.log else None
+        """The last log object, unless it is unreadable."""
+
+    def read_copy(self, copy: CopyName) -> CopyManifest | None:
+        """The manifest of a copy, unless it is unreadable."""
+        try:
+            return self.archived.read_copy(self.name, copy)
+        except (CorruptLog, MissingObject) as damage:
+            self.damage = self.damage or str(damage)
+            return None
+
+    def _first_readable(self, copies: Iterable[CopyName]) -> CopyManifest | None:
+        return next((manifest for manifest in map(self.read_copy, copies) if manifest is not None), None)
+
+    def _read_log(self, name: str) -> LogObject | None:
+        try:
+            return self.archived.read_newest_log(self.name, name)
+        except (CorruptLog, MissingObject) as damage:
+            self.damage = self.damage or str(damage)
+            return None
+
+    @cached_property
+    def oldest(self) -> CopyManifest | None:
+        """The manifest of the oldest readable copy."""
+        return self._first_readable(self.copies)
+
+    @cached_property
+    def end(self) -> Mark:
+        """The last entry. If the objects at the end are unreadable, each field is a lower bound."""
+        marks = [BEFORE_ALL, *([self.newest.mark] if self.newest else []), *([self.last.end] if self.last else [])]
+        mark = max(marks, key=lambda one: one.index)
+        listed = [*(copy.index for copy in self.copies), *(log_index_of(one.name) or 0 for one in self.log[-1:])]
+        return Mark(max([mark.index, *listed]), mark.term, mark.log_time_ms)
+
+    @property
+    def written_ms(self) -> int:
+        """When it was last written, preferably by the writer's clock: the times in a listing change when an archive is moved."""
+        times = [one.written_ms for one in (self.head, self.last, self.newest) if one is not None]
+        if self.log and self.last is None and self.head is None:
+            times.append(self.log[-1].modified_ms)
+        return max(times, default=self.name.began_ms)
+
+    def mark_at(self, index: LogIndex) -> Mark | None:
+        """The entry at ``index``, if a readable log object has it."""
+        names = [one.name for one in self.log if (log_index_of(one.name) or 0) <= index]
+        found = self._read_log(names[-1]) if names else None
+        return found.mark_at(index) if found is not None and index <= found.end.index else None
+
+    @cached_property
+    def origin(self) -> Mark | None:
+        """The oldest known entry that has a log time. The first entries of every log have none, and look alike."""
+        if (manifest := self.oldest) is None:
+            return None
+        files = ArchivedFiles(manifest, self.archived.read_piece)
+        with suppress(CorruptLog, MissingObject, OSError):
+            for name in manifest.backup.set.segments if manifest.mark.log_time_ms else ():
+                with opened_segment(files, LOG, name) as segment:
+                    for frame in segment.frames():
+                        if frame.log_time_ms and frame.kind != HARD_STATE:
+                            return Mark(frame.index, frame.term, frame.log_time_ms)
+        if manifest.mark.log_time_ms:
+            return manifest.mark
+        objects = (self._read_log(one.name) for one in self.log)
+        marks = (found.mark_at(entry.index) for found in objects if found is not None for entry in found.entries)
+        return next((mark for mark in marks if mark.log_time_ms), None)
+
+    def supersedes(self, other: History) -> bool:
+        """Whether the log of ``other`` went on in this history, so that this one has the newer state."""
+        if self.newest is None or self.oldest is None or (self.end.index, self.name) <= (other.end.index, other.name):
+            return False
+        if other.newest is not None and other.newest.backup.cluster_id != self.newest.backup.cluster_id:
+            return False
+        if other.end.log_time_ms and self.mark_at(other.end.index) == other.end:
+            return True
+        return _follows(self.oldest.mark, other.end) and (other.origin is None or self._inherits_from(other))
+
+    def descends_from(self, other: History) -> bool:
+        """Whether this history began with data of ``other``."""
+        if self.origin is not None and self.origin.index <= other.end.index and other.origin is not None:
+            return self._inherits_from(other)
+        return (other.origin is not None or other.newest is None) and self.supersedes(other)
+
+    def _inherits_from(self, other: History) -> bool:
+        """Whether the oldest entry of this history fits into the log of ``other``, or after it."""
+        own, theirs = self.origin, other.origin
+        if own is None or theirs is None:
+            return False
+        if own.index > other.end.index:
+            return _follows(own, other.end)
+        if same := (theirs if own.index == theirs.index else other.mark_at(own.index)):
+            return own == same
+        return _follows(theirs, own) if own.index < theirs.index else _follows(own, theirs) and _follows(other.end, own)
+
+
+def _follows(later: Mark, earlier: Mark) -> bool:
+    """Whether one log could have both entries, in this order."""
+    return later.index >= earlier.index and later.term >= earlier.term and later.log_time_ms >= earlier.log_time_ms
+
+
+class Histories:
+    """All histories of an archive, oldest first.
+
+    Unencrypted objects are read too, so that turning on encryption hides no history. No restored data is read through this class.
+    """
+
+    def __init__(self, archived: Archived) -> None:
+        archived = archived.allowing_unencrypted()
+        found = (History(archived, line) for line in lines_of(archived.bucket))
+        self.all = [one for one in found if one.copies or one.log]
+
+    def _related_to(self, history: History) -> list[History]:
+        related = [history]
+        for one in related:  # grows while it is iterated
+            related += [
+                other for other in self.all if other not in related and (one.descends_from(other) or other.descends_from(one))
+            ]
+        return related
+
+    def unrelated_to(self, line: LineName) -> list[LineName]:
+        """The histories that are unrelated to ``line`` and may hold data that can be restored."""
+        related = [other for one in self.all if one.name == line for other in self._related_to(one)]
+        others = [one for one in self.all if one not in related and one.name != line]
+        return [one.name for one in others if one.copies and (one.newest is None or one.origin is not None or one.damage)]
+
+    def newest(self) -> History | None:
+        """The history that has the newest state; ``None`` if that is ambiguous. The archive must not be empty."""
+        remaining = _not_superseded(self.all)
+        chosen = max(remaining, key=lambda one: (one.written_ms, one.name))
+        others = [one for one in remaining if one is not chosen and (one.copies or _follows(one.end, chosen.end))]
+        return None if chosen.copies and others and self._has_rival(chosen, others, others) else chosen
+
+    def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
+        """Of the histories that cover a time, the one that was in use then; ``None`` if that is ambiguous."""
+        remaining = _not_superseded(covering)
+        chosen = min(remaining, key=lambda one: (one.written_ms, one.name))  # a descendant inherits times at which it did not run
+        earlier = [one for one in _not_superseded(self.all) if one.copies and one.name.began_ms <= timestamp_ms]
+        others = [one for one in remaining if one is not chosen]
+        return None if self._has_rival(chosen, [*others, *earlier], others) else chosen
+
+    def _has_rival(self, chosen: History, must_be_related: Sequence[History], must_not_overlap: Sequence[History]) -> bool:
+        if any(one.written_ms > chosen.name.began_ms and chosen.written_ms > one.name.began_ms for one in must_not_overlap):
+            return True
+        unrelated = self.unrelated_to(chosen.name) if len(self.all) > 1 else []
+        return any(one.name in unrelated for one in must_be_related)
+
+
+def _not_superseded(histories: Sequence[History]) -> list[History]:
+    return [one for one in histories if not any(other is not one and other.supersedes(one) for other in histories)]

@@ -1,0 +1,106 @@
+"""Chooses the history and the point in it that a restore was asked for, or refuses.
+
+Invariant: the chosen history is the only one that can be meant, and it is known to be complete up to the point. ``reader.py``
+then checks that no entry is missing between the copy and the point. Everything here blocks and may raise ``BucketError``.
+"""
+
+from __future__ import annotations
+
+import datetime
+
+import attrs
+
+from ayder.archive.histories import Histories, History
+from ayder.archive.reader import FoundCopy
+from ayder.archive.timeline import Timeline
+from ayder.model.errors import CorruptLog
+
+__all__ = ["NotRestorable", "RestorePoint", "find_restore_point", "time_text"]
+
+
+class NotRestorable(CorruptLog):
+    """The archive does not have the requested state, or has several. The message lists what it has."""
+
+
+@attrs.frozen
+class RestorePoint:
+    """A state that can be restored."""
+
+    history: History
+    copies: list[FoundCopy]
+    """The copies that lead to it, newest first."""
+    notes: list[str]
+    """Remarks for the operator."""
+    log_time_ms: int | None = None
+    """Entries up to this log time belong to it; ``None``: all entries."""
+    timeline: Timeline | None = None
+    """The timeline in which that log time was found."""
+
+
+def find_restore_point(histories: Histories, until_ms: int | None, name: str | None) -> RestorePoint:
+    """The state at the timestamp ``until_ms``, or the newest one, optionally in a named history. Raises ``NotRestorable``."""
+    if not histories.all:
+        raise NotRestorable("the archive has no whole copy")
+    candidates = [one for one in histories.all if name in (None, str(one.name))]
+    if not candidates:
+        raise _refusal(f"the archive has no history {name!r}", histories)
+    if until_ms is not None:
+        return _point_at(histories, candidates, until_ms)
+    history = candidates[0] if len(candidates) == 1 else histories.newest()
+    if history is None:
+        raise _refusal(_AMBIGUOUS, histories)
+    if not history.copies:
+        reason = f"history {history.name} has no whole copy, so its entries cannot be restored"
+        raise _refusal(f"{reason}. To accept an older state, choose another history with --history", histories)
+    copies = [FoundCopy(history.name, copy) for copy in reversed(history.copies)]
+    return RestorePoint(history, copies, _others(histories, history))
+
+
+_AMBIGUOUS = (
+    "the archive has several histories that could be meant, for example because a node was started on an empty disk, or two "
+    "clusters write to it. Choose one with --history"
+)
+
+
+def _point_at(histories: Histories, candidates: list[History], until_ms: int) -> RestorePoint:
+    timelines = {one: Timeline(one) for one in candidates}
+    covering = {one: times for one in candidates if (times := timelines[one].log_times_at(until_ms))}
+    if not covering:
+        reason = (
+            f"the state at {time_text(until_ms)} is not in the archive: that time is before its start, in a gap, after its end, "
+            "or was skipped when the clock was set. Give an --until that a history covers, or none for the newest state"
+        )
+        raise _refusal(reason, histories)
+    history = candidates[0] if len(candidates) == 1 else histories.at(until_ms, list(covering))
+    if history is None:
+        raise _refusal(_AMBIGUOUS, histories)
+    log_time_ms, *other_times = covering[history]
+    newest = max(copy.index for copy, mark in timelines[history].copies if mark.log_time_ms <= log_time_ms)
+    notes = _others(histories, history)
+    if other_times:
+        notes.append(f"the clock was set back and showed {time_text(until_ms)} more than once: check the result")
+    copies = [FoundCopy(history.name, copy) for copy in reversed(history.copies) if copy.index <= newest]
+    return RestorePoint(history, copies, notes, log_time_ms, timelines[history])
+
+
+def _others(histories: Histories, chosen: History) -> list[str]:
+    others = ", ".join(str(one.name) for one in histories.all if one is not chosen)
+    return [f"history {chosen.name}; the archive also has {others} (see --history)"] if others else []
+
+
+def _refusal(reason: str, histories: Histories) -> NotRestorable:
+    return NotRestorable(f"{reason}. Nothing was restored. Histories: " + "; ".join(map(_describe, histories.all)))
+
+
+def _describe(history: History) -> str:
+    timeline = Timeline(history)
+    if history.newest is None or not timeline.copies:
+        return f"{history.name} ({history.damage or 'no whole copy'}, last written {time_text(history.written_ms)})"
+    first, last = map(time_text, timeline.span())
+    return f"{history.name} (node {history.newest.backup.node_id!r}, {history.end.index} entries, from {first} to {last})"
+
+
+def time_text(time_ms: int) -> str:
+    """A time as ``--until`` takes it."""
+    moment = datetime.datetime.fromtimestamp(time_ms // 1000, datetime.UTC).replace(microsecond=time_ms % 1000 * 1000)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

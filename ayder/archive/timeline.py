@@ -1,0 +1,119 @@
+"""Translates between timestamps and log time in one history, and says which times the history covers.
+
+Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall clock, which may
+have been set (docs/time.md). A timestamp can therefore occur twice, or not at all:
+
+* If it occurs twice, the clock was wrong at least once. The bucket's clock decides, or else the latest setting.
+* If the clock jumped over it, the state at that time is unknown, unless no node was running.
+
+Each copy tells the correction at its entry. The log between two copies is read only if their corrections differ and the wanted
+time may lie between them. Everything here blocks and may raise ``BucketError``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import cached_property
+from itertools import pairwise
+from typing import Final, NamedTuple
+
+from ayder.archive.histories import History
+from ayder.archive.reader import FoundCopy, LogEnd, later_commands, read_ahead
+from ayder.model.commands import CorrectClock
+from ayder.model.errors import CorruptLog
+
+__all__ = ["Timeline"]
+
+_AGREEMENT_MS: Final = 60_000
+
+
+class _Correction(NamedTuple):
+    """From log time ``since_ms`` on, timestamps are ``by_ms`` later than log time."""
+
+    since_ms: int
+    by_ms: int
+    after_downtime: bool = False
+
+
+class Timeline:
+    """The times of one history."""
+
+    def __init__(self, history: History) -> None:
+        self.history = history
+        marks = read_ahead(history.copies, lambda copy: manifest.mark if (manifest := history.read_copy(copy)) else None)
+        self.copies = [(copy, mark) for copy, mark in zip(history.copies, marks, strict=True) if mark is not None]
+        """The readable copies, oldest first."""
+        self._known = [_Correction(mark.log_time_ms, copy.timestamp_ms - mark.log_time_ms) for copy, mark in self.copies]
+        """The correction at each of them, and at the end of the history."""
+        if self._known:
+            self._known.append(self._end())
+        self._scanned: dict[int, list[_Correction]] = {}
+
+    def _end(self) -> _Correction:
+        history, ends = self.history, [self._known[-1]]
+        if history.last is not None:
+            ends.append(_Correction(history.last.end.log_time_ms, history.last.correction_ms))
+        elif history.log and history.head is None:  # a restore will name the damaged object, and the last time before it
+            ends.append(_Correction(history.log[-1].modified_ms - ends[0].by_ms, ends[0].by_ms))
+        if history.head is not None and history.head.index >= history.end.index:
+            ends.append(_Correction(history.head.log_time_ms, history.head.correction_ms))
+        return max(reversed(ends), key=lambda one: one.since_ms)
+
+    @cached_property
+    def _start_ms(self) -> int:
+        """The log time at which the history begins. Its first copy may be much older: that of a new node has no time at all."""
+        first, following = self._known[0], self.history.mark_at(self.copies[0][1].index + 1)
+        latest_ms = self._known[-1].since_ms if following is None or not following.log_time_ms else following.log_time_ms
+        return max(first.since_ms, min(self.history.name.began_ms - first.by_ms, latest_ms))
+
+    def span(self) -> tuple[int, int]:
+        """The first and the last timestamp that the history covers. It must have a readable copy."""
+        return self.timestamp_at(self._start_ms), self._known[-1].since_ms + self._known[-1].by_ms
+
+    def timestamp_at(self, log_time_ms: int) -> int:
+        """The timestamp of an entry with this log time."""
+        found = [one for one in self._corrections(log_time_ms, log_time_ms) if one.since_ms <= log_time_ms]
+        return log_time_ms + (found or self._known[:1])[-1].by_ms
+
+    def log_times_at(self, timestamp_ms: int) -> list[int]:
+        """The log times at which the clock showed ``timestamp_ms``, most plausible first; none if it is not covered."""
+        if not self._known:
+            return []
+        end, has_begun = self._known[-1], timestamp_ms >= self.history.name.began_ms
+        guesses = [timestamp_ms - one.by_ms for one in self._known]
+        corrections = list(self._corrections(min(guesses), max(guesses)))
+        found: dict[int, int] = {}
+        for one, following in pairwise([*corrections, end._replace(since_ms=end.since_ms + 1)]):
+            log_time_ms = timestamp_ms - one.by_ms
+            if one.since_ms <= log_time_ms < following.since_ms:
+                found[log_time_ms] = one.by_ms
+            elif following.after_downtime and has_begun and timestamp_ms - following.by_ms < following.since_ms <= log_time_ms:
+                found[following.since_ms - 1] = following.by_ms
+        covered = [one for one in found if one >= self._start_ms or one == self._known[0].since_ms > 0]
+        confirmed = [one for one in covered if self._storage_agrees(found[one])]
+        return sorted(covered, key=lambda one: (one not in confirmed, abs(found[one] - end.by_ms)))
+
+    def _storage_agrees(self, correction_ms: int) -> bool:
+        """Whether the clock of the bucket confirms a correction. It cannot if the archive was moved or written late."""
+        last = self.history.last
+        return last is not None and abs(self.history.log[-1].modified_ms - last.end.log_time_ms - correction_ms) < _AGREEMENT_MS
+
+    def _corrections(self, first_ms: int, last_ms: int) -> Iterator[_Correction]:
+        """The corrections in order. They are exact from log time ``first_ms`` to ``last_ms``."""
+        for number, (one, following) in enumerate(pairwise(self._known)):
+            yield one
+            if one.by_ms != following.by_ms and one.since_ms <= last_ms and first_ms <= following.since_ms:
+                yield from self._scan(number, following.since_ms)
+        yield self._known[-1]
+
+    def _scan(self, number: int, until_ms: int) -> list[_Correction]:
+        """The corrections in the log after a copy, as far as it is readable."""
+        if number not in self._scanned:
+            (copy, mark), found = self.copies[number], self._scanned.setdefault(number, [])
+            commands = later_commands(self.history.archived, FoundCopy(self.history.name, copy), LogEnd(mark, 0), until_ms)
+            with suppress(CorruptLog):
+                for entry, command in commands:
+                    if isinstance(command, CorrectClock):
+                        found.append(_Correction(entry.log_time_ms, command.correction_ms, command.uncounted_ms is not None))
+        return self._scanned[number]
