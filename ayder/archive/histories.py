@@ -111,11 +111,19 @@ class History:
 
     def supersedes(self, other: History) -> bool:
         """Whether the log of ``other`` went on in this history, so that this one has the newer state."""
+        is_newer = self.written_ms >= other.name.began_ms
+        return self.may_continue(other) and (is_newer or self._has_end_of(other))
+
+    def _has_end_of(self, other: History) -> bool:
+        return other.end.log_time_ms > 0 and self.mark_at(other.end.index) == other.end
+
+    def may_continue(self, other: History) -> bool:
+        """Like ``supersedes``, going by the logs alone. A history that was abandoned by a rollback can look like this too."""
         if self.newest is None or self.oldest is None or (self.end.index, self.name) <= (other.end.index, other.name):
             return False
         if other.newest is not None and other.newest.backup.cluster_id != self.newest.backup.cluster_id:
             return False
-        if other.end.log_time_ms and self.mark_at(other.end.index) == other.end:
+        if self._has_end_of(other):
             return True
         return _follows(self.oldest.mark, other.end) and (other.origin is None or self._inherits_from(other))
 
@@ -123,7 +131,7 @@ class History:
         """Whether this history began with data of ``other``."""
         if self.origin is not None and self.origin.index <= other.end.index and other.origin is not None:
             return self._inherits_from(other)
-        return (other.origin is not None or other.newest is None) and self.supersedes(other)
+        return (other.origin is not None or other.newest is None) and self.may_continue(other)
 
     def _inherits_from(self, other: History) -> bool:
         """Whether the oldest entry of this history fits into the log of ``other``, or after it."""
@@ -172,6 +180,8 @@ class Histories:
         remaining = _not_superseded(self.all)
         chosen = max(remaining, key=lambda one: (one.written_ms, one.name))
         others = [one for one in remaining if one is not chosen and (one.copies or _follows(one.end, chosen.end))]
+        if any(one.may_continue(chosen) for one in others):  # the logs and the wall clocks disagree about the order
+            return None
         return None if chosen.copies and others and self._has_rival(chosen, others, others) else chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:

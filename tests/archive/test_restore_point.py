@@ -225,3 +225,20 @@ def test_an_encrypted_copy_reuses_no_piece_of_the_release_that_mixed_them() -> N
         world.release = release
         started(world)
         assert len(known_segments(world.archived, "n", world.now_ms, KEEP_MS)) == reused
+
+
+def test_an_abandoned_history_does_not_pass_for_the_continuation_of_a_rollback() -> None:
+    """Once its early copies are pruned, it starts at a later index, term and log time than the restored node has reached."""
+    world = World()
+    log = started(world)
+    grow(world, log, 20, term=3)
+    archive_all(world, log)
+    copy(world, log)
+    (old,) = lines_of(world.bucket)
+    world.now_ms += HOUR
+    archive_all(world, Log([*log.history[:3], entry(4, 2, log.history[2].log_time_ms + 1)]))
+    assert last_index(world, None) == 4
+    Pruner(world.archived, 0, lambda: world.now_ms).prune(old)
+    assert len(lines_of(world.bucket)) == 2
+    with pytest.raises(NotRestorable, match="several histories"):
+        state_at(world, None)
