@@ -23,6 +23,7 @@ from typing import Final, Self
 
 import attrs
 
+from ayder.broker.state.timestamps import Stretch
 from ayder.model.entries import LogIndex, Term
 
 __all__ = [
@@ -65,6 +66,8 @@ class Position:
     now_ms: int = 0
     """The current log time."""
     cluster_id: str = ""
+    stretches: tuple[Stretch, ...] = ()
+    """Earlier corrections, for dating past events."""
 
     @property
     def timestamp_ms(self) -> int:

@@ -18,6 +18,7 @@ from ayder.archive.heads import Head, write_head
 from ayder.archive.layout import BEFORE_ALL, LineName, Mark, Position, log_name
 from ayder.archive.log_object import LogObject
 from ayder.archive.survey import Archived
+from ayder.broker.state.timestamps import correction_at
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Erasure
 from ayder.model.errors import CorruptLog
@@ -93,7 +94,9 @@ class LogWriter:
         before = self._recaller(applied)(applied.mark.index - 1) if is_readable else None
         course = Course(line, before or applied.mark, None, self._limits)
         missed = [one for one in self._known() if one.index <= course.end.index]  # their entries will not be archived
-        self.erasures.add(line, [archived_erasure(one, line, applied.correction_ms) for one in missed])
+        self.erasures.add(
+            line, [archived_erasure(one, line, correction_at(applied.stretches, one.log_time_ms)) for one in missed]
+        )
         return course
 
     def _recaller(self, applied: Position) -> Callable[[LogIndex], Mark | None]:

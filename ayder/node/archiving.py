@@ -56,7 +56,13 @@ class _Archived:
         """See ``ArchivedNode.position``."""
         state = self._broker.state
         mark = Mark(state.applied_index, state.applied_term, state.log_time_ms)
-        return Position(mark, state.timestamps.correction_ms, self._broker.driver.clock_ms(), self._broker.store.cluster_id)
+        return Position(
+            mark,
+            state.timestamps.correction_ms,
+            self._broker.driver.clock_ms(),
+            self._broker.store.cluster_id,
+            state.timestamps.stretches,
+        )
 
     @property
     def is_following(self) -> bool:

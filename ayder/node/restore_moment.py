@@ -147,7 +147,7 @@ def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
     rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
     if count := len(wanted.erased.erasures):
         rest.findings.facts.insert(1, f"left out what is being erased from the archive: {count} erasures")
-    if wanted.until_ms is not None and not identity.damaged:
+    if wanted.point.log_time_ms is not None and not identity.damaged:
         rest.findings.facts.append(EXPIRY_NOTICE)
     return rest.findings
 
