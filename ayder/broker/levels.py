@@ -1,14 +1,12 @@
-"""The level of commands: new commands enter the log only when every member knows them.
+"""Feature levels: a new command enters the log only when every member supports it (ADR 0032).
 
-A node ends at a command that it does not know, so during a rolling upgrade the old ones still decide what may be in the log. The
-replicated state has a level, raised by a command; level 0 is that of release 0.1.0 (ADR 0031).
-
-Owns: when the level may be raised. Must not know: how the releases of other members are learnt, what a command does.
+A node stops at a command that it does not know, so during a rolling upgrade the oldest member decides what the log may hold. The
+replicated state records the level, which the leader raises when a command first needs it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping
 
 from ayder.broker.broker import Broker
 from ayder.model.commands import Command, RaiseLevel
@@ -19,29 +17,31 @@ __all__ = ["CommandLevels"]
 
 
 class CommandLevels:
-    """Puts commands of a higher level into the log.
+    """Raises the feature level. ``member_levels()`` gives the highest level of each other member, or ``None`` if unknown."""
 
-    ``older_members(level)`` names members that may not know them.
-    """
-
-    def __init__(self, broker: Broker, older_members: Callable[[int], Sequence[NodeId]]) -> None:
+    def __init__(self, broker: Broker, member_levels: Callable[[], Mapping[NodeId, int | None]]) -> None:
         self._broker = broker
-        self._older_members = older_members
+        self._member_levels = member_levels
 
     def demand(self, level: int) -> tuple[RaiseLevel, ...]:
-        """The commands that must come before one of ``level``. Raises ``AyderError`` (not_supported) while a member is older."""
+        """The commands that must precede one of ``level``.
+
+        Raises ``AyderError``: not_supported if a member runs an older release; no_quorum, which clients retry, if the only
+        obstacle is a member that has not connected yet.
+        """
         if self._broker.state.level >= level:
             return ()
-        older = list(self._older_members(level))
-        if older:
+        blocking = {name: known for name, known in self._member_levels().items() if known is None or known < level}
+        if blocking:
+            is_older = any(known is not None for known in blocking.values())
             raise AyderError(
-                ErrorCode.NOT_SUPPORTED,
-                f"{', '.join(older)} must be reachable and run this release before the cluster can do this",
-                nodes=older,
+                ErrorCode.NOT_SUPPORTED if is_older else ErrorCode.NO_QUORUM,
+                f"{', '.join(blocking)} must be reachable and run this release before the cluster can do this",
+                nodes=list(blocking),
             )
-        self._broker.level_listener(level)  # from now on older nodes are refused, before the first command is sent
+        self._broker.level_listener(level)  # refuse older nodes before the first new command is sent
         return (RaiseLevel(level),)
 
     def put_first(self, level: int, command: Command) -> None:
-        """Put a command in front of everything that is not proposed yet. Nobody waits for its result. Raises as ``demand``."""
+        """Put a command ahead of everything that is not proposed yet, without waiting for its result. Raises as ``demand``."""
         self._broker.proposals.put_first((*self.demand(level), command))

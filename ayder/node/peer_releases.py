@@ -1,48 +1,110 @@
-"""Which commands the other members know, by the versions of the peer protocol that they speak.
+"""Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
-Protocol version 3 means that a node knows the commands of level 1, and so on. Owns: that rule. Must not know: what a level
-brings, when it is raised (``broker/levels.py``).
+Protocol version 3 means feature level 1, and version 4 means level 2. A member that is down counts with the version it last
+announced. That version is saved, so a cluster whose members have all run this release can raise its level (``broker/levels.py``)
+without one of them, even after a restart.
 """
 
 from __future__ import annotations
 
+import logging
+from collections.abc import Mapping
 from typing import Final
 
-from ayder.broker.broker import Broker
-from ayder.model.entries import NodeId
-from ayder.raft.peers.network import PeerNetwork
+import trio
 
-__all__ = ["PeerReleases"]
+from ayder.broker.broker import Broker
+from ayder.config.settings import Config
+from ayder.model.clocks import next_wake
+from ayder.model.entries import NodeId
+from ayder.node import members
+from ayder.node.data_directory import DataDirectory
+from ayder.raft.peers.handshake import NEWEST_VERSION
+from ayder.raft.peers.network import PeerNetwork
+from ayder.storage.capabilities import serves_member
+from ayder.storage.peers_file import load_peer_versions, save_peer_versions
+
+__all__ = ["PeerReleases", "versions_at_start"]
+
+logger = logging.getLogger("ayder.node")
 
 _VERSION_OF_LEVEL_0: Final = 2
+_SAVE_INTERVAL_S: Final = 1.0
+
+
+def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
+    """The members' protocol versions as known before any of them connects. Blocks; call it before the founders are recorded."""
+    log, is_first_start = data.log, data.start is not None and data.start.starts == 1
+    if not log.survives_restart:
+        return {}
+    if is_first_start and serves_member(log) and log.last_index and not log.damaged and not log.founders:
+        # The first start after `restore --new-cluster`. Unlike empty founders, restored ones do not wait to hear from each other,
+        # and none of them has served this cluster with an older release.
+        return dict.fromkeys(members.founders(config), NEWEST_VERSION)
+    return load_peer_versions(config.storage.data_dir)
 
 
 class PeerReleases:
-    """The releases of the members; ``network`` is ``None`` while this node is alone."""
+    """The releases of the other members.
 
-    def __init__(self, broker: Broker, network: PeerNetwork | None) -> None:
+    ``network`` is ``None`` on a standalone node. ``known`` comes from ``versions_at_start``. Nothing is saved without a
+    ``directory``.
+    """
+
+    def __init__(
+        self, broker: Broker, network: PeerNetwork | None, known: Mapping[NodeId, int] | None = None, directory: str = ""
+    ) -> None:
         self._broker = broker
         self._network = network
+        self._versions = dict(known or {})
+        self._directory = directory
+        self._saved: dict[NodeId, int] = {}
+        self._save_due = trio.Event()
         broker.level_listener = self.level_raised
         if broker.state.level:
             self.level_raised(broker.state.level)
 
     def connected(self, network: PeerNetwork) -> None:
-        """This node was alone and is a member from now on."""
+        """This node was standalone and is a cluster member from now on."""
         self._network = network
         if self._broker.state.level:
             self.level_raised(self._broker.state.level)
 
-    def older_members(self, level: int) -> list[NodeId]:
-        """The members, learners too, that are not known to know the commands of ``level``: older ones and those out of reach."""
+    def member_levels(self) -> dict[NodeId, int | None]:
+        """The highest feature level of each other member, including learners; ``None`` if it has never connected."""
         if self._network is None:
-            return []
-        consensus, peers = self._broker.driver.consensus, self._network.facts().peers
-        wanted = _VERSION_OF_LEVEL_0 + level
+            return {}
+        consensus, versions = self._broker.driver.consensus, self._current_versions()
         others = [name for name in consensus.membership.members if name != consensus.node_id]
-        return [name for name in others if name not in peers or not peers[name].connected or peers[name].newest_version < wanted]
+        return {name: max(versions[name] - _VERSION_OF_LEVEL_0, 0) if name in versions else None for name in others}
+
+    def _current_versions(self) -> dict[NodeId, int]:
+        if self._network is None:
+            return {}
+        peers = self._network.facts().peers
+        versions = {name: peer.newest_version or self._versions.get(name, 0) for name, peer in peers.items()}
+        self._versions = {name: version for name, version in versions.items() if version}
+        return self._versions
 
     def level_raised(self, level: int) -> None:
-        """The log may hold commands of ``level`` from now on: refuse nodes that do not know them."""
+        """The log may hold commands of ``level`` from now on: refuse nodes that do not support them."""
         if self._network is not None:
             self._network.oldest_version = max(self._network.oldest_version, _VERSION_OF_LEVEL_0 + level)
+
+    def save_soon(self) -> None:
+        """Save without waiting for the next interval. Called after an election or a membership change, when peers have met."""
+        self._save_due.set()
+
+    async def run(self) -> None:
+        """Save the versions whenever they change, until cancelled."""
+        while self._directory:
+            self._save_due = trio.Event()
+            versions = self._current_versions()
+            if versions != self._saved:
+                try:
+                    await trio.to_thread.run_sync(save_peer_versions, self._directory, versions)
+                    self._saved = versions
+                except OSError as error:
+                    logger.debug("cannot save the members' protocol versions; retrying", extra={"reason": str(error)})
+            with trio.move_on_at(next_wake(trio.current_time(), _SAVE_INTERVAL_S)):
+                await self._save_due.wait()

@@ -31,37 +31,40 @@ class Broker:
         self.first += commands
 
 
-def network(**versions: int | None) -> Any:
-    """By peer, the newest version of the protocol that it speaks; ``None``: it is not connected, and spoke 3."""
-    peers = {
-        name: SimpleNamespace(connected=version is not None, newest_version=3 if version is None else version)
-        for name, version in versions.items()
-    }
+def network(**versions: int) -> Any:
+    """By peer, the newest protocol version that it announced; 0: it has not connected."""
+    peers = {name: SimpleNamespace(newest_version=version) for name, version in versions.items()}
     return SimpleNamespace(facts=lambda: SimpleNamespace(peers=peers), oldest_version=1)
 
 
+def levels_of(broker: Any, connections: Any, saved: Any = None) -> CommandLevels:
+    return CommandLevels(broker, PeerReleases(broker, connections, saved).member_levels)
+
+
 @pytest.mark.parametrize(
-    ("peers", "older"),
+    ("level", "peers", "saved", "code", "nodes"),
     [
-        ({"b": 2, "learner": 3}, ["b"]),
-        ({"b": 3, "learner": 2}, ["learner"]),
-        ({"b": None, "learner": 3}, ["b"]),
-        ({"b": 3}, ["learner"]),
-        ({"b": 0, "learner": 0}, ["b", "learner"]),
+        (1, {"b": 2, "learner": 3}, {}, ErrorCode.NOT_SUPPORTED, ["b"]),
+        (1, {"b": 3, "learner": 2}, {}, ErrorCode.NOT_SUPPORTED, ["learner"]),
+        (2, {"b": 3, "learner": 4}, {}, ErrorCode.NOT_SUPPORTED, ["b"]),
+        (1, {"b": 0, "learner": 3}, {"b": 2}, ErrorCode.NOT_SUPPORTED, ["b"]),
+        (2, {"b": 3, "learner": 4}, {"b": 4}, ErrorCode.NOT_SUPPORTED, ["b"]),  # it was rolled back
+        (1, {"b": 0, "learner": 2}, {}, ErrorCode.NOT_SUPPORTED, ["b", "learner"]),
+        (1, {"b": 3}, {}, ErrorCode.NO_QUORUM, ["learner"]),
+        (1, {"b": 0, "learner": 0}, {}, ErrorCode.NO_QUORUM, ["b", "learner"]),
     ],
 )
-def test_the_level_waits_for_every_member(peers: dict[str, int | None], older: list[str]) -> None:
+def test_the_level_waits_for_every_member(level: int, peers: Any, saved: Any, code: ErrorCode, nodes: list[str]) -> None:
     broker, connections = Broker(), network(**peers)
-    levels = CommandLevels(cast(Any, broker), PeerReleases(cast(Any, broker), connections).older_members)
-    with pytest.raises(AyderError, match=", ".join(older)) as refused:
-        levels.put_first(1, COMMAND)
-    assert (refused.value.code, refused.value.facts) == (ErrorCode.NOT_SUPPORTED, {"nodes": older})
+    with pytest.raises(AyderError, match=", ".join(nodes)) as refused:
+        levels_of(broker, connections, saved).put_first(level, COMMAND)
+    assert (refused.value.code, refused.value.facts) == (code, {"nodes": nodes})
     assert broker.first == [] and connections.oldest_version == 1
 
 
 def test_it_is_raised_before_the_first_command_and_older_nodes_are_refused_from_then_on() -> None:
-    broker, connections = Broker(), network(b=3, learner=4)
-    levels = CommandLevels(cast(Any, broker), PeerReleases(cast(Any, broker), connections).older_members)
+    broker, connections = Broker(), network(b=3, learner=0)
+    levels = levels_of(broker, connections, {"learner": 4})
     levels.put_first(1, COMMAND)
     assert broker.first == [RaiseLevel(1), COMMAND] and connections.oldest_version == 3
     broker.state.level = 1
@@ -77,5 +80,5 @@ def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:
 
 def test_a_node_alone_waits_for_nobody() -> None:
     broker = Broker()
-    CommandLevels(cast(Any, broker), PeerReleases(cast(Any, broker), None).older_members).put_first(1, COMMAND)
+    levels_of(broker, None).put_first(1, COMMAND)
     assert broker.first == [RaiseLevel(1), COMMAND]
