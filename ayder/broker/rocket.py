@@ -18,14 +18,15 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import accumulate
 from typing import Final, NamedTuple
 
-from ayder.broker.rocket_memory import CHUNK_OVERHEAD_BYTES, KEY_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES, RocketMemory
+from ayder.broker.rocket_memory import CHUNK_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES, RocketMemory
 from ayder.broker.run_cache import CachedRun
-from ayder.broker.state.partition import IdempotencyWindow, Partition, Seen
+from ayder.broker.state.key_limits import KeyLimits
+from ayder.broker.state.key_window import KEY_BYTES, RUN_BYTES, CompactWindow
+from ayder.broker.state.partition import Partition, Seen
 from ayder.model.commands import Retention
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import PartitionUid, partition_of, partition_uid, topic_of
@@ -37,6 +38,8 @@ CHUNK_RECORDS: Final = 256
 CHUNK_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024
 """Dropped chunks at the beginning of the list that are removed from it together."""
+_RELEASED_KEYS: Final = 1024
+"""Idempotency keys of one partition that one sweep frees at most."""
 
 
 class _Chunk(CachedRun):
@@ -85,11 +88,13 @@ class RocketPartition(Partition):
     """One partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention; 0: no limit."""
 
     __slots__ = (
-        "_chunks", "_correction_ms", "_first_chunk", "_key_charges", "_last_ms", "_open", "_open_base", "_open_charge",
+        "_chunks", "_correction_ms", "_first_chunk", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
         "_open_times", "_open_view", "epoch", "live", "max_bytes", "memory", "ttl_ms",
     )  # fmt: skip
 
-    def __init__(self, uid: PartitionUid, window: IdempotencyWindow, epoch: str, memory: RocketMemory) -> None:
+    window: CompactWindow
+
+    def __init__(self, uid: PartitionUid, window: CompactWindow, epoch: str, memory: RocketMemory) -> None:
         super().__init__(uid, window)
         self.epoch = epoch
         self.memory = memory
@@ -109,8 +114,8 @@ class RocketPartition(Partition):
         """The open chunk as a run, encoded for readers; dropped when the next value is appended."""
         self._last_ms = 0
         self._correction_ms = 0
-        self._key_charges: deque[int] = deque()
-        """Charge of each key in the window, oldest first."""
+        self._key_charge = 0
+        """Charge of the idempotency window. Its excess is not included: that counts against ``KeyLimits``."""
 
     # -- append ---------------------------------------------------------------------------------------------------
     def append_value(self, value: bytes, now_ms: int) -> int:
@@ -206,21 +211,21 @@ class RocketPartition(Partition):
 
     # -- idempotency ----------------------------------------------------------------------------------------------
     def remember(self, key: bytes, first: Seen, charge: int) -> None:
-        """Add the first use of a key, whose ``charge`` was taken already, and return the charges of keys that left the window."""
+        """Add the first use of a key, for which ``charge``, an upper bound, was already taken."""
         self.window.add(key, first)
-        self._key_charges.append(charge)
-        self._give_back_keys()
+        self._key_charge += charge
+        self._settle_key_charge()
 
-    def _give_back_keys(self) -> None:
-        while len(self._key_charges) > len(self.window):
-            self.memory.give(self._key_charges.popleft())
+    def _settle_key_charge(self) -> None:
+        needed = self.window.size_bytes - self.window.excess_bytes
+        self.memory.give(self._key_charge - needed)
+        self._key_charge = needed
 
     # -- retention ------------------------------------------------------------------------------------------------
     def expire(self, now_ms: int) -> None:
         """Enforce retention, and drop idempotency keys that have left the window, as of ``now_ms``."""
-        if self._key_charges:
-            self.window.expire(now_ms)
-            self._give_back_keys()
+        if self._key_charge and self.window.release(now_ms, _RELEASED_KEYS):
+            self._settle_key_charge()
         if self.ttl_ms and self.log_start_offset < self.next_offset:
             self._trim_to(self.offset_at_time(now_ms - self.ttl_ms))
         if self.max_bytes and self.retained_bytes > self.max_bytes:
@@ -309,10 +314,11 @@ class RocketPartition(Partition):
         self.live = False
         self._drop_view()
         kept = sum(chunk.charge for chunk in self._chunks[self._first_chunk :])
-        self.memory.give(kept + self._open_charge + sum(self._key_charges))
+        self.memory.give(kept + self._open_charge + self._key_charge)
         self._chunks, self._first_chunk = [], 0
         self._open, self._open_times, self._open_charge = [], [], 0
-        self._key_charges.clear()
+        self._key_charge = 0
+        self.window = self.window.cleared()
 
 
 _DROPPED: Final = _Chunk(0, 0, 0, b"", 0, last_ms=0, stamped=False)
@@ -370,18 +376,27 @@ class Taken(NamedTuple):
 class RocketTopic:
     """One epoch of one topic."""
 
-    __slots__ = ("_unkeyed_records", "claims", "epoch", "partitions", "topic_id")
+    __slots__ = ("_unkeyed_records", "claims", "epoch", "key_limits", "partitions", "topic_id")
 
     def __init__(
-        self, topic_id: int, partitions: int, epoch: str, memory: RocketMemory, *, window_entries: int, window_ms: int
+        self,
+        topic_id: int,
+        partitions: int,
+        epoch: str,
+        memory: RocketMemory,
+        *,
+        window_entries: int,
+        window_ms: int,
+        key_limits: KeyLimits | None = None,
     ) -> None:
+        self.key_limits = key_limits or KeyLimits()
         self.topic_id = topic_id
         self.epoch = epoch
         self.claims = b'"batch_id":0,"sealed":false,"durable":false,"mode":"rocket","synced":null,"epoch":"%b"' % epoch.encode()
         """JSON fields of every receipt: no durability is claimed, and the epoch in which the offset is valid (RK-2, RK-3)."""
+        uids = [partition_uid(topic_id, number) for number in range(partitions)]
         self.partitions = [
-            RocketPartition(partition_uid(topic_id, number), IdempotencyWindow(window_entries, window_ms), epoch, memory)
-            for number in range(partitions)
+            RocketPartition(uid, CompactWindow(window_entries, window_ms, self.key_limits, uid), epoch, memory) for uid in uids
         ]
         self._unkeyed_records = 0
 
@@ -394,8 +409,9 @@ class RocketTopic:
         """Have so many partitions. Readers refer to the list of them."""
         first = self.partitions[0]
         for number in range(len(self.partitions), partitions):
-            window = IdempotencyWindow(first.window.entries, first.window.window_ms)
-            self.partitions.append(RocketPartition(partition_uid(self.topic_id, number), window, self.epoch, first.memory))
+            uid = partition_uid(self.topic_id, number)
+            window = CompactWindow(first.window.entries, first.window.window_ms, self.key_limits, uid)
+            self.partitions.append(RocketPartition(uid, window, self.epoch, first.memory))
 
     def append(self, runs: Sequence[tuple[int, bytes]], producer: bytes, now_ms: int, log_index: int = 0) -> Taken:
         """Append runs, each with its partition number, all or none. ``log_index``: of the next entry, where the log stands now.
@@ -409,7 +425,9 @@ class RocketTopic:
             first = first_partition.window.find(key, now_ms)
             if first is not None:
                 return _recognised(first, digest, runs)
-        self._charge(runs, key_charge := len(producer) + KEY_OVERHEAD_BYTES if key else 0, now_ms)
+            if first_partition.window.is_full:
+                raise self.key_limits.refusal()
+        self._charge(runs, key_charge := KEY_BYTES + RUN_BYTES * len(runs) if key else 0, now_ms)
         taken = tuple((number, *self.partitions[number].add_run(run, now_ms)) for number, run in runs)
         if key:
             parts = tuple((base, count) for _, base, count in taken)

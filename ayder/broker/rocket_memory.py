@@ -10,14 +10,12 @@ from typing import Final
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["CHUNK_OVERHEAD_BYTES", "KEY_OVERHEAD_BYTES", "VALUE_OVERHEAD_BYTES", "RocketMemory"]
+__all__ = ["CHUNK_OVERHEAD_BYTES", "VALUE_OVERHEAD_BYTES", "RocketMemory"]
 
 CHUNK_OVERHEAD_BYTES: Final = 448
 """Memory of a chunk beside the bytes of its run: two objects, their numbers, a place in a list."""
 VALUE_OVERHEAD_BYTES: Final = 96
 """Memory of a value in the open chunk beside its bytes: a bytes object, its time, two places in lists."""
-KEY_OVERHEAD_BYTES: Final = 400
-"""Memory of an idempotency key beside its bytes."""
 
 
 class RocketMemory:

@@ -24,9 +24,11 @@ from typing import Any
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.idempotency import configured_policy
 from ayder.broker.rocket import RocketPartition, RocketTopic, Taken
 from ayder.broker.rocket_memory import RocketMemory
 from ayder.broker.state.groups import ConsumerGroups
+from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.topics import Topic
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset
@@ -70,6 +72,8 @@ class RocketTopics:
         self.groups = ConsumerGroups()
         """Offsets committed in live epochs; removed with the epoch, because they mean nothing in another."""
         self.memory = RocketMemory(broker.config.topics.rocket_memory_bytes, self._reclaim)
+        self.key_limits = KeyLimits(configured_policy(broker.config))
+        """Nothing here is replicated, so the policy applies at any feature level."""
         self._held_answers: list[tuple[Callable[[Any], None], object]] = []
         self._are_answers_late = trio.Event()
         """Set when the held answers have to wait for ``_HOLD_S``."""
@@ -105,6 +109,7 @@ class RocketTopics:
             self.memory,
             window_entries=topic.idempotency_window_entries,
             window_ms=topic.idempotency_window_ms,
+            key_limits=self.key_limits,
         )
         self._live[topic.topic_id] = live
         self.epochs += 1

@@ -4,7 +4,9 @@ import attrs
 
 from ayder.config.declaration import KIB, MIB, ONE_DAY_MS, count, milliseconds, setting, size
 
-__all__ = ["TopicsConfig"]
+__all__ = ["DEFAULT_WINDOW_ENTRIES", "TopicsConfig"]
+
+DEFAULT_WINDOW_ENTRIES = 16_384
 
 
 @attrs.frozen(kw_only=True)
@@ -26,10 +28,19 @@ class TopicsConfig:
         1_000_000, "records of one queue that are with workers or wait; beyond it 429 for who asks for new ones", at_most=1 << 28
     )
     idempotency_window_entries: int = count(
-        16_384, "idempotency keys remembered per partition, and per namespace of keys", at_most=1 << 24
+        DEFAULT_WINDOW_ENTRIES,
+        "idempotency keys remembered per partition and per KV namespace; unless this is set, so is every key younger than two "
+        "minutes",
+        at_most=1 << 24,
     )
     idempotency_window_ms: int = milliseconds(
-        7 * ONE_DAY_MS, "how long an idempotency key is remembered", at_most=366 * ONE_DAY_MS
+        7 * ONE_DAY_MS, "maximum time that an idempotency key is remembered", at_most=366 * ONE_DAY_MS
+    )
+    idempotency_memory_bytes: int = size(
+        640 * MIB,
+        "maximum memory, at 72 bytes per key, of the idempotency keys that are kept for two minutes in addition to the window; "
+        "beyond it new keys get 429",
+        at_least=64 * KIB,
     )
     max_batch_records: int = count(10_000, "most records in one produce call; beyond it 413")
     max_key_bytes: int = size(4 * KIB, "longest record key", at_most=MIB)

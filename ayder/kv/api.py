@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import ANY_VERSION, MAX_STORED_KEY_BYTES, encode_delete, encode_put, namespace_prefix, split_key
-from ayder.kv.idempotency import encode_once, is_remembered
+from ayder.kv.idempotency import Window, encode_once, is_remembered
 from ayder.kv.items import ChangeKind
 from ayder.kv.log_interface import Log
 from ayder.kv.state_machine import KvEntry, KvStateMachine, prefix_end
@@ -92,6 +92,9 @@ class KvApi:
         """Applied index at which ``check_room`` last found room."""
         self._prefixes: dict[str, bytes] = {}
         """Stored prefixes of namespaces whose names were checked."""
+        configured = Window(log.config.topics.idempotency_window_entries, log.config.topics.idempotency_window_ms)
+        self.idempotency_window: Callable[[bytes, bool], Window] = lambda namespace, is_new: configured
+        """The window for an idempotency key in a namespace (a stored prefix). Raises ``AyderError`` to refuse a new key."""
 
     @property
     def store(self) -> KvStateMachine:
@@ -156,15 +159,20 @@ class KvApi:
 
     def _submit_once(self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter) -> None:
         """Submit a command with an idempotency key. Remembering one takes room, so a full store accepts repetitions only."""
-        topics, identity = self._log.config.topics, self._prefix(namespace) + retry_key
+        prefix = self._prefix(namespace)
+        is_new = self.is_new_idempotency_key(prefix + retry_key)
+        window = self.idempotency_window(prefix, is_new)
+        if is_new:
+            self.check_room(len(body))
+        self._log.submit(KV_ONCE, encode_once(prefix + retry_key, window, tag, body), waiter)
+
+    def is_new_idempotency_key(self, identity: bytes) -> bool:
+        """Whether a namespace and idempotency key, as one stored key, are not remembered. Raises ``AyderError``."""
         try:
-            known = is_remembered(self._store, identity, topics.idempotency_window_ms, self._store.log_time_ms)
+            window_ms = self._log.config.topics.idempotency_window_ms
+            return not is_remembered(self._store, identity, window_ms, self._store.log_time_ms)
         except KvDamaged as damage:
             raise self._unreadable(damage) from damage
-        if not known:
-            self.check_room(len(body))
-        window = (topics.idempotency_window_entries, topics.idempotency_window_ms)
-        self._log.submit(KV_ONCE, encode_once(identity, window, tag, body), waiter)
 
     def check_room(self, size_bytes: int = 0) -> None:
         """Raises ``AyderError`` (storage_full, kv_full, overloaded) where the store has no room for another put of this size.

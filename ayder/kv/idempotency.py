@@ -24,23 +24,26 @@ import struct
 from collections.abc import Callable
 from typing import Final, NamedTuple, Protocol
 
-from ayder.kv.commands import KvDeleted, KvRepeated, KvResult, KvStored, namespace_prefix
+from ayder.kv.commands import KvDeleted, KvExpired, KvRepeated, KvResult, KvStored, namespace_prefix
 from ayder.model.commands import KV_ONCE
 from ayder.model.entries import LogEntry
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
 __all__ = [
-    "DIGEST_BYTES", "TRANSACTION", "InternalItems", "Remembered", "Use", "apply_once", "encode_once", "find", "is_remembered",
-    "mismatch", "once_with", "remember",
+    "DIGEST_BYTES", "HEADS", "TRANSACTION", "InternalItems", "Remembered", "Use", "Window", "apply_forget", "apply_once",
+    "can_forget", "encode_forget", "encode_once", "find", "held_keys", "is_remembered", "mismatch", "once_with", "remember",
 ]  # fmt: skip
 
 DIGEST_BYTES: Final = 16
 
-_ONCE: Final = struct.Struct("<16sQIHBx")
+_ONCE: Final = struct.Struct("<16sQIHBB")
 _SEEN: Final = struct.Struct("<16sQQQB7xQQ")
+_FORGET: Final = struct.Struct("<QIHBx")
 _WINDOW: Final = struct.Struct("<QQ")
 _PLACE: Final = struct.Struct(">Q")
 _SPACE: Final = namespace_prefix("_retries")
+HEADS: Final = _SPACE + b"w"
+"""Prefix of the items that hold the two ends of each namespace's window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
 _STORED, _DELETED, _ABSENT, _MISMATCH = 1, 2, 3, 4
 """Verdicts: put, deleted, there was nothing to delete, the condition did not hold."""
@@ -66,12 +69,26 @@ class InternalItems(Protocol):
         ...
 
 
+class Window(NamedTuple):
+    """A namespace remembers its newest ``entries`` keys and all younger than ``minimum_s``, but none beyond ``maximum_ms``."""
+
+    entries: int
+    maximum_ms: int
+    minimum_s: int = 0
+    """0 below feature level 2: older releases ignore this byte of a command."""
+
+    def keeps(self, held: int, age_ms: int) -> bool:
+        """Whether the oldest of ``held`` keys stays when another one is added."""
+        if age_ms > self.maximum_ms:
+            return False
+        return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
+
+
 class _Once(NamedTuple):
     """The command as decoded; the command inside is ``payload[position : position + length]``."""
 
     digest: bytes
-    window_ms: int
-    window_entries: int
+    window: Window
     identity: bytes
     tag: int
     position: int
@@ -85,6 +102,7 @@ class Use(NamedTuple):
     digest: bytes
     window_ms: int
     window_entries: int
+    minimum_s: int = 0
 
 
 class Remembered(NamedTuple):
@@ -122,15 +140,15 @@ def mismatch(expected: int, current: int, **facts: bool) -> AyderError:
 
 
 # -- the command --------------------------------------------------------------------------------------------------
-def encode_once(identity: bytes, window: tuple[int, int], tag: int, body: bytes) -> bytes:
+def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, body: bytes) -> bytes:
     """The body of a KV_ONCE command around the command ``tag``, ``body``.
 
-    ``identity`` is namespace and idempotency key as one stored key; ``window`` its bounds, in entries and milliseconds.
+    ``identity`` is namespace and idempotency key as one stored key; ``window`` has the fields of ``Window``.
     """
     digest = hashlib.blake2b(bytes((tag,)), digest_size=DIGEST_BYTES)
     digest.update(body)
-    entries, window_ms = window
-    return b"%b%b%b" % (_ONCE.pack(digest.digest(), window_ms, entries, len(identity), tag), identity, body)
+    entries, window_ms, minimum_s = window if isinstance(window, Window) else Window(*window)
+    return b"%b%b%b" % (_ONCE.pack(digest.digest(), window_ms, entries, len(identity), tag, minimum_s), identity, body)
 
 
 def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
@@ -142,23 +160,23 @@ def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
 def _decode(payload: bytes, position: int, length: int) -> _Once:
     if length < _ONCE.size:
         raise CorruptLog(f"a key-value command with an idempotency key of {length} bytes has no room for its header")
-    digest, window_ms, window_entries, identity_length, tag = _ONCE.unpack_from(payload, position)
+    digest, window_ms, window_entries, identity_length, tag, minimum_s = _ONCE.unpack_from(payload, position)
     at = position + _ONCE.size
     inner = at + identity_length
     if inner > position + length or tag == KV_ONCE:
         raise CorruptLog(f"a key-value command with an idempotency key of {length} bytes does not hold what it announces")
-    return _Once(digest, window_ms, window_entries, payload[at:inner], tag, inner, position + length - inner)
+    return _Once(digest, Window(window_entries, window_ms, minimum_s), payload[at:inner], tag, inner, position + length - inner)
 
 
 # -- what is remembered -------------------------------------------------------------------------------------------
 def apply_once(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
     """Apply the command inside, or return the result of its first use. Raises as ``InternalItems.apply``."""
     once = _decode(payload, position, length)
-    first = find(store, once.identity, once.window_ms, entry.log_time_ms)
+    first = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
     if first is not None:
         return first.answer(once.identity, once.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
-    use = Use(once.identity, once.digest, once.window_ms, once.window_entries)
+    use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
     remember(store, use, _verdict(result), once.identity, entry)
     return result
 
@@ -190,14 +208,21 @@ def remember(store: InternalItems, use: Use, verdict: tuple[int, int, int], fact
     space = _NAMESPACE.match(use.identity)
     if space is None:
         raise CorruptLog("the idempotency key of a key-value command names no namespace")
-    head, order = _SPACE + b"w" + space[0], _SPACE + b"o" + space[0]
-    first, place = _WINDOW.unpack(store.recall(head) or bytes(_WINDOW.size))
-    first = _forget(store, order, (first, place), entry.log_time_ms - use.window_ms, use.window_entries)
+    head, order = HEADS + space[0], _SPACE + b"o" + space[0]
+    first, place = _ends(store, space[0])
+    window = Window(use.window_entries, use.window_ms, use.minimum_s)
+    first = _forget(store, order, (first, place), window, entry.log_time_ms, FORGOTTEN_AT_ONCE)
     key = _hash(use.identity)
     seen = _SEEN.pack(use.digest, place, entry.index, entry.log_time_ms, *verdict)
     store.keep(_SPACE + b"k" + key, seen + facts)
     store.keep(order + _PLACE.pack(place), key)
     store.keep(head, _WINDOW.pack(first, place + 1))
+
+
+def _ends(store: InternalItems, namespace: bytes) -> tuple[int, int]:
+    """The first and the next place of a namespace's window."""
+    first, place = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
+    return first, place
 
 
 def _verdict(result: KvResult) -> tuple[int, int, int]:
@@ -209,10 +234,10 @@ def _verdict(result: KvResult) -> tuple[int, int, int]:
     return _MISMATCH, result.facts["expected"], result.facts["current"]
 
 
-def _forget(store: InternalItems, order: bytes, window: tuple[int, int], horizon_ms: int, most: int) -> int:
-    """Forget the oldest keys: those over the window's bounds, a few at a time. Returns the first place that is still used."""
-    first, place = window
-    for _ in range(FORGOTTEN_AT_ONCE):
+def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:
+    """Forget up to ``max_keys`` of the oldest keys that are outside the window. Returns the first place still in use."""
+    first, place = ends
+    for _ in range(max_keys):
         if first == place:
             break
         key = store.recall(order + _PLACE.pack(first))
@@ -220,10 +245,47 @@ def _forget(store: InternalItems, order: bytes, window: tuple[int, int], horizon
         kept = store.recall(_SPACE + b"k" + key)
         oldest = None if kept is None else _decode_seen(kept)
         is_its_own = oldest is not None and oldest.place == first  # else it expired and the key was used again
-        if is_its_own and oldest is not None and place - first < most and oldest.log_time_ms >= horizon_ms:
+        if is_its_own and oldest is not None and window.keeps(place - first, now_ms - oldest.log_time_ms):
             break
         if is_its_own:
             store.keep(_SPACE + b"k" + key, None)
         store.keep(order + _PLACE.pack(first), None)
         first += 1
     return first
+
+
+# -- forgetting without a new key ---------------------------------------------------------------------------------
+def held_keys(store: InternalItems, namespace: bytes) -> int:
+    """The number of keys in the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    first, place = _ends(store, namespace)
+    return place - first
+
+
+def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: int) -> bool:
+    """Whether KV_FORGET would remove anything from the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    first, place = _ends(store, namespace)
+    key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
+    if key is None:
+        return False
+    kept = store.recall(_SPACE + b"k" + key)
+    oldest = None if kept is None else _decode_seen(kept)
+    return oldest is None or oldest.place != first or not window.keeps(place - first - 1, now_ms - oldest.log_time_ms)
+
+
+def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:
+    """The body of a KV_FORGET command, which shrinks the window of a namespace after a burst of keys."""
+    return _FORGET.pack(window.maximum_ms, window.entries, max_keys, window.minimum_s) + namespace
+
+
+def apply_forget(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvExpired:
+    """Apply a KV_FORGET command. Raises as ``InternalItems.apply``."""
+    if length <= _FORGET.size:
+        raise CorruptLog(f"a command of {length} bytes to forget idempotency keys names no namespace")
+    maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
+    namespace = payload[position + _FORGET.size : position + length]
+    first, place = _ends(store, namespace)
+    window = Window(entries + 1, maximum_ms, minimum_s)  # no room is needed for a new key
+    new_first = _forget(store, _SPACE + b"o" + namespace, (first, place), window, entry.log_time_ms, max_keys)
+    if new_first != first:
+        store.keep(HEADS + namespace, _WINDOW.pack(new_first, place))
+    return KvExpired(new_first - first)

@@ -1,7 +1,6 @@
 """The state machine of keys: the effect of each command of the key-value store, and what reads see.
 
-Owns: versions, conditions (compare-and-set), unwritten changes, the newest changes for watchers. Must not know: files, Trio,
-clocks, HTTP, waiters. Whether a key has expired is decided in ``expiry.py``.
+It holds versions, unwritten changes and the newest changes for watchers. ``expiry.py`` decides whether a key has expired.
 
 Commands change the *overlay*, a dictionary, so applying never waits for a disk. It has two generations: the active one takes
 changes; the frozen one, if any, is being written by the backend's thread in one transaction. A read looks into the active one,
@@ -38,7 +37,7 @@ from ayder.kv.commands import (
 )
 from ayder.kv.expiry import ExpiryQueue, has_expired
 from ayder.kv.history import ChangeRing
-from ayder.kv.idempotency import apply_once, mismatch
+from ayder.kv.idempotency import apply_forget, apply_once, mismatch
 from ayder.kv.items import (
     CHECKSUM_BYTES,
     Change,
@@ -55,6 +54,7 @@ from ayder.kv.transactions import apply_transaction
 from ayder.model.commands import (
     KV_DELETE,
     KV_EXPIRE,
+    KV_FORGET,
     KV_ONCE,
     KV_PUT,
     KV_TAGS,
@@ -178,7 +178,7 @@ class KvStateMachine:
             return apply_once(self, payload, position, length, entry)
         if tag == KV_TRANSACTION:
             return apply_transaction(self, payload, position, length, entry)
-        return KvExpired(0)  # KV_CLOCK_TICK
+        return apply_forget(self, payload, position, length, entry) if tag == KV_FORGET else KvExpired(0)  # KV_CLOCK_TICK
 
     def applied(self, entry: LogEntry) -> None:
         """All commands of ``entry`` were applied; called for entries of every kind."""

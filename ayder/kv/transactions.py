@@ -6,8 +6,8 @@ The leader has judged the transaction (ADR 0033), so nothing is judged here. A r
 refusal, and no changes: a copy that arrives late must not succeed (guarantee API-0).
 
 Body, little-endian: 16 bytes digest of the request, u64 window in ms, u32 window in entries, u32 length of the outcome, u16
-length of the identity, 2 zero bytes, identity (if it is empty, nothing is remembered), outcome, which is opaque here; then for
-each change u8 tag (8, 9), 3 zero bytes, u32 length, body.
+length of the identity, u8 minimum lifetime in seconds, a zero byte, identity (if it is empty, nothing is remembered), outcome,
+which is opaque here; then for each change u8 tag (8, 9), 3 zero bytes, u32 length, body.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from ayder.model.errors import CorruptLog
 
 __all__ = ["NO_USE", "apply_transaction", "encode_transaction", "first_outcome", "transaction_with"]
 
-_HEAD: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIH2x")
+_HEAD: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIHBx")
 _CHANGE: Final = struct.Struct("<B3xI")
 NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)
 """Of a request without an idempotency key."""
@@ -45,8 +45,8 @@ _decode_facts = msgspec.msgpack.Decoder(_Facts).decode
 
 def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, bytes]]) -> bytes:
     """The body of a transaction with these changes: tags and bodies of puts and deletes without a condition."""
-    identity, digest, window_ms, window_entries = use
-    parts = [_HEAD.pack(digest, window_ms, window_entries, len(outcome), len(identity)), identity, outcome]
+    identity, digest, window_ms, window_entries, minimum_s = use
+    parts = [_HEAD.pack(digest, window_ms, window_entries, len(outcome), len(identity), minimum_s), identity, outcome]
     for tag, body in changes:
         parts += (_CHANGE.pack(tag, len(body)), body)
     return b"".join(parts)
@@ -54,7 +54,7 @@ def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, by
 
 def transaction_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
     """The body of a transaction in which each put and delete is replaced by another one of the same tag."""
-    _, _, _, outcome_length, identity_length = _HEAD.unpack_from(body)
+    _, _, _, outcome_length, identity_length, _ = _HEAD.unpack_from(body)
     at = _HEAD.size + identity_length + outcome_length
     parts = [body[:at]]
     for tag, change_at, length in _changes_in(body, at, len(body)):
@@ -84,7 +84,7 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
     """Apply the changes and remember the outcome. Raises as ``InternalItems.apply``."""
     if length < _HEAD.size:
         raise _torn()
-    digest, window_ms, window_entries, outcome_length, identity_length = _HEAD.unpack_from(payload, position)
+    digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEAD.unpack_from(payload, position)
     at = position + _HEAD.size
     identity = payload[at : at + identity_length]
     at += identity_length
@@ -100,7 +100,7 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
     if identity:
         facts = identity + _encode_facts(_Facts(outcome, tuple(versions)))
         verdict = (TRANSACTION, len(identity), 0)
-        remember(store, Use(identity, digest, window_ms, window_entries), verdict, facts, entry)
+        remember(store, Use(identity, digest, window_ms, window_entries, minimum_s), verdict, facts, entry)
     return KvDecided(outcome, tuple(versions), entry.index, entry.log_time_ms, False)
 
 

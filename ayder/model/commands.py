@@ -30,9 +30,11 @@ __all__ = [
     "ERASE_LEVEL",
     "GROUPS_LEVEL",
     "GUARD_LEVEL",
+    "IDEMPOTENCY_LEVEL",
     "KV_CLOCK_TICK",
     "KV_DELETE",
     "KV_EXPIRE",
+    "KV_FORGET",
     "KV_ONCE",
     "KV_PUT",
     "KV_TAGS",
@@ -60,12 +62,14 @@ __all__ = [
     "ErasingStep",
     "GrowTopic",
     "Guard",
+    "NodeCommand",
     "PutQueue",
     "PutStream",
     "QueueSettings",
     "RaiseLevel",
     "ResultWaiter",
     "Retention",
+    "SetIdempotencyPolicy",
     "SetRetention",
     "SetStreamState",
     "SetTopicSchema",
@@ -85,7 +89,8 @@ KV_EXPIRE: Final = 10
 KV_CLOCK_TICK: Final = 11
 KV_ONCE: Final = 18
 KV_TRANSACTION: Final = 22
-KV_TAGS: Final = frozenset((KV_PUT, KV_DELETE, KV_EXPIRE, KV_CLOCK_TICK, KV_ONCE, KV_TRANSACTION))
+KV_FORGET: Final = 32
+KV_TAGS: Final = frozenset((KV_PUT, KV_DELETE, KV_EXPIRE, KV_CLOCK_TICK, KV_ONCE, KV_TRANSACTION, KV_FORGET))
 
 BLOCK_VERSION: Final = 1
 COMMAND_VERSION: Final = 1
@@ -262,6 +267,18 @@ class RaiseLevel(msgspec.Struct, array_like=True, frozen=True):
     level: int
 
 
+class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
+    """From here on, partitions store new idempotency keys in compact form.
+
+    Topics whose window has ``window_entries`` keys also remember every key for ``minimum_ms``. When the keys kept only for that
+    reason take ``memory_bytes``, new ones are refused.
+    """
+
+    window_entries: int
+    minimum_ms: int
+    memory_bytes: int
+
+
 class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
     """Records from this entry on have their log time plus ``correction_ms`` as their timestamp.
 
@@ -361,7 +378,7 @@ class Guard(msgspec.Struct, array_like=True, frozen=True):
 
 StreamCommand = PutStream | DeleteStream | SetStreamState | StreamStep | ErasingStep
 SchemaCommand = CreateCheckedTopic | SetTopicSchema
-NodeCommand = RaiseLevel | CorrectClock
+NodeCommand = RaiseLevel | CorrectClock | SetIdempotencyPolicy
 RecordCommand = Guard | BatchHead | CommitOffsets | SetRetention | TrimPartitions | Erase
 QueueCommand = PutQueue | DeleteQueue | ClaimPartitions
 Command = CreateTopic | GrowTopic | DeleteTopic | RecordCommand | StreamCommand | SchemaCommand | NodeCommand | QueueCommand
@@ -380,6 +397,8 @@ QUEUES_LEVEL: Final = 1
 """The level from which the log may hold the commands of queues."""
 ERASE_LEVEL: Final = 1
 """The level from which the log may hold ``Erase`` and ``ErasingStep``."""
+IDEMPOTENCY_LEVEL: Final = 2
+"""The level from which the log may hold ``SetIdempotencyPolicy``, ``KV_FORGET`` and KV idempotency keys with a minimum."""
 
 _TAGS: Final[dict[type[Command], int]] = {
     CreateTopic: 2,
@@ -403,6 +422,7 @@ _TAGS: Final[dict[type[Command], int]] = {
     GrowTopic: 28,
     Erase: 29,
     ErasingStep: 30,
+    SetIdempotencyPolicy: 31,
 }
 _RAW: Final = KV_TAGS | {RUN, QUEUE_STEPS}
 """Tags of the commands whose body is not decoded here."""

@@ -30,6 +30,7 @@ from ayder.model.commands import (
     PutStream,
     RaiseLevel,
     Retention,
+    SetIdempotencyPolicy,
     SetRetention,
     SetStreamState,
     SetTopicSchema,
@@ -75,6 +76,7 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(SetStreamState, names, ids, st.sampled_from(["running", "paused"])),
     st.builds(DeleteStream, names),
     st.builds(RaiseLevel, st.integers(0, 1)),
+    st.builds(SetIdempotencyPolicy, st.just(3), st.sampled_from([0, 20]), st.sampled_from([1, 10_000])),
     st.builds(CorrectClock, few, st.none(), st.just(0)),
 )
 
@@ -108,7 +110,8 @@ def image_of(state: StateMachine) -> bytes:
         partitions = []
         for p in topic.partitions:
             seen = {key: first for generation in p.window.generations() for key, first in generation.items()}
-            partitions.append(PartitionImage(p.next_offset, p.log_start_offset, p.bytes_taken, p.bytes_before_start, seen))
+            counters = (p.next_offset, p.log_start_offset, p.bytes_taken, p.bytes_before_start)
+            partitions.append(PartitionImage(*counters, seen, p.state()[-1]))
         facts: Any = {name: getattr(topic, name) for name in TopicImage.__struct_fields__ if name != "partitions"}
         topics.append(TopicImage(partitions=partitions, **facts))
     image = StateImage(
@@ -127,6 +130,7 @@ def image_of(state: StateMachine) -> bytes:
         timestamps=state.timestamps.image(),
         committed_at=state.groups.committed_at,
         erasures=state.erasures.known,
+        idempotency=state.catalogue.key_limits.policy,
     )
     return msgspec.msgpack.encode(image)
 
@@ -208,7 +212,7 @@ def test_a_change_in_the_middle_of_reading_a_partition_is_noticed() -> None:
         partition.append(1, 10)
 
     interruptions.append(change)
-    assert partition.state_at(taken) == (1, 0, 10, 0, ({b"old": first},))
+    assert partition.state_at(taken) == (1, 0, 10, 0, ({b"old": first},), None)
     assert partition.state()[:4] == (2, 0, 20, 0) and len(partition.window) == 2
 
 

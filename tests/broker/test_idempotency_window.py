@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.broker.state.checkpoint import TopicImage, decode_image, snapshot
+from ayder.broker.state.checkpoint import decode_image, snapshot
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import IdempotencyWindow, Seen
 from ayder.broker.state.topics import TopicCatalogue
@@ -78,8 +78,7 @@ def whole(catalogue: TopicCatalogue) -> bytes:
             for p in topic.partitions
         ]
         facts = (topic.topic_id, topic.name, topic.storage, topic.write_mode)
-        whole_image = msgspec.convert((*facts, *policy, topic.created_index, partitions), TopicImage, strict=False)
-        topics.append(msgspec.structs.astuple(whole_image)[:-2])  # the last fields are there with a schema or more partitions
+        topics.append((*facts, *policy, topic.created_index, partitions))
     image = (7, 2, 9, b"12345678", catalogue.next_topic_id, catalogue.default_retention, topics, {"g": {1: 2}})
     return b"AYSTATE\x01" + msgspec.msgpack.encode(image)  # version 1: the members never changed
 

@@ -46,7 +46,7 @@ def charged(partition: RocketPartition) -> int:
     """What the partition's chunks and keys cost, counted anew."""
     chunks = sum(chunk.charge for chunk in partition._chunks[partition._first_chunk :])
     view = 0 if partition._open_view is None else partition._open_view.charge
-    return chunks + view + partition._open_charge + sum(partition._key_charges)
+    return chunks + view + partition._open_charge + partition.window.size_bytes - partition.window.excess_bytes
 
 
 def fill(partition: RocketPartition) -> None:
@@ -262,10 +262,10 @@ def test_rk4_a_refused_call_costs_nobody_a_record() -> None:
 def test_keys_cost_memory_and_give_it_back() -> None:
     topic = topic_of(1 << 20, 1, entries=3, window_ms=1000)
     memory = topic.partitions[0].memory
-    for at in range(10):
+    for at in range(34):
         topic.append(((0, encode_values(TOPIC, 0, [b"v"])),), b"d" * 16 + b"k%d" % at, at)
-    topic.partitions[0].delete_before(10)
-    assert memory.used_bytes == 3 * (16 + 2 + rocket.KEY_OVERHEAD_BYTES)
+    topic.partitions[0].delete_before(34)
+    assert memory.used_bytes == (8 + 2) * rocket.KEY_BYTES, "one full chunk and the open one"
     topic.partitions[0].expire(5_000)
     assert memory.used_bytes == 0
 

@@ -80,6 +80,14 @@ def test_it_waits_as_long_as_every_node_asks() -> None:
     assert 1001.0 <= nodes.now < 1001.1
 
 
+def test_a_write_that_gets_429_is_retried_with_its_key_after_a_pause() -> None:
+    full = Reply(429, {"retry-after": "1"}, b'{"error":"memory_full","outcome":"not_applied"}')
+    nodes = Pretended(a=[full, full, DONE])
+    assert nodes.run(nodes.rules("a").ask(WRITE)) == {"done": 1}
+    assert [one.headers["idempotency-key"] for one in nodes.asked] == ["k"] * 3
+    assert nodes.now >= 1002.0
+
+
 def test_while_the_leader_is_dead_and_still_named_it_asks_with_pauses() -> None:
     followers = [names("http://a:80")] * 20 + [names("http://b:80")]
     nodes = Pretended(a=DOWN, b=[*followers[:5], DONE], c=followers)

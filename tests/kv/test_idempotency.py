@@ -8,10 +8,11 @@ import pytest
 
 from ayder.kv import idempotency
 from ayder.kv.commands import KvDeleted, KvRepeated, KvResult, KvStored, stored_key
-from ayder.kv.idempotency import encode_once
+from ayder.kv.idempotency import Use, Window, encode_forget, encode_once
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.recovery import fill
 from ayder.kv.state_machine import KvEntry, KvStateMachine
+from ayder.kv.transactions import encode_transaction
 from ayder.model.commands import KV_ONCE, encode_block
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
@@ -244,3 +245,13 @@ def test_golden_bytes() -> None:
     digest = "fe6712fc7893ddc3a8d32b5efdc31430"
     head = "6400000000000000" + "03000000" + "0300" + "09" + "00"
     assert (tag, body.hex()) == (18, digest + head + "6ef372" + "ffffffffffffffff03000000000000006ef36b")
+
+
+def test_the_commands_of_feature_level_2_keep_their_bytes() -> None:
+    window, bounds = Window(16_384, 1000, 120), "e803000000000000" + "00400000"
+    assert encode_once(b"\xe1k", window, 9, b"")[16:].hex() == bounds + "0200" + "09" + "78" + "e16b"
+    assert (
+        encode_transaction(Use(b"\xe1k", bytes(16), 1000, 16_384, 120), b"", ())[16:].hex()
+        == bounds + "000000000200" + "7800e16b"
+    )
+    assert encode_forget(b"\xe1", window, 500).hex() == bounds + "f401" + "7800" + "e1"

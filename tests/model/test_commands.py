@@ -33,6 +33,7 @@ from ayder.model.commands import (
     QueueSettings,
     RaiseLevel,
     Retention,
+    SetIdempotencyPolicy,
     SetRetention,
     SetStreamState,
     SetTopicSchema,
@@ -66,6 +67,7 @@ COMMANDS: dict[str, Command] = {
     "erasing-step": ErasingStep("counts", 7, 9, {}, b"facts", 250),
     "set-topic-schema": SetTopicSchema("orders", TopicSchema("order", 3, "binary", "confluent")),
     "raise-level": RaiseLevel(1),
+    "set-idempotency-policy": SetIdempotencyPolicy(16_384, 120_000, 640 << 20),
     "correct-clock": CorrectClock(-86_400_000, None, 1_700_000_000_000),
     "correct-clock-uncounted": CorrectClock(90_001, 90_000, 0),
     "guard": Guard((EndsAt(65_538, 41), EndsAt(65_537), CommittedAt(65_538, "group", None), CommittedAt(65_538, "g", 4)), 2),
@@ -81,7 +83,7 @@ TAGS = {
     CreateTopic: 2, DeleteTopic: 3, CommitOffsets: 4, SetRetention: 5, TrimPartitions: 6, BatchHead: 7, PutStream: 12,
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
-    ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30,
+    ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
 }  # fmt: skip
 
 

@@ -54,7 +54,7 @@ async def test_a_peer_that_speaks_old_versions_only_is_refused_once_they_are_not
     await start(nursery, a, b, old)
     await until(lambda: a.connected(B, C) and old.connected(A, B))
     peers = a.network.facts().peers
-    assert (peers[B].newest_version, peers[C].newest_version) == (3, 2)
+    assert (peers[B].newest_version, peers[C].newest_version) == (4, 2)
     a.network.oldest_version = 3
     await until(lambda: not a.connected(C) and not a.network.facts().peers[C].connected_to_us)
     await until(lambda: "protocol versions 1 to 2, here 3 to 3" in old.network.facts().peers[A].refusal)

@@ -347,7 +347,7 @@ def test_a_handshake_that_is_malformed_is_named(what: str, data: bytes) -> None:
         (Hello(bytes(16), "a", "b"), "cluster 0000"),
         (Hello(CLUSTER, "a", "c"), "c was called, this is b"),
         (Hello(CLUSTER, "b", "b"), "own name"),
-        (Hello(CLUSTER, "a", "b", 4, 5), "protocol versions 4 to 5, here 1 to 3"),
+        (Hello(CLUSTER, "a", "b", 5, 6), "protocol versions 5 to 6, here 1 to 4"),
     ],
 )
 def test_who_may_talk_to_whom(hello: Hello, objection: str | None) -> None:
@@ -406,7 +406,7 @@ GOLDEN_FRAMES: dict[str, bytes] = {
 def test_each_version_is_what_it_was() -> None:
     """A file has what its version added."""
     kept: dict[str, str] = {}
-    for version in range(OLDEST_VERSION, NEWEST_VERSION + 1):
+    for version in set(range(OLDEST_VERSION, NEWEST_VERSION + 1)) - {4}:  # 4 adds no frame: it announces feature level 2
         text = (GOLDEN / f"peer-protocol-v{version}.txt").read_text(encoding="ascii")
         added = dict(line.split() for line in text.splitlines())
         kept |= added

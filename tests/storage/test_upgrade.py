@@ -37,10 +37,11 @@ from ayder.storage.segments import footer, frame, segment
 from ayder.storage.snapshots import archive, checkpoints, install, snapshot_set
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
-from tests.storage.write_fixture import FIXTURES, VOTERS, contents
+from tests.storage.write_fixture import FIXTURES, VOTERS, contents, feature_contents, idempotent_writes
 from tests.support.backups import download
 from tests.support.in_process import Client
 from tests.support.lives import keys_of, living, put
+from tests.support.retries import as_retried
 
 RELEASES = sorted(path.name for path in FIXTURES.iterdir())
 
@@ -50,9 +51,9 @@ def expected_of(release: str) -> Any:
 
 
 @pytest.fixture
-def days_of_the_fixtures(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Idempotency keys are remembered for days, fixtures for years: the wall clock goes on from when the newest was written."""
-    times = [record["timestamp_ms"] for release in RELEASES for record in expected_of(release)["records"]["0"]]
+def days_of_the_fixtures(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Idempotency keys are remembered for days, fixtures for years: the wall clock goes on from when the fixture was written."""
+    times = [record["timestamp_ms"] for record in expected_of(release)["records"]["0"]]
     wall_clock_ms, years_ms = ayder.raft.system_clocks.wall_clock_ms, ayder.raft.system_clocks.wall_clock_ms() - max(times)
     monkeypatch.setattr(ayder.raft.system_clocks, "wall_clock_ms", lambda: wall_clock_ms() - years_ms)
 
@@ -74,14 +75,20 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         value, _ = found["keys"].pop(key)
         assert base64.b64decode(value).decode() == expected["after the backup"]
         found["revision"] -= 1
-    found["groups"] = [one for one in found["groups"] if one["committed_offset"] is not None]
+    for side in (found, expected):
+        side["groups"] = [one for one in side["groups"] if one["committed_offset"] is not None]
     assert known_fields(found, expected) == {name: expected[name] for name in found}
+    if "features" in expected:  # from feature level 1 on
+        assert known_fields(await feature_contents(client), expected["features"]) == expected["features"]
 
 
 async def go_on(client: Client, expected: Any) -> None:
     """A retry is still known, offsets and revisions go on."""
     again = await client.post("/broker/topics/orders/produce?partition=1&idempotency_key=once-2", b"once 2")
     assert again["duplicate"]
+    if "responses" in expected:
+        retried = [as_retried(one) for one in expected["responses"]]
+        assert known_fields(await idempotent_writes(client), retried) == retried
     next_offset = expected["records"]["0"][-1]["offset"] + 1
     said = await client.post("/broker/topics/orders/produce?partition=0", b"by a later release")
     assert said["offset"] == next_offset
@@ -134,6 +141,34 @@ def test_the_parts_of_a_cluster_of_an_earlier_release_are_read(release: str) -> 
     state = StateMachine(Sink())
     state.restore(data)
     assert Membership.decode(state.membership) == Membership(voters=VOTERS)
+
+
+@pytest.mark.usefixtures("days_of_the_fixtures")
+@pytest.mark.parametrize(("release", "level"), [("0.2.0", 1), ("0.3.0", 2)])
+async def test_the_log_of_a_release_replays_to_the_state_that_it_had(
+    release: str, level: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    shutil.copytree(FIXTURES / release / "data", tmp_path / "data")
+    states, apply = [], StateMachine.apply
+
+    def recording(state: StateMachine, *arguments: Any) -> Any:
+        results = apply(state, *arguments)
+        states.append([state.level, state.applied_index, state.state_hash.hex(), state.kv.state_hash.hex()])
+        return results
+
+    monkeypatch.setattr(StateMachine, "apply", recording)
+    async with living(tmp_path / "data") as client:
+        assert expected_of(release)["state"] in states
+        assert client.node.broker.state.level == level, "starting does not raise it"
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_the_checkpoint_of_a_release_is_written_again_byte_for_byte(release: str) -> None:
+    """Otherwise members of different releases could not exchange snapshots at the same feature level."""
+    _, data = read_checkpoint(max((FIXTURES / release / "data/checkpoints").glob("*.ckp")).read_bytes())
+    state = StateMachine(Sink())
+    state.restore(data)
+    assert state.capture() == data
 
 
 class Sink:

@@ -54,6 +54,57 @@ async def fill(client: Client) -> None:
     await client.call("DELETE", "/broker/topics/gone", ok=200)
 
 
+TRANSACTION = {
+    "idempotency_key": "transaction",
+    "operations": [
+        {"produce": {"topic": "jobs", "partition": 0, "value": "x"}},
+        {"put": {"namespace": "app", "key": "t", "value": "x"}},
+    ],
+}
+BATCH = b'{"value":"a","partition":0}\n{"value":"b","partition":1}'
+
+
+async def idempotent_writes(client: Client) -> list[Any]:
+    """One write of each kind that can have an idempotency key; returns the responses."""
+    typed = {b"content-type": b"application/vnd.ayder.records+ndjson"}
+    replies = [
+        await client.call("POST", "/broker/topics/jobs/produce?idempotency_key=single", b"single", ok=200),
+        await client.call("POST", "/broker/topics/jobs/produce-ndjson?idempotency_key=lines", b"1\n2", ok=200),
+        await client.call("POST", "/broker/topics/jobs/produce-ndjson?idempotency_key=batch", BATCH, headers=typed, ok=200),
+        await client.call("PUT", "/kv/app/k?cas=0&idempotency_key=put", b"v", ok=200),
+        await client.call("POST", "/broker/transaction", TRANSACTION, ok=200),
+    ]
+    return [reply.json() for reply in replies]
+
+
+async def use_features(client: Client) -> list[Any]:
+    """Use what release 0.1.0 lacks: a queue, a transaction, an erasure, more partitions. Returns ``idempotent_writes``."""
+    await client.post("/broker/topics", {"name": "jobs", "partitions": 2})
+    for key in ("ann", "bob", "cy"):
+        await client.post(f"/broker/topics/jobs/produce?partition=0&key={key}", key.encode())
+    responses = await idempotent_writes(client)
+    erasure = await client.post("/broker/erase", {"keys": ["cy"], "topics": ["jobs"]})
+    with trio.fail_after(60):  # an erasure in progress would abort the backup
+        while not (await client.get(f"/broker/erase/{erasure['id']}"))["done"]:
+            await trio.sleep(0.05)
+    await client.call("PUT", "/broker/topics/jobs", {"partitions": 5}, ok=200)
+    await client.call("PUT", "/broker/queue/jobs/workers", {"max_attempts": 7, "dead_letter": "jobs.dead"}, ok=200)
+    received = await client.post("/broker/queue/jobs/workers/receive?limit=2")
+    await client.post("/broker/queue/jobs/workers/ack", {"receipts": [received["messages"][0]["receipt"]]})
+    return responses
+
+
+async def feature_contents(client: Client) -> Any:
+    """What ``use_features`` left behind, as a client reads it."""
+    pages = [await client.get(f"/broker/topics/jobs/{partition}/records?offset=-1") for partition in range(5)]
+    return {
+        "records": [page["messages"] for page in pages],
+        "max_attempts": (await client.get("/broker/queue/jobs/workers"))["max_attempts"],
+        "committed": [one["committed_offset"] for one in (await client.get("/broker/groups/workers"))["partitions"]],
+        "values": [keys_of(client).get("app", key).value.decode() for key in (b"k", b"t")],
+    }
+
+
 async def contents(client: Client) -> Any:
     """What a client reads, as JSON: every record, group and key."""
     records = {}
@@ -76,6 +127,7 @@ async def write(target: Path) -> None:
         data = Path(temporary) / "data"
         async with living(data, topics__default_partitions=1) as client:
             await fill(client)
+            responses = await use_features(client)
             await client.post("/admin/snapshot")
             await client.produce("orders", b"between two snapshots", partition=1)
             await client.post("/admin/snapshot")
@@ -91,11 +143,15 @@ async def write(target: Path) -> None:
             state.membership, state.membership_index = Membership(voters=VOTERS).encode(), 1
             (target / "checkpoint-with-members.ckp").write_bytes(write_checkpoint(0, state.snapshot().encode()))
             expected = await contents(client)
+            expected["features"], expected["responses"] = await feature_contents(client), responses
             await download(client, target / "backup.tar")
             await put(client, b"after the backup", b"x")
             expected["after the backup"] = "x"
+            await idempotent_writes(client)  # retries after the last checkpoint: a replay must recognise them too
+            live = client.node.broker.state
+            expected["state"] = [live.level, live.applied_index, live.state_hash.hex(), live.kv.state_hash.hex()]
             (target / "expected.json").write_bytes(msgspec.json.format(msgspec.json.encode(expected)) + b"\n")
-        for name in ("lock", "outgoing", "incoming", "token", "kv/lock.mdb", "log/reserve", "kv.aside"):
+        for name in ("lock", "clock", "outgoing", "incoming", "token", "kv/lock.mdb", "log/reserve", "kv.aside"):
             path = data / name
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
         shutil.copytree(data, target / "data")

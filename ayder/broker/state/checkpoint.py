@@ -26,14 +26,16 @@ from typing import Final
 
 import msgspec
 
-from ayder.broker.state.containers import ARRAY, MAP
+from ayder.broker.state.containers import ARRAY, MAP, binary_head
 from ayder.broker.state.groups import ConsumerGroups
+from ayder.broker.state.key_limits import KeyLimits
+from ayder.broker.state.key_window import CompactWindow, WindowImage
 from ayder.broker.state.partition import IdempotencyWindow, Partition, PartitionState, Seen
 from ayder.broker.state.queues import QueuesImage, QueuesSnapshot, QueueTable
 from ayder.broker.state.streams import Stream, StreamTable
 from ayder.broker.state.timestamps import TimestampsImage
 from ayder.broker.state.topics import Growth, Topic, TopicCatalogue
-from ayder.model.commands import Retention, TopicSchema
+from ayder.model.commands import Retention, SetIdempotencyPolicy, TopicSchema
 from ayder.model.erasing import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.model.records import TopicId, partition_uid
@@ -46,10 +48,11 @@ _WITHOUT_MEMBERSHIP: Final = 1
 _WITHOUT_STREAMS: Final = 2
 _WITHOUT_SCHEMAS: Final = 3
 _WITHOUT_LEVEL: Final = 4
-IMAGE_VERSION: Final = 5
+_LEVEL_1: Final = 5
+IMAGE_VERSION: Final = 6
 """Earlier versions lack the last fields of the image and the schemas of topics. The oldest version that will do is written, so
-that the release before can read the image: version 5 only above level 0. In version 4 and 5 any of these fields may be missing,
-and the release before passes over fields at the end that it does not know."""
+that the release before can read the image: version 5 at feature level 1, version 6 at level 2. From version 4 on, any of these
+fields may be missing, and the release before passes over fields at the end that it does not know."""
 _MAGIC: Final = b"AYSTATE"
 _PREFIX_BYTES: Final = len(_MAGIC) + 1
 """The magic word and the version."""
@@ -63,6 +66,9 @@ class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     bytes_taken: int
     bytes_before_start: int
     seen: dict[bytes, Seen]
+    """Whole keys, from before feature level 2."""
+    compact: tuple[int, list[memoryview]] | None = None
+    """The number of compact keys and their chunks (``key_window.py``); missing if there are none. Decoding copies nothing."""
 
 
 class TopicImage(msgspec.Struct, array_like=True, frozen=True):
@@ -107,11 +113,13 @@ class StateImage(msgspec.Struct, array_like=True, frozen=True):
     """When the offsets in ``groups`` were committed, in log time."""
     queues: QueuesImage = QueuesImage()
     erasures: tuple[Erasure, ...] = ()
+    idempotency: SetIdempotencyPolicy | None = None
 
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(StateImage)
 _PAUSE_BYTES: Final = 64 << 10
+_CHUNK_COST_BYTES: Final = 64
 _PAUSE_PARTITIONS: Final = 1000
 _FIELDS_BEFORE_ADDED: Final = 8
 
@@ -166,17 +174,21 @@ class Snapshot:
 
     def encode(self, pause: Callable[[], None] = lambda: None) -> bytes:
         """A magic word, a version byte and the image as MessagePack; ``pause`` is called after each 64 KiB or so."""
-        pieces = []
+        pieces: list[bytes] = []
         since_pause = 0
         for piece in self._pieces(pause):
-            pieces.append(piece)
-            since_pause += len(piece)
+            if isinstance(piece, tuple):  # a header and a shared chunk: no encoding was needed
+                pieces += piece
+                since_pause += _CHUNK_COST_BYTES
+            else:
+                pieces.append(piece)
+                since_pause += len(piece)
             if since_pause >= _PAUSE_BYTES:
                 since_pause = 0
                 pause()
-        return b"".join(pieces)
+        return b"".join(pieces)  # releases the interpreter lock while it copies
 
-    def _pieces(self, pause: Callable[[], None]) -> Iterator[bytes]:
+    def _pieces(self, pause: Callable[[], None]) -> Iterator[bytes | tuple[bytes, bytes]]:
         committed, committed_at = self._groups
         version, fields = self._added.needs(has_times=bool(committed_at))
         if any(last for _, last, _, _ in self._topics):
@@ -186,20 +198,31 @@ class Snapshot:
         for (facts, last, _, _), partitions in zip(self._topics, self.collect(pause), strict=True):
             yield ARRAY.head(len(facts) + 1 + len(last)) + b"".join(map(_encoder.encode, facts))
             yield ARRAY.head(len(partitions))
-            for *counters, generations in partitions:
-                yield _encoder.encode((*counters, None))[:-1] + MAP.head(sum(map(len, generations)))
-                for generation in generations:
-                    yield _encoder.encode(generation)[len(MAP.head(len(generation))) :]
+            for partition in partitions:
+                yield from _partition_pieces(partition)
             if last:
                 yield b"".join(map(_encoder.encode, last))
         yield from _by_group(committed)
         yield from self._added.pieces(fields - _FIELDS_BEFORE_ADDED, committed_at)
 
 
+def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, bytes]]:
+    """A ``PartitionImage``, encoded."""
+    counters, generations, compact = state[:4], state[4], state[5]
+    fields = ARRAY.head(len(counters) + (1 if compact is None else 2))
+    yield fields + _encoder.encode(counters)[1:] + MAP.head(sum(map(len, generations)))
+    for generation in generations:
+        yield _encoder.encode(generation)[len(MAP.head(len(generation))) :]
+    if compact is not None:
+        yield ARRAY.head(2) + _encoder.encode(compact.keys) + ARRAY.head(len(compact.chunks))
+        for chunk in compact.chunks:
+            yield binary_head(len(chunk)), chunk
+
+
 class _Added:
     """The fields of ``StateImage`` after the groups, in its order, as a snapshot holds them: they never change."""
 
-    __slots__ = ("_erasures", "_level", "_membership", "_queues", "_streams", "_timestamps")
+    __slots__ = ("_erasures", "_idempotency", "_level", "_membership", "_queues", "_streams", "_timestamps")
 
     def __init__(
         self,
@@ -209,7 +232,9 @@ class _Added:
         timestamps: TimestampsImage,
         queues: QueuesSnapshot,
         erasures: tuple[Erasure, ...],
+        idempotency: SetIdempotencyPolicy | None,
     ) -> None:
+        self._idempotency = idempotency
         self._membership = membership
         self._streams = [copy(stream) for stream in streams]
         self._level = level
@@ -219,8 +244,10 @@ class _Added:
 
     def needs(self, *, has_times: bool) -> tuple[int, int]:
         """The oldest version that will do for these fields, and how many fields the image has then."""
+        if self._level > 1:
+            return IMAGE_VERSION, 17
         if self._level or has_times or self._queues or self._erasures:
-            return IMAGE_VERSION if self._level else _WITHOUT_LEVEL, 16 if self._erasures else 15 if self._queues else 14
+            return _LEVEL_1 if self._level else _WITHOUT_LEVEL, 16 if self._erasures else 15 if self._queues else 14
         if self._streams:
             return _WITHOUT_SCHEMAS, 11
         return (_WITHOUT_STREAMS, 10) if self._membership[0] else (_WITHOUT_MEMBERSHIP, _FIELDS_BEFORE_ADDED)
@@ -235,6 +262,8 @@ class _Added:
             yield from self._queues.pieces()
         if count > len(plain) + 2:
             yield from (ARRAY.head(len(self._erasures)), *map(_encoder.encode, self._erasures))
+        if count > len(plain) + 3:
+            yield _encoder.encode(self._idempotency)
 
 
 def _by_group(table: dict[str, dict[int, int]]) -> Iterator[bytes]:
@@ -264,7 +293,7 @@ def snapshot(
     facts = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
     present = () if streams is None else streams.by_name.values()
     times, shared = timestamps or TimestampsImage(), (queues or QueueTable()).share()
-    added = _Added((membership, membership_index), present, level, times, shared, erasures)
+    added = _Added((membership, membership_index), present, level, times, shared, erasures, catalogue.key_limits.policy)
     return Snapshot(facts, catalogue, groups, added)
 
 
@@ -323,14 +352,15 @@ def without_membership(data: bytes) -> bytes:
 
 
 def catalogue_of(image: StateImage) -> TopicCatalogue:
-    """The topic catalogue of an image."""
-    catalogue = TopicCatalogue(default_retention=image.default_retention, next_topic_id=image.next_topic_id)
+    """The topic catalogue of an image. Raises ``CorruptLog``."""
+    limits = KeyLimits(image.idempotency)
+    catalogue = TopicCatalogue(default_retention=image.default_retention, next_topic_id=image.next_topic_id, key_limits=limits)
     for topic in image.topics:
         entries, window_ms = topic.idempotency_window_entries, topic.idempotency_window_ms
         partitions = [
             Partition(
                 uid=partition_uid(topic.topic_id, number),
-                window=IdempotencyWindow(entries, window_ms, p.seen),
+                window=_window_of(topic, number, limits),
                 next_offset=p.next_offset,
                 log_start_offset=p.log_start_offset,
                 bytes_taken=p.bytes_taken,
@@ -355,6 +385,20 @@ def catalogue_of(image: StateImage) -> TopicCatalogue:
             )
         )
     return catalogue
+
+
+def _window_of(topic: TopicImage, number: int, limits: KeyLimits) -> IdempotencyWindow | CompactWindow:
+    image = topic.partitions[number]
+    whole = IdempotencyWindow(topic.idempotency_window_entries, topic.idempotency_window_ms, image.seen)
+    if image.compact is None:
+        return whole
+    window = CompactWindow(whole.entries, whole.window_ms, limits, partition_uid(topic.topic_id, number), whole)
+    keys, chunks = image.compact
+    try:
+        window.load(WindowImage(keys, tuple([bytes(chunk) for chunk in chunks])))
+    except ValueError as error:
+        raise CorruptLog(f"a checkpoint has malformed idempotency keys in topic {topic.name!r}: {error}") from error
+    return window
 
 
 def groups_of(image: StateImage) -> ConsumerGroups:

@@ -1,4 +1,4 @@
-"""Headers of MessagePack arrays and maps, for images that are encoded piece by piece.
+"""Headers of MessagePack arrays, maps and byte strings, for images that are encoded piece by piece.
 
 Must not know: what the pieces hold.
 """
@@ -8,7 +8,7 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-__all__ = ["ARRAY", "MAP"]
+__all__ = ["ARRAY", "MAP", "binary_head"]
 
 _SHORT: Final = 16
 
@@ -28,3 +28,10 @@ class _Container(NamedTuple):
 
 ARRAY: Final = _Container(0x90, 0xDC)
 MAP: Final = _Container(0x80, 0xDE)
+
+
+def binary_head(length: int) -> bytes:
+    """The shortest header of a byte string of this length."""
+    if length < 1 << 8:
+        return bytes((0xC4, length))
+    return struct.pack(">BH", 0xC5, length) if length < 1 << 16 else struct.pack(">BI", 0xC6, length)

@@ -37,7 +37,7 @@ CLUSTER_ID_BYTES = 16
 HANDSHAKE_BYTES = 512
 """The longest frame that is taken from a peer before its hello."""
 OLDEST_VERSION = 1
-NEWEST_VERSION = 3
+NEWEST_VERSION = 4
 """The versions of the protocol that this release speaks; two peers use the newest that both speak."""
 FIRST_WITH_REPORTS = 3
 """Since this version a connection begins with a ``PeerReport``, and may be refused after it."""

@@ -1,0 +1,208 @@
+"""The leader's part in remembering every idempotency key for two minutes (ADR 0011).
+
+The first write with an idempotency key raises the feature level and puts the leader's policy into the log. While a member may be
+too old for that, writes go on with the ordinary window. After a burst of keys, a background task makes sure that their memory and
+KV storage are freed even if nothing else is written.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
+from itertools import chain
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.levels import CommandLevels
+from ayder.broker.state.key_window import KEY_BYTES, CompactWindow
+from ayder.broker.state.partition import Partition
+from ayder.config.settings import Config
+from ayder.config.topics_settings import DEFAULT_WINDOW_ENTRIES
+from ayder.kv.api import KvApi
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.kv.commands import KvExpired
+from ayder.kv.idempotency import HEADS, Window, can_forget, encode_forget, held_keys
+from ayder.model.clocks import next_wake
+from ayder.model.commands import IDEMPOTENCY_LEVEL, KV_CLOCK_TICK, KV_FORGET, SetIdempotencyPolicy
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["MINIMUM_S", "IdempotencyKeeper", "configured_policy"]
+
+logger = logging.getLogger("ayder.idempotency")
+
+MINIMUM_S: Final = 120
+"""Every key is remembered this long by default: four times the Python client's retry period."""
+_PROPOSE_INTERVAL_NS: Final = 50_000_000
+_CHECK_INTERVAL_S: Final = 1.0
+_TICK_INTERVAL_MS: Final = 100
+_COMMAND_TIMEOUT_NS: Final = 5_000_000_000
+_NAMESPACES_AT_ONCE: Final = 500
+_KV_KEYS_AT_ONCE: Final = 500
+_KV_KEY_BYTES: Final = 300
+"""Typical storage of one idempotency key in the KV store."""
+_KV_SHARE: Final = 4
+"""Keys beyond the ordinary windows may fill one part in this many of ``kv.map_bytes``."""
+
+
+def configured_policy(config: Config) -> SetIdempotencyPolicy:
+    """The policy for this node's settings.
+
+    A topic records its window size but not whether that was chosen, so the minimum applies to every topic with the default size,
+    unless the operator has set exactly that size.
+    """
+    topics = config.topics
+    is_set = config.origins.get("topics.idempotency_window_entries", "default") != "default"
+    is_strict = is_set and topics.idempotency_window_entries == DEFAULT_WINDOW_ENTRIES
+    return SetIdempotencyPolicy(DEFAULT_WINDOW_ENTRIES, 0 if is_strict else MINIMUM_S * 1000, topics.idempotency_memory_bytes)
+
+
+class IdempotencyKeeper:
+    """Proposes the policy and cleans up after bursts. ``clock_ms`` gives log time."""
+
+    def __init__(self, broker: Broker, levels: CommandLevels, kv: KvApi, clock_ms: Callable[[], int]) -> None:
+        self._broker = broker
+        self._levels = levels
+        self._clock_ms = clock_ms
+        self._policy = policy = configured_policy(broker.config)
+        self._next_proposal_ns = 0
+        topics = broker.config.topics
+        self._ordinary_window = Window(topics.idempotency_window_entries, topics.idempotency_window_ms)
+        has_minimum = topics.idempotency_window_entries == policy.window_entries
+        self._kv_window = self._ordinary_window._replace(minimum_s=policy.minimum_ms // 1000 if has_minimum else 0)
+        self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, broker.config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
+        self._full_namespaces: frozenset[bytes] = frozenset()
+        self._watched: set[bytes] = set()
+        """KV namespaces that may hold more keys than the ordinary window."""
+        self._scanned_term = 0
+        broker.before_idempotent_write = self.propose_policy
+        kv.idempotency_window = self.kv_window
+
+    def propose_policy(self) -> None:
+        """Put this leader's policy ahead of the pending writes, unless it is in force or a member may be too old for it."""
+        broker = self._broker
+        if broker.state.catalogue.key_limits.policy == self._policy:
+            return
+        now_ns = broker.clock_ns()
+        if now_ns >= self._next_proposal_ns and broker.driver.ready and not broker.driver.refuse_until_ns:
+            self._next_proposal_ns = now_ns + _PROPOSE_INTERVAL_NS
+            with suppress(AyderError):
+                self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)
+
+    def kv_window(self, namespace: bytes, is_new: bool) -> Window:
+        """The window for a KV write or transaction. Raises ``AyderError`` (memory_full) if a new key cannot be remembered."""
+        self.propose_policy()
+        if is_new and namespace in self._full_namespaces:
+            raise AyderError(
+                ErrorCode.MEMORY_FULL,
+                "too many idempotency keys arrived in the last two minutes; nothing was changed. Retry later, or raise "
+                "topics.idempotency_memory_bytes and kv.map_bytes",
+                max_keys=self._max_kv_excess,
+            )
+        if self._broker.state.level < IDEMPOTENCY_LEVEL:
+            return self._ordinary_window
+        if self._broker.driver.ready:
+            self._watched.add(namespace)
+        return self._kv_window
+
+    def supply_gauges(
+        self, supply: Callable[[str, Callable[[], float]], None], rocket_partitions: Callable[[], Iterable[Partition]]
+    ) -> None:
+        """Register the gauges, which are read at each scrape."""
+        state = self._broker.state
+
+        def memory_bytes() -> int:
+            sealed = (partition for _, partition in state.catalogue.partitions())
+            return sum(partition.window.size_bytes for partition in chain(sealed, rocket_partitions()))
+
+        def excess_bytes() -> int:
+            windows = (partition.window for partition in rocket_partitions())
+            rocket = sum(window.excess_bytes for window in windows if isinstance(window, CompactWindow))
+            return max(state.catalogue.key_limits.excess_bytes, rocket)  # each has the limit to itself
+
+        supply("ayder_idempotency_memory_bytes", memory_bytes)
+        supply("ayder_idempotency_excess_bytes", excess_bytes)
+        supply("ayder_idempotency_excess_limit_bytes", lambda: (state.catalogue.key_limits.policy or self._policy).memory_bytes)
+        supply("ayder_feature_level", lambda: state.level)
+
+    # -- after a burst --------------------------------------------------------------------------------------------
+    async def run(self) -> None:
+        """Free forgotten keys while this node leads, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._repeat, self._release_partition_keys)
+            nursery.start_soon(self._repeat, self._release_kv_keys)
+
+    async def _repeat(self, step: Callable[[], Awaitable[bool]]) -> None:
+        """Run ``step`` every second, and again at once while it reports progress."""
+        broker, has_more = self._broker, False
+        while True:
+            await trio.sleep_until(trio.current_time() if has_more else next_wake(trio.current_time(), _CHECK_INTERVAL_S))
+            has_more = False
+            if not broker.driver.ready or broker.state.level < IDEMPOTENCY_LEVEL:
+                self._full_namespaces = frozenset()
+                continue
+            try:
+                has_more = await step()
+            except KvDamaged as damage:
+                broker.state.kv.report(damage)
+            except AyderError as error:
+                logger.info("cannot free idempotency keys now; retrying", extra={"reason": error.message})
+
+    async def _release_partition_keys(self) -> bool:
+        """Partitions free keys as log time passes, which it does only with entries: append one if the log is idle."""
+        state, now_ms = self._broker.state, self._clock_ms()
+        if not state.catalogue.has_forgotten_keys(now_ms):
+            return False
+        if now_ms - state.log_time_ms >= _TICK_INTERVAL_MS:
+            await self._execute(KV_CLOCK_TICK, b"")
+        await trio.sleep(_TICK_INTERVAL_MS / 1000)
+        return True
+
+    async def _release_kv_keys(self) -> bool:
+        """Note whether the KV store holds too many idempotency keys, and remove a bounded number of forgotten ones."""
+        excess = await self._kv_excess()
+        is_full = self._kv_window.minimum_s > 0 and sum(excess.values()) >= self._max_kv_excess
+        self._full_namespaces = frozenset(excess if is_full else ())
+        has_removed = False
+        for namespace in excess:
+            await trio.lowlevel.checkpoint()
+            if can_forget(self._broker.state.kv, namespace, self._kv_window, self._clock_ms()):
+                result = await self._execute(KV_FORGET, encode_forget(namespace, self._kv_window, _KV_KEYS_AT_ONCE))
+                has_removed |= result == KvExpired(_KV_KEYS_AT_ONCE)
+        return has_removed
+
+    async def _kv_excess(self) -> dict[bytes, int]:
+        """By namespace, the number of keys beyond its ordinary window."""
+        store, term = self._broker.state.kv, self._broker.driver.consensus.current_term
+        if store.damage:
+            return {}
+        if term != self._scanned_term:
+            await self._watch_all_namespaces()
+            self._scanned_term = term
+        watched, self._watched = self._watched, set()
+        excess = {}
+        for number, namespace in enumerate(watched, 1):
+            if (keys := held_keys(store, namespace) - self._kv_window.entries) > 0:
+                excess[namespace] = keys
+            if not number % _NAMESPACES_AT_ONCE:
+                await trio.lowlevel.checkpoint()
+        self._watched.update(excess)
+        return excess
+
+    async def _watch_all_namespaces(self) -> None:
+        """An earlier leader may have left an excess in any of them."""
+        after: bytes | None = b""
+        while after is not None:
+            page = self._broker.state.kv.page(HEADS, after, _NAMESPACES_AT_ONCE, 1 << 20)
+            self._watched.update(head.key[len(HEADS) :] for head in page.entries)
+            after = page.next_after
+            await trio.lowlevel.checkpoint()
+
+    async def _execute(self, tag: int, body: bytes) -> object:
+        waiter = CommandWaiter(self._broker.clock_ns() + _COMMAND_TIMEOUT_NS)
+        self._broker.submit(tag, body, waiter)
+        result, _ = await waiter.result()
+        return result

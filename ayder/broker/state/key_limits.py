@@ -1,0 +1,49 @@
+"""The minimum lifetime of idempotency keys, and the memory limit that all partitions share for it (ADR 0011)."""
+
+from __future__ import annotations
+
+from ayder.model.commands import SetIdempotencyPolicy
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["KeyLimits"]
+
+
+class KeyLimits:
+    """The policy in force, and the memory that each window uses beyond its ordinary size, its *excess*.
+
+    Only the excess counts against the limit. It expires within the minimum lifetime, so a refusal never lasts longer than that.
+    """
+
+    __slots__ = ("excess", "excess_bytes", "policy")
+
+    def __init__(self, policy: SetIdempotencyPolicy | None = None) -> None:
+        self.policy = policy
+        """``None`` before feature level 2."""
+        self.excess: dict[int, int] = {}
+        """Bytes by partition uid, for the partitions that have any."""
+        self.excess_bytes = 0
+
+    def minimum_ms(self, window_entries: int) -> int:
+        """How long a window of this size remembers every key; 0 if its size is a strict limit."""
+        policy = self.policy
+        return policy.minimum_ms if policy is not None and policy.window_entries == window_entries else 0
+
+    def is_reached(self, window_entries: int) -> bool:
+        """Whether a window of this size may not grow beyond it any further."""
+        return self.policy is not None and self.excess_bytes >= self.policy.memory_bytes and self.minimum_ms(window_entries) > 0
+
+    def set_excess(self, uid: int, size_bytes: int) -> None:
+        """Record the excess of one partition."""
+        self.excess_bytes += size_bytes - self.excess.pop(uid, 0)
+        if size_bytes:
+            self.excess[uid] = size_bytes
+
+    def refusal(self) -> AyderError:
+        """The error for a new key while the limit is reached."""
+        assert self.policy is not None
+        return AyderError(
+            ErrorCode.MEMORY_FULL,
+            "too many idempotency keys arrived in the last two minutes; nothing was stored. Retry later, send larger batches, "
+            "or raise topics.idempotency_memory_bytes",
+            limit_bytes=self.policy.memory_bytes,
+        )

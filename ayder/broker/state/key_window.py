@@ -1,0 +1,279 @@
+"""The idempotency window of one partition from feature level 2 on: about 70 bytes per key (ADR 0011).
+
+Keys are fixed-size records in arrival order, stored in *chunks*. A full chunk is an immutable ``bytes`` object that checkpoints
+share, so neither taking nor writing a checkpoint does any work per key. A record is, little-endian::
+
+    BLAKE2b-128 of the key | digest of the body, 16 bytes | u64 base offset | u64 log index | u64 log time | u32 result
+
+``result`` is the number of records appended. For a batch, bit 30 is set if it had a single run. If it had several, bit 31 is set
+and the other bits are a position in the *tail*, the bytes after the chunk's last record: there stand a u16 number of runs and,
+for each run, u64 base offset and u32 count.
+
+``find`` decides from a key's age and position whether it is still remembered. Memory is released later, a chunk at a time, and at
+the same log entry on every node. The hash index is derived from the chunks and is not part of the replicated state.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from hashlib import blake2b
+from itertools import starmap
+from typing import Final, NamedTuple
+
+from ayder.broker.state.key_limits import KeyLimits
+from ayder.broker.state.whole_keys import IdempotencyWindow, Seen
+
+__all__ = ["KEY_BYTES", "RUN_BYTES", "CompactWindow", "WindowImage"]
+
+_RECORD: Final = struct.Struct("<16s16sQQQI")
+_RECORD_BYTES: Final = _RECORD.size
+_TIME: Final = struct.Struct("<48xQ4x")
+_FINGERPRINT: Final = struct.Struct("<I56x")
+_RUN_COUNT: Final = struct.Struct("<H")
+_RUN: Final = struct.Struct("<QI")
+_ONE_RUN: Final = 1 << 30
+_SEVERAL_RUNS: Final = 1 << 31
+_MAX_CHUNK_KEYS: Final = 256
+_MIN_CHUNK_KEYS: Final = 8
+
+_SLOT: Final = struct.Struct("<II")
+"""An entry of the index: the first four bytes of the key's hash, and the key's position modulo 2**32."""
+_POSITION_MASK: Final = 0xFFFFFFFF
+_BUCKET_KEYS: Final = 24
+"""Average number of keys per bucket above which the index grows."""
+
+_INDEX_BYTES: Final = 12
+KEY_BYTES: Final = _RECORD_BYTES + _INDEX_BYTES
+"""Memory counted for one key, including its share of the index."""
+RUN_BYTES: Final = _RUN.size + 1
+"""Upper bound of the additional memory per run of a batch that spans partitions."""
+
+_HASHER: Final = blake2b(digest_size=16)
+"""Copying an initialised hasher is faster than creating one."""
+
+
+class WindowImage(NamedTuple):
+    """The keys of a window, as a checkpoint stores them. Every chunk is full except the last, which may be empty."""
+
+    keys: int
+    chunks: tuple[bytes, ...]
+
+
+class CompactWindow:
+    """Remembers the newest ``entries`` keys and any others younger than the minimum in ``limits``; none beyond ``window_ms``.
+
+    ``older`` holds the keys from before feature level 2. They leave by the same rule, without ever being converted.
+    """
+
+    __slots__ = (
+        "_buckets", "_chunk_keys", "_chunks", "_count", "_first", "_hash", "_hashed_key", "_limits", "_mask", "_open",
+        "_open_tail", "_sizes", "_uid", "entries", "excess_bytes", "older", "window_ms",
+    )  # fmt: skip
+
+    def __init__(
+        self, entries: int, window_ms: int, limits: KeyLimits | None = None, uid: int = 0, older: IdempotencyWindow | None = None
+    ) -> None:
+        self.entries = entries
+        self.window_ms = window_ms
+        self.older = older or None
+        self.excess_bytes = 0
+        """Memory of the chunks that lie entirely before the newest ``entries`` keys."""
+        self._limits = limits or KeyLimits()
+        self._uid = uid
+        self._chunk_keys = min(max(entries // 8, _MIN_CHUNK_KEYS), _MAX_CHUNK_KEYS)
+        self._chunks: list[bytes] = []
+        self._sizes = deque([0])
+        """Running total of the chunks' memory: one element before each chunk and one after the last."""
+        self._open = bytearray()
+        self._open_tail = bytearray()
+        self._first = 0
+        """Position of the oldest key held."""
+        self._count = 0
+        self._buckets = [b""]
+        """A linear hash table: it grows by one bucket at a time, so it never stalls. Each bucket is in arrival order."""
+        self._mask = 0
+        self._hashed_key: bytes | None = None
+        self._hash = b""
+
+    def __len__(self) -> int:
+        return self._count + len(self.older or ())
+
+    @property
+    def size_bytes(self) -> int:
+        """Estimated memory of all keys held."""
+        open_bytes = len(self._open) // _RECORD_BYTES * KEY_BYTES + len(self._open_tail)
+        return self._sizes[-1] - self._sizes[0] + open_bytes + (0 if self.older is None else self.older.size_bytes)
+
+    @property
+    def is_full(self) -> bool:
+        """Whether new keys must be refused. A partition that stays within ``entries`` is never refused."""
+        return self.excess_bytes > 0 and self._limits.is_reached(self.entries)
+
+    # -- lookup ---------------------------------------------------------------------------------------------------
+    def find(self, key: bytes, now_ms: int) -> Seen | None:
+        """The first use of ``key``, if it is still remembered at log time ``now_ms``."""
+        hasher = _HASHER.copy()
+        hasher.update(key)
+        self._hashed_key = key
+        self._hash = hashed = hasher.digest()
+        fingerprint = hashed[:4]
+        bucket = self._buckets[self._bucket_of(int.from_bytes(fingerprint, "little"))]
+        at = bucket.rfind(fingerprint)  # newest first: a key that was forgotten may have been used again
+        while at >= 0:
+            if not at % _SLOT.size:
+                place = (_SLOT.unpack_from(bucket, at)[1] - self._first) & _POSITION_MASK
+                first = self._read(place, hashed)
+                if first is not None:
+                    return first if self._remembers(self._count - place, first.log_time_ms, now_ms) else None
+            at = bucket.rfind(fingerprint, 0, at + 3)
+        return None if self.older is None else self.older.find(key, now_ms)
+
+    def _remembers(self, rank: int, time_ms: int, now_ms: int) -> bool:
+        """Whether the ``rank``-th newest key, first used at ``time_ms``, is still remembered."""
+        age_ms = now_ms - time_ms
+        if age_ms > self.window_ms:
+            return False
+        minimum_ms = self._limits.minimum_ms(self.entries)
+        return rank <= self.entries or (minimum_ms > 0 and age_ms <= minimum_ms)
+
+    def _read(self, place: int, hashed: bytes) -> Seen | None:
+        """The record at ``place``, counted from the oldest, if it has this hash."""
+        number, within = divmod(place, self._chunk_keys)
+        is_open = number == len(self._chunks)
+        chunk = self._open if is_open else self._chunks[number]
+        stored, digest, base, index, time_ms, result = _RECORD.unpack_from(chunk, within * _RECORD_BYTES)
+        if stored != hashed:
+            return None
+        if result < _ONE_RUN:
+            return Seen(base, result, digest, index, time_ms)
+        if result < _SEVERAL_RUNS:
+            return Seen(base, result - _ONE_RUN, digest, index, time_ms, ((base, result - _ONE_RUN),))
+        tail = self._open_tail if is_open else chunk[self._chunk_keys * _RECORD_BYTES :]
+        at = result - _SEVERAL_RUNS + _RUN_COUNT.size
+        (runs,) = _RUN_COUNT.unpack_from(tail, result - _SEVERAL_RUNS)
+        parts = tuple(_RUN.iter_unpack(tail[at : at + runs * _RUN.size]))
+        return Seen(base, sum(count for _, count in parts), digest, index, time_ms, parts)
+
+    # -- adding ---------------------------------------------------------------------------------------------------
+    def add(self, key: bytes, first: Seen) -> None:
+        """Add a key that ``find`` did not find."""
+        hashed = self._hash if key is self._hashed_key else blake2b(key, digest_size=16).digest()
+        result = self._batch_result(first.parts) if first.parts else first.count
+        self._open += _RECORD.pack(hashed, first.digest, first.base_offset, first.log_index, first.log_time_ms, result)
+        fingerprint = int.from_bytes(hashed[:4], "little")
+        self._buckets[self._bucket_of(fingerprint)] += _SLOT.pack(fingerprint, (self._first + self._count) & _POSITION_MASK)
+        self._count += 1
+        if not self._count % self._chunk_keys:
+            self._keep(bytes(self._open + self._open_tail))
+            self._open, self._open_tail = bytearray(), bytearray()
+            self.release(first.log_time_ms, 2 * self._chunk_keys)
+            while self._count > _BUCKET_KEYS * len(self._buckets):
+                self._split()
+        if self.older is not None:
+            self._release_older(self.older, first.log_time_ms)
+
+    def _batch_result(self, parts: tuple[tuple[int, int], ...]) -> int:
+        if len(parts) == 1:
+            return _ONE_RUN + parts[0][1]
+        position = len(self._open_tail)
+        self._open_tail += _RUN_COUNT.pack(len(parts)) + b"".join(starmap(_RUN.pack, parts))
+        return _SEVERAL_RUNS + position
+
+    def _keep(self, chunk: bytes) -> None:
+        self._chunks.append(chunk)
+        self._sizes.append(self._sizes[-1] + len(chunk) + self._chunk_keys * _INDEX_BYTES)
+
+    # -- the index ------------------------------------------------------------------------------------------------
+    def _bucket_of(self, fingerprint: int) -> int:
+        number = fingerprint & self._mask
+        return number if number < len(self._buckets) else number & (self._mask >> 1)
+
+    def _split(self) -> None:
+        """Add a bucket, and move into it the keys that belong there."""
+        new = len(self._buckets)
+        if new > self._mask:
+            self._mask = self._mask << 1 | 1
+        old, bit = new & (self._mask >> 1), (self._mask >> 1) + 1
+        slots = memoryview(self._buckets[old]).cast("Q").tolist()
+        stay, move = [one for one in slots if not one & bit], [one for one in slots if one & bit]
+        self._buckets[old] = struct.pack(f"<{len(stay)}Q", *stay)
+        self._buckets.append(struct.pack(f"<{len(move)}Q", *move))
+
+    # -- releasing ------------------------------------------------------------------------------------------------
+    def has_forgotten_chunk(self, now_ms: int) -> bool:
+        """Whether ``release`` would free anything."""
+        keys = min(self._count, self._chunk_keys)
+        if not keys:
+            return False
+        (time_ms,) = _TIME.unpack_from(self._chunks[0] if self._chunks else self._open, (keys - 1) * _RECORD_BYTES)
+        return not self._remembers(self._count - keys + 1, time_ms, now_ms)
+
+    def release(self, now_ms: int, max_keys: int) -> int:
+        """Free chunks in which every key is forgotten, stopping once ``max_keys`` are freed. Returns how many were."""
+        freed = 0
+        while freed < max_keys and self.has_forgotten_chunk(now_ms):
+            keys = min(self._count, self._chunk_keys)
+            if self._chunks:
+                records = self._chunks.pop(0)[: keys * _RECORD_BYTES]
+                self._sizes.popleft()
+            else:
+                records, self._open, self._open_tail = bytes(self._open), bytearray(), bytearray()
+            buckets, mask, size, slot_bytes = self._buckets, self._mask, len(self._buckets), _SLOT.size
+            for (fingerprint,) in _FINGERPRINT.iter_unpack(records):
+                number = fingerprint & mask
+                if number >= size:
+                    number &= mask >> 1
+                buckets[number] = buckets[number][slot_bytes:]  # the oldest key is the first in its bucket
+            self._first += keys
+            self._count -= keys
+            freed += keys
+        self._report_excess()
+        return freed
+
+    def cleared(self) -> CompactWindow:
+        """An empty window to replace this one, whose excess no longer counts."""
+        self._limits.set_excess(self._uid, 0)
+        return CompactWindow(self.entries, self.window_ms, self._limits, self._uid)
+
+    def _release_older(self, older: IdempotencyWindow, now_ms: int) -> None:
+        for _ in range(2):  # more than one per new key, so that a backlog shrinks
+            if not older or self._remembers(len(self), older.oldest_use().log_time_ms, now_ms):
+                break
+            older.forget_oldest()
+        self.older = older or None
+
+    def _report_excess(self) -> None:
+        excess_chunks = max(len(self._chunks) + -self.entries // self._chunk_keys, 0)
+        self.excess_bytes = self._sizes[excess_chunks] - self._sizes[0]
+        self._limits.set_excess(self._uid, self.excess_bytes)
+
+    # -- checkpoints ----------------------------------------------------------------------------------------------
+    def generations(self) -> tuple[dict[bytes, Seen], ...]:
+        """The keys from before feature level 2; see ``IdempotencyWindow.generations``."""
+        older = self.older  # read once: a worker thread may be the caller
+        return () if older is None else older.generations()
+
+    def image(self) -> WindowImage | None:
+        """The other keys, in objects that never change; ``None`` if there are none."""
+        return WindowImage(self._count, (*self._chunks, bytes(self._open + self._open_tail))) if self._count else None
+
+    def load(self, image: WindowImage) -> None:
+        """Fill this empty window from an image and build the index. Raises ``ValueError`` if the image is inconsistent."""
+        full, open_keys = divmod(image.keys, self._chunk_keys)
+        counts = [self._chunk_keys] * min(full, len(image.chunks)) + [open_keys]
+        if any(len(chunk) < keys * _RECORD_BYTES for chunk, keys in zip(image.chunks, counts, strict=True)):
+            raise ValueError("a chunk is shorter than its keys")
+        size = image.keys // _BUCKET_KEYS + 1
+        self._mask = mask = (1 << (size - 1).bit_length()) - 1
+        self._buckets = buckets = [b""] * size
+        for chunk, keys in zip(image.chunks, counts, strict=True):
+            for position, (fingerprint,) in enumerate(_FINGERPRINT.iter_unpack(chunk[: keys * _RECORD_BYTES]), self._count):
+                number = fingerprint & mask
+                buckets[number if number < size else number & (mask >> 1)] += _SLOT.pack(fingerprint, position)
+            self._count += keys
+        for chunk in image.chunks[:-1]:
+            self._keep(chunk)
+        last, at = image.chunks[-1], open_keys * _RECORD_BYTES
+        self._open, self._open_tail = bytearray(last[:at]), bytearray(last[at:])
+        self._report_excess()

@@ -1,0 +1,120 @@
+"""The idempotency window of one partition below feature level 2.
+
+It keeps whole keys, because the checkpoints that older releases read contain them. ``key_window.py`` has its successor.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+from typing import Final
+
+import msgspec
+
+__all__ = ["IdempotencyWindow", "Seen"]
+
+_KEY_BYTES: Final = 360
+"""Typical memory of one key."""
+
+
+class Seen(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The first use of an idempotency key, from which duplicates are answered. Not tracked by the garbage collector."""
+
+    base_offset: int
+    count: int
+    digest: bytes
+    log_index: int
+    log_time_ms: int
+    parts: tuple[tuple[int, int], ...] = ()
+    """For a batch over several partitions: base offset and count of each of its runs."""
+
+
+class IdempotencyWindow:
+    """The idempotency keys of the last ``entries`` requests, none older than ``window_ms`` of log time (guarantee I-2).
+
+    Keys are kept whole, with a 128-bit digest of the request (guarantee I-1), in generations, oldest first. Only the oldest,
+    which is being emptied, and the newest, which is being filled, ever change; snapshots of the state share all others, so that
+    taking one costs no work per key.
+    """
+
+    __slots__ = ("_count", "_generation_entries", "_newest", "_oldest", "_oldest_keys", "_settled", "entries", "window_ms")
+
+    def __init__(self, entries: int, window_ms: int, seen: dict[bytes, Seen] | None = None) -> None:
+        """``seen``: the keys to begin with, oldest first."""
+        self.entries = entries
+        self.window_ms = window_ms
+        self._generation_entries = max(entries // 8, 1)
+        self._oldest: dict[bytes, Seen] = {}
+        """The generation that is being emptied."""
+        self._oldest_keys: list[bytes] = []
+        """Its keys, the oldest last: finding the first key of a ``dict`` takes longer the more keys were deleted before it."""
+        self._settled: tuple[dict[bytes, Seen], ...] = ()
+        """Generations that never change any more."""
+        self._newest: dict[bytes, Seen] = {}
+        self._count = len(seen or ())
+        items = iter((seen or {}).items())
+        while generation := dict(islice(items, self._generation_entries)):
+            self._settled += (generation,)
+
+    def __len__(self) -> int:
+        return self._count
+
+    @property
+    def size_bytes(self) -> int:
+        """Estimated memory of all keys held."""
+        return self._count * _KEY_BYTES
+
+    def generations(self) -> tuple[dict[bytes, Seen], ...]:
+        """All keys with their first use, oldest first, in dictionaries that never change."""
+        if not self._count:
+            return ()
+        if self._count == len(self._newest):
+            return (self._newest.copy(),)
+        return tuple(filter(None, (self._oldest.copy(), *self._settled, self._newest.copy())))
+
+    def find(self, key: bytes, now_ms: int) -> Seen | None:
+        """The first use of ``key``, if it is still inside the window at log time ``now_ms``."""
+        found = self._newest.get(key) or self._oldest.get(key)
+        if found is None:
+            for generation in self._settled:
+                if (found := generation.get(key)) is not None:
+                    break
+        return None if found is None or found.log_time_ms < now_ms - self.window_ms else found
+
+    def add(self, key: bytes, first: Seen) -> None:
+        """Add a key that ``find`` did not find, and forget those that leave the window."""
+        while self._count >= self.entries:
+            self.forget_oldest()
+        self.expire(first.log_time_ms)
+        self._newest[key] = first
+        self._count += 1
+        if len(self._newest) >= self._generation_entries:
+            self._settled += (self._newest,)
+            self._newest = {}
+
+    def expire(self, now_ms: int) -> None:
+        """Forget the keys that are older than the window at ``now_ms``."""
+        horizon = now_ms - self.window_ms
+        while self._count and self.oldest_use().log_time_ms < horizon:
+            self.forget_oldest()
+
+    def oldest_use(self) -> Seen:
+        """The first use of the oldest key."""
+        if not self._oldest_keys:
+            self._begin_generation()
+        return self._oldest[self._oldest_keys[-1]]
+
+    def forget_oldest(self) -> None:
+        """Forget the oldest key."""
+        if not self._oldest_keys:
+            self._begin_generation()
+        del self._oldest[self._oldest_keys.pop()]
+        self._count -= 1
+
+    def _begin_generation(self) -> None:
+        """Make the next generation the one that is emptied: a copy, because snapshots may share it."""
+        if self._settled:
+            self._oldest, self._settled = self._settled[0].copy(), self._settled[1:]
+        else:
+            self._oldest, self._newest = self._newest, {}
+        self._oldest_keys = list(self._oldest)
+        self._oldest_keys.reverse()

@@ -1,0 +1,165 @@
+"""Every kind of write remembers its idempotency key for two minutes. The default window is scaled down to 8 keys."""
+
+import inspect
+
+import pytest
+
+from ayder.broker import idempotency
+from ayder.broker.idempotency import MINIMUM_S, configured_policy
+from ayder.client import Client as PythonClient
+from ayder.config.loading import load_config
+from ayder.kv.commands import namespace_prefix
+from ayder.kv.idempotency import held_keys
+from tests.support.backups import download, restored
+from tests.support.clocks import Clocks
+from tests.support.in_process import running
+from tests.support.lives import SETTINGS, living
+from tests.support.retries import as_retried
+from tests.support.three_nodes import name_of, three_nodes, until
+
+ENTRIES = 8
+WINDOW = {"topics__idempotency_window_entries": ENTRIES, "topics__default_partitions": 2}
+TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
+BATCH = b'{"value":"a","partition":0}\n{"value":"b","partition":1}'
+WRITES = {
+    "record": ("POST", "/broker/topics/t/produce?partition=0", b"v", {}),
+    "lines": ("POST", "/broker/topics/t/produce-ndjson?partition=0", b"1\n2", {}),
+    "batch": ("POST", "/broker/topics/t/produce-ndjson", BATCH, TYPED),
+    "rocket": ("POST", "/broker/topics/fast/produce?partition=0", b"v", {}),
+    "put": ("PUT", "/kv/app/k", b"v", {}),
+    "delete": ("DELETE", "/kv/app/k", b"", {}),
+    "transaction": ("POST", "/broker/transaction", {"operations": [{"put": {"namespace": "a", "key": "b", "value": "c"}}]}, {}),
+}
+DURABLE = ("batch", "put", "transaction")
+
+
+@pytest.fixture
+def policy(monkeypatch):
+    """Treat a window of ``ENTRIES`` keys as the default; ``policy["memory_bytes"]`` is the limit."""
+    fields = {"window_entries": ENTRIES, "minimum_ms": MINIMUM_S * 1000, "memory_bytes": 1 << 30}
+    for module in ("idempotency", "rocket_topics"):
+        monkeypatch.setattr(f"ayder.broker.{module}.configured_policy", lambda _: idempotency.SetIdempotencyPolicy(**fields))
+    monkeypatch.setattr(idempotency, "_CHECK_INTERVAL_S", 0.02)
+    return fields
+
+
+async def write(client, kind, key, ok=200):
+    method, target, body, headers = WRITES[kind]
+    return await client.call(method, target, body, headers={**headers, b"idempotency-key": f"{kind}-{key}".encode()}, ok=ok)
+
+
+async def burst(client, kind, count=3 * ENTRIES):
+    """Write more keys than the window holds; returns what a retry of the first one must answer."""
+    responses = [(await write(client, kind, key)).json() for key in range(count)]
+    return as_retried(responses[0])
+
+
+async def gauge(client, name):
+    lines = (await client.call("GET", "/metrics", ok=200)).body.decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+
+
+@pytest.mark.usefixtures("policy")
+@pytest.mark.parametrize("kind", WRITES)
+async def test_a_key_outlives_the_window_for_two_minutes(kind, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    async with running(**WINDOW) as client:
+        await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
+        expected = await burst(client, kind)
+        clocks.pass_ms(MINIMUM_S * 1000)
+        await write(client, kind, "later")
+        assert (await write(client, kind, 0)).json() == expected
+        clocks.pass_ms(1)
+        await write(client, kind, "too late")
+        assert not (await write(client, kind, 0)).json().get("duplicate")
+
+
+@pytest.mark.parametrize("kind", WRITES)
+async def test_an_explicit_window_is_a_strict_count(kind):
+    async with running(**WINDOW) as client:
+        await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
+        await burst(client, kind, ENTRIES + 1)
+        assert (await write(client, kind, 1)).json()["duplicate"]
+        assert not (await write(client, kind, 0)).json().get("duplicate")
+
+
+@pytest.mark.parametrize(
+    ("settings", "minimum_ms"),
+    [({}, 120_000), ({"window_ms": "5"}, 120_000), ({"window_entries": "100"}, 120_000), ({"window_entries": "16384"}, 0)],
+)
+def test_the_policy_covers_topics_of_the_default_size_unless_that_size_was_chosen(settings, minimum_ms):
+    config = load_config({f"topics.idempotency_{name}": value for name, value in settings.items()}, {}, None)
+    assert (configured_policy(config).window_entries, configured_policy(config).minimum_ms) == (16_384, minimum_ms)
+
+
+def test_the_defaults_have_room_for_the_stated_rate_and_for_the_clients_retries():
+    assert load_config({}, {}, None).topics.idempotency_memory_bytes >= 60_000 * MINIMUM_S * idempotency.KEY_BYTES
+    assert inspect.signature(PythonClient).parameters["timeout"].default <= MINIMUM_S / 2
+
+
+@pytest.mark.parametrize("kind", ["record", "batch", "rocket", "put", "transaction"])
+async def test_at_the_limit_new_keys_get_429_until_the_old_ones_have_expired(kind, policy, monkeypatch):
+    clocks, policy["memory_bytes"] = Clocks().use(monkeypatch), ENTRIES * idempotency.KEY_BYTES
+    async with running(**WINDOW) as client:
+        await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
+        expected = await burst(client, kind, 2 * ENTRIES)
+        in_kv = kind in ("put", "transaction")
+        if in_kv:
+            await until(lambda: client.node.idempotency._full_namespaces)
+        else:
+            assert await gauge(client, "ayder_idempotency_excess_bytes") >= policy["memory_bytes"]
+            assert await gauge(client, "ayder_idempotency_memory_bytes") >= 2 * policy["memory_bytes"]
+        refused = await write(client, kind, "new", ok=429)
+        assert (refused.json()["error"], refused.json()["outcome"]) == ("memory_full", "not_applied")
+        assert refused.headers[b"retry-after"] == b"1"
+        assert (await write(client, kind, 0)).json() == expected
+        clocks.pass_ms(MINIMUM_S * 1000 + 1)
+        node = client.node  # without any further write
+        await until(lambda: not (node.idempotency._full_namespaces or node.rocket.key_limits.excess))
+        await until(lambda: not node.broker.state.catalogue.key_limits.excess)
+        assert (await write(client, kind, ENTRIES)).json()["duplicate"], "the ordinary window stays"
+        assert not (await write(client, kind, "new")).json().get("duplicate")
+
+
+@pytest.mark.usefixtures("policy")
+async def test_keys_survive_a_restart_and_a_backup_and_are_cleaned_up_after_it(tmp_path, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    settings = {**WINDOW, "storage__segment_blocks": 50}
+    async with living(tmp_path / "a", **settings) as client:
+        expected = {kind: await burst(client, kind) for kind in DURABLE}
+        archive = await download(client, tmp_path / "backup.tar")
+    for directory in (tmp_path / "a", restored(archive, tmp_path / "b")):
+        async with living(directory, **settings) as client:
+            assert {kind: (await write(client, kind, 0)).json() for kind in DURABLE} == expected
+    async with living(tmp_path / "a", **settings) as client:
+        clocks.pass_ms(MINIMUM_S * 1000 + 1)
+        await until(lambda: held_keys(client.node.kv.store, namespace_prefix("app")) == ENTRIES)
+        facts = client.node.kv.store.facts
+    async with living(tmp_path / "a", **settings) as client:
+        assert held_keys(client.node.kv.store, namespace_prefix("app")) == ENTRIES < facts.keys
+
+
+@pytest.mark.usefixtures("policy")
+async def test_a_node_that_installed_a_snapshot_answers_retries_as_the_leader(tmp_path):
+    settings = {**SETTINGS, **WINDOW, "storage__segment_blocks": 50, "raft__election_timeout_ms": 200}
+    async with three_nodes(tmp_path, **settings) as cluster:
+        absent = name_of(cluster.followers[0])
+        await cluster.stop(absent)
+        leader = await cluster.settle()
+        for _ in range(4):  # so much that a snapshot is cheaper than the log
+            await leader.produce("gone", b"x" * 500_000)
+        expected = {kind: await burst(leader, kind) for kind in DURABLE}
+        await leader.call("DELETE", "/broker/topics/gone", ok=200)
+        for client in cluster.clients.values():
+            for step in ("snapshot", "snapshot", "compact"):
+                await leader.produce("other", b"x")
+                await client.post(f"/admin/{step}")
+        await cluster.start(absent)
+        leader = await cluster.settle()
+        assert cluster.clients[absent].node.broker.store.first_index > 1, "it did not get the whole log"
+        assert len({client.node.broker.state.capture() for client in cluster.clients.values()}) == 1
+        leader.node.driver.consensus.transfer_leadership(absent)
+        leader.node.driver.advance()
+        await until(lambda: cluster.clients[absent].node.driver.ready)
+        retried = {kind: (await write(cluster.clients[absent], kind, 0)).json() for kind in DURABLE}
+        assert retried == expected
