@@ -45,24 +45,22 @@ def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
 
 
 class PeerReleases:
-    """The releases of the other members.
+    """The releases of the other members. ``network`` is ``None`` on a standalone node; nothing is saved without ``directory``."""
 
-    ``network`` is ``None`` on a standalone node. ``known`` comes from ``versions_at_start``. Nothing is saved without a
-    ``directory``.
-    """
-
-    def __init__(
-        self, broker: Broker, network: PeerNetwork | None, known: Mapping[NodeId, int] | None = None, directory: str = ""
-    ) -> None:
+    def __init__(self, broker: Broker, network: PeerNetwork | None, directory: str = "") -> None:
         self._broker = broker
         self._network = network
-        self._versions = dict(known or {})
+        self._versions: dict[NodeId, int] = {}
         self._directory = directory
         self._saved: dict[NodeId, int] = {}
         self._save_due = trio.Event()
         broker.level_listener = self.level_raised
         if broker.state.level:
             self.level_raised(broker.state.level)
+
+    def assume(self, versions: Mapping[NodeId, int]) -> None:
+        """Use these versions, from ``versions_at_start``, for members that have not connected yet."""
+        self._versions = dict(versions)
 
     def connected(self, network: PeerNetwork) -> None:
         """This node was standalone and is a cluster member from now on."""

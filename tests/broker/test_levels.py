@@ -38,7 +38,9 @@ def network(**versions: int) -> Any:
 
 
 def levels_of(broker: Any, connections: Any, saved: Any = None) -> CommandLevels:
-    return CommandLevels(broker, PeerReleases(broker, connections, saved).member_levels)
+    releases = PeerReleases(broker, connections)
+    releases.assume(saved or {})
+    return CommandLevels(broker, releases.member_levels)
 
 
 @pytest.mark.parametrize(

@@ -57,8 +57,8 @@ async def test_a_peer_that_speaks_old_versions_only_is_refused_once_they_are_not
     assert (peers[B].newest_version, peers[C].newest_version) == (4, 2)
     a.network.oldest_version = 3
     await until(lambda: not a.connected(C) and not a.network.facts().peers[C].connected_to_us)
-    await until(lambda: "protocol versions 1 to 2, here 3 to 3" in old.network.facts().peers[A].refusal)
-    assert "refused a peer connection" in caplog.text and "protocol versions 1 to 2, here 3 to 3" in caplog.text
+    await until(lambda: "protocol versions 1 to 2, here 3 to 4" in old.network.facts().peers[A].refusal)
+    assert "refused a peer connection" in caplog.text and "protocol versions 1 to 2, here 3 to 4" in caplog.text
     assert a.connected(B) and old.connected(B)
     assert a.network.facts().peers[C].newest_version == 2
 
