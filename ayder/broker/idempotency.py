@@ -1,8 +1,8 @@
 """The leader's part in remembering every idempotency key for two minutes (ADR 0011).
 
-The first write with an idempotency key raises the feature level and puts the leader's policy into the log. While a member may be
-too old for that, writes go on with the ordinary window. After a burst of keys, a background task makes sure that their memory and
-KV storage are freed even if nothing else is written.
+Writes with idempotency keys raise the feature level and put the leader's policy into the log. While a member may be too old for
+that, they go on with the ordinary window. After a burst of keys, a background task makes sure that their memory and KV storage
+are freed even if nothing else is written.
 """
 
 from __future__ import annotations
@@ -36,6 +36,11 @@ logger = logging.getLogger("ayder.idempotency")
 
 MINIMUM_S: Final = 120
 """Every key is remembered this long by default: four times the Python client's retry period."""
+WRITES_BEFORE_LEVEL_2 = 1_000
+"""Writes with a key that a leader takes before it raises the level, so that trying out an upgrade does not rule out a downgrade.
+
+The ordinary window is 16 times as large, so the minimum is in force long before any of these keys could be pushed out.
+"""
 _PROPOSE_INTERVAL_NS: Final = 50_000_000
 _CHECK_INTERVAL_S: Final = 1.0
 _TICK_INTERVAL_MS: Final = 100
@@ -69,6 +74,7 @@ class IdempotencyKeeper:
         self._clock_ms = clock_ms
         self._policy = policy = configured_policy(broker.config)
         self._next_proposal_ns = 0
+        self._writes = 0
         topics = broker.config.topics
         self._ordinary_window = Window(topics.idempotency_window_entries, topics.idempotency_window_ms)
         has_minimum = topics.idempotency_window_entries == policy.window_entries
@@ -82,12 +88,15 @@ class IdempotencyKeeper:
         kv.idempotency_window = self.kv_window
 
     def propose_policy(self) -> None:
-        """Put this leader's policy ahead of the pending writes, unless it is in force or a member may be too old for it."""
+        """Called for each write with a key: put this leader's policy ahead of it, if that is due and every member supports it."""
         broker = self._broker
-        if broker.state.catalogue.key_limits.policy == self._policy:
+        if broker.state.catalogue.key_limits.policy == self._policy or not broker.driver.ready:
+            return
+        self._writes += 1
+        if self._writes <= WRITES_BEFORE_LEVEL_2 and broker.state.level < IDEMPOTENCY_LEVEL:
             return
         now_ns = broker.clock_ns()
-        if now_ns >= self._next_proposal_ns and broker.driver.ready and not broker.driver.refuse_until_ns:
+        if now_ns >= self._next_proposal_ns and not broker.driver.refuse_until_ns:
             self._next_proposal_ns = now_ns + _PROPOSE_INTERVAL_NS
             with suppress(AyderError):
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)

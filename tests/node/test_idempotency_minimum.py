@@ -33,6 +33,11 @@ WRITES = {
 DURABLE = ("batch", "put", "transaction")
 
 
+@pytest.fixture(autouse=True)
+def early_upgrade(monkeypatch):
+    monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 0)
+
+
 @pytest.fixture
 def policy(monkeypatch):
     """Treat a window of ``ENTRIES`` keys as the default; ``policy["memory_bytes"]`` is the limit."""
@@ -72,6 +77,16 @@ async def test_a_key_outlives_the_window_for_two_minutes(kind, monkeypatch):
         clocks.pass_ms(1)
         await write(client, kind, "too late")
         assert not (await write(client, kind, 0)).json().get("duplicate")
+
+
+@pytest.mark.parametrize("kind", ["record", "put"])
+async def test_the_first_few_keys_leave_a_downgrade_possible(kind, monkeypatch):
+    monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 2)
+    async with running() as client:
+        await burst(client, kind, 2)
+        assert await gauge(client, "ayder_feature_level") == 0
+        await write(client, kind, "third")
+        assert await gauge(client, "ayder_feature_level") == 2
 
 
 @pytest.mark.parametrize("kind", WRITES)

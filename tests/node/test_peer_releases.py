@@ -77,7 +77,8 @@ async def test_one_founder_of_a_restored_cluster_never_starts(tmp_path, monkeypa
         await use_every_feature(cluster)
 
 
-async def test_a_member_of_unknown_release_gives_a_status_that_clients_retry(tmp_path):
+async def test_a_member_of_unknown_release_gives_a_status_that_clients_retry(tmp_path, monkeypatch):
+    monkeypatch.setattr("ayder.broker.idempotency.WRITES_BEFORE_LEVEL_2", 0)
     async with three_nodes(tmp_path, **SMALL) as cluster:
         await versions_saved(cluster)
         down = name_of(cluster.leader)

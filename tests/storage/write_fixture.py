@@ -17,6 +17,7 @@ from typing import Any
 import msgspec
 import trio
 
+from ayder.broker import idempotency
 from ayder.broker.state.machine import StateMachine
 from ayder.raft.membership import Membership
 from ayder.storage.snapshots.checkpoints import write_checkpoint
@@ -160,4 +161,5 @@ async def write(target: Path) -> None:
 if __name__ == "__main__":
     if (FIXTURES / sys.argv[1]).exists():
         sys.exit(f"{FIXTURES / sys.argv[1]} is there already and stays as it is")
+    idempotency.WRITES_BEFORE_LEVEL_2 = 0  # the fixture is to have the highest feature level
     trio.run(write, FIXTURES / sys.argv[1])

@@ -37,10 +37,12 @@ _SEVERAL_RUNS: Final = 1 << 31
 _MAX_CHUNK_KEYS: Final = 256
 _MIN_CHUNK_KEYS: Final = 8
 
-_SLOT: Final = struct.Struct("<II")
+_SLOT: Final = struct.Struct("<4sI")
 """An entry of the index: the first four bytes of the key's hash, and the key's position modulo 2**32."""
+_SLOT_OF_NUMBERS: Final = struct.Struct("<II")
+_U32: Final = struct.Struct("<I")
 _POSITION_MASK: Final = 0xFFFFFFFF
-_BUCKET_KEYS: Final = 24
+_BUCKET_KEYS: Final = 32
 """Average number of keys per bucket above which the index grows."""
 
 _INDEX_BYTES: Final = 12
@@ -67,7 +69,7 @@ class CompactWindow:
     """
 
     __slots__ = (
-        "_buckets", "_chunk_keys", "_chunks", "_count", "_first", "_hash", "_hashed_key", "_limits", "_mask", "_open",
+        "_buckets", "_chunk_keys", "_chunks", "_count", "_first", "_limits", "_looked_up", "_mask", "_open",
         "_open_tail", "_sizes", "_uid", "entries", "excess_bytes", "older", "window_ms",
     )  # fmt: skip
 
@@ -93,8 +95,8 @@ class CompactWindow:
         self._buckets = [b""]
         """A linear hash table: it grows by one bucket at a time, so it never stalls. Each bucket is in arrival order."""
         self._mask = 0
-        self._hashed_key: bytes | None = None
-        self._hash = b""
+        self._looked_up: tuple[bytes, bytes, int] | None = None
+        """The key of the last ``find``, its hash and its bucket, for the ``add`` that usually follows."""
 
     def __len__(self) -> int:
         return self._count + len(self.older or ())
@@ -115,10 +117,13 @@ class CompactWindow:
         """The first use of ``key``, if it is still remembered at log time ``now_ms``."""
         hasher = _HASHER.copy()
         hasher.update(key)
-        self._hashed_key = key
-        self._hash = hashed = hasher.digest()
-        fingerprint = hashed[:4]
-        bucket = self._buckets[self._bucket_of(int.from_bytes(fingerprint, "little"))]
+        hashed = hasher.digest()
+        buckets = self._buckets
+        number = _U32.unpack_from(hashed)[0] & self._mask
+        if number >= len(buckets):
+            number &= self._mask >> 1
+        self._looked_up = key, hashed, number
+        bucket, fingerprint = buckets[number], hashed[:4]
         at = bucket.rfind(fingerprint)  # newest first: a key that was forgotten may have been used again
         while at >= 0:
             if not at % _SLOT.size:
@@ -158,11 +163,13 @@ class CompactWindow:
     # -- adding ---------------------------------------------------------------------------------------------------
     def add(self, key: bytes, first: Seen) -> None:
         """Add a key that ``find`` did not find."""
-        hashed = self._hash if key is self._hashed_key else blake2b(key, digest_size=16).digest()
+        if self._looked_up is None or self._looked_up[0] is not key:
+            self.find(key, 0)
+        assert self._looked_up is not None
+        _, hashed, number = self._looked_up
         result = self._batch_result(first.parts) if first.parts else first.count
         self._open += _RECORD.pack(hashed, first.digest, first.base_offset, first.log_index, first.log_time_ms, result)
-        fingerprint = int.from_bytes(hashed[:4], "little")
-        self._buckets[self._bucket_of(fingerprint)] += _SLOT.pack(fingerprint, (self._first + self._count) & _POSITION_MASK)
+        self._buckets[number] += _SLOT.pack(hashed, (self._first + self._count) & _POSITION_MASK)
         self._count += 1
         if not self._count % self._chunk_keys:
             self._keep(bytes(self._open + self._open_tail))
@@ -185,12 +192,9 @@ class CompactWindow:
         self._sizes.append(self._sizes[-1] + len(chunk) + self._chunk_keys * _INDEX_BYTES)
 
     # -- the index ------------------------------------------------------------------------------------------------
-    def _bucket_of(self, fingerprint: int) -> int:
-        number = fingerprint & self._mask
-        return number if number < len(self._buckets) else number & (self._mask >> 1)
-
     def _split(self) -> None:
         """Add a bucket, and move into it the keys that belong there."""
+        self._looked_up = None
         new = len(self._buckets)
         if new > self._mask:
             self._mask = self._mask << 1 | 1
@@ -270,7 +274,7 @@ class CompactWindow:
         for chunk, keys in zip(image.chunks, counts, strict=True):
             for position, (fingerprint,) in enumerate(_FINGERPRINT.iter_unpack(chunk[: keys * _RECORD_BYTES]), self._count):
                 number = fingerprint & mask
-                buckets[number if number < size else number & (mask >> 1)] += _SLOT.pack(fingerprint, position)
+                buckets[number if number < size else number & (mask >> 1)] += _SLOT_OF_NUMBERS.pack(fingerprint, position)
             self._count += keys
         for chunk in image.chunks[:-1]:
             self._keep(chunk)

@@ -7,11 +7,13 @@ from functools import partial
 
 import pytest
 
-from ayder.client import Client
+from ayder.client import AyderError, Client
 from tests.support.releases import old_code, released_source
 from tests.system.cluster.local import Cluster, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+NEW = "import ayder.broker.idempotency as keys\nkeys.WRITES_BEFORE_LEVEL_2 = 0\n"
+"""This release, trying to raise the feature level from the first write on."""
 
 
 def produce(client, number):
@@ -57,13 +59,18 @@ class Load:
         wait_for(progressed, lambda: f"writes have stopped: {self.counts}", 60)
 
 
-def work(cluster, acknowledged, _client, _number):
-    """Receive and acknowledge a job. A lease whose response was lost expires, so that job is delivered again."""
-    for message in cluster.insist("POST", "/broker/queue/jobs/workers/receive?limit=5&lease_ms=2000").json["messages"]:
+def work(acknowledged, client, _number):
+    """Receive and acknowledge jobs. A lease whose response was lost expires, so that job is delivered again."""
+    queue = "/broker/queue/jobs/workers"
+    for message in client.api("POST", f"{queue}/receive?limit=5&lease_ms=2000", repeatable=True).json()["messages"]:
         assert int(message["value"]) not in acknowledged, "delivered again after its acknowledgement"
-        reply = cluster.insist("POST", "/broker/queue/jobs/workers/ack", b'{"receipts":["%b"]}' % message["receipt"].encode())
-        if reply.status == 200 or reply.json["refused"][0]["reason"] == "finished":
-            acknowledged.add(int(message["value"]))
+        try:
+            client.api("POST", f"{queue}/ack", {"receipts": [message["receipt"]]}, repeatable=True)
+        except AyderError as error:
+            assert error.code == "lease_lost"
+            if error.details["refused"][0]["reason"] != "finished":
+                continue
+        acknowledged.add(int(message["value"]))
 
 
 def states(cluster):
@@ -97,18 +104,18 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
         for topic in (b"jobs", b"moved"):
             cluster.insist("POST", "/broker/topics", b'{"name":"%b","partitions":1}' % topic)
         load, acknowledged = Load(cluster), set()
-        steps = (produce, count_in_kv, move_a_job, partial(work, cluster, acknowledged))
+        steps = (produce, count_in_kv, move_a_job, partial(work, acknowledged))
         futures = {step: pool.submit(load.repeat, step) for step in steps}
         try:
             load.wait_for_progress(futures)
             for name in ("n1", "n2"):
-                replace(cluster, name, "")
+                replace(cluster, name, NEW)
                 cluster.hand_lead(name, 30)
                 load.wait_for_progress(futures)
             cluster.stop("n3")
             load.wait_for_progress(futures)
             assert levels(cluster, ("n1", "n2")) == {1}, "n3 can still come back with the old release"
-            cluster.mistakes["n3"] = ""
+            cluster.mistakes["n3"] = NEW
             cluster.start("n3")
             wait_for(lambda: levels(cluster, cluster.names) == {2} or None, "the feature level was not raised", 30)
             cluster.kill(cluster.wait_leader())
@@ -124,7 +131,8 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
             assert int(client.kv("app").get("count").value) == load.counts[count_in_kv] - 1
 
         def is_drained():
-            work(cluster, acknowledged, None, 0)
+            with Client(load.urls, token="dev") as client:
+                work(acknowledged, client, 0)
             (partition,) = cluster.insist("GET", "/broker/groups/workers").json["partitions"]
             return partition["committed_offset"] == load.counts[produce] - 1 or None
 
