@@ -22,6 +22,7 @@ import trio
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
 from ayder.broker.eraser import Eraser
+from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
 from ayder.broker.levels import CommandLevels
 from ayder.broker.log_cleaner import LogCleaner
@@ -45,7 +46,7 @@ from ayder.node.directory_watch import watch_directory
 from ayder.node.growth import Growth
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
-from ayder.node.peer_releases import PeerReleases
+from ayder.node.peer_releases import PeerReleases, versions_at_start
 from ayder.node.snapshots import NodeSnapshots, stream_snapshots
 from ayder.node.traffic_history import TrafficHistory
 from ayder.node.traffic_recorder import TrafficRecorder
@@ -84,7 +85,9 @@ class Node:
     growth: Growth
     eraser: Eraser
     clocks: NodeClocks
+    releases: PeerReleases
     levels: CommandLevels
+    idempotency: IdempotencyKeeper
     idle_groups: IdleGroups
     kv: KvApi
     fetcher: Fetcher
@@ -136,6 +139,7 @@ class Node:
         supply("ayder_sealed_queue_depth", lambda: broker.proposals.queued_blocks)
         for part in (self.kv, self.streams, self.schemas, self.clocks):
             part.supply_gauges(supply)
+        self.idempotency.supply_gauges(supply, self.rocket.partitions)
         if (archive := self.archive) is not None:
             supply("ayder_archive_lag_entries", lambda: archive.lag_entries)
             supply("ayder_archive_lag_seconds", lambda: archive.lag_seconds)
@@ -211,10 +215,12 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
     with ExitStack() as files:
         data = await trio.to_thread.run_sync(open_data_directory, config, files)
         broker = Broker(config=config, store=data.log, kv=data.keys)
+        versions = await trio.to_thread.run_sync(versions_at_start, config, data)
         start = await trio.to_thread.run_sync(restore_state, config, data, broker.state)
         directory = config.storage.data_dir if data.log.survives_restart else ""
         saved = await trio.to_thread.run_sync(load_clock, directory) if directory else None
         node = _assemble(broker, data, start, saved)
+        _introduce(node, versions)
         logger.info(
             "opened",
             extra={
@@ -234,7 +240,9 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
             await node.growth.start(raft_nursery, files)
             async with trio.open_nursery() as cleaner_nursery:
                 await cleaner_nursery.start(node.kv_flusher.run)
+                cleaner_nursery.start_soon(node.releases.run)
                 cleaner_nursery.start_soon(node.clocks.run)
+                cleaner_nursery.start_soon(node.idempotency.run)
                 cleaner_nursery.start_soon(node.idle_groups.run)
                 cleaner_nursery.start_soon(node.kv_expiry.run)
                 cleaner_nursery.start_soon(node.cleaner.run)
@@ -270,9 +278,9 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     directory = MemberDirectory(broker, start.place, members.kept_addresses(data.kept))
     if directory.network is not None:
         driver.connect(directory.network, has_polled_peers=directory.network.is_polled)
-    releases = PeerReleases(broker, directory.network)
-    levels = CommandLevels(broker, releases.older_members)
     kept_in = config.storage.data_dir if data.log.survives_restart else ""
+    releases = PeerReleases(broker, directory.network, kept_in)
+    levels = CommandLevels(broker, releases.member_levels)
     clocks = NodeClocks(broker, levels, clock, directory.network, directory=kept_in, counts_all=counts_all, saved=saved)
     driver.entry_received = clocks.entry_received
     driver.membership_listeners.append(directory.renew)
@@ -289,7 +297,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     fetcher, kv = Fetcher(broker), KvApi(broker)
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
     kept = data.kept if start.place else None
-    node = Node(
+    return Node(
         config=config,
         broker=broker,
         driver=driver,
@@ -309,7 +317,9 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         growth=Growth(broker, directory, snapshots, kept, connected=(clocks.connected, releases.connected)),
         eraser=Eraser(broker, cleaner, levels, directory.erased_by_peers, new_salt=_new_salt, directory=kept_in),
         clocks=clocks,
+        releases=releases,
         levels=levels,
+        idempotency=IdempotencyKeeper(broker, levels, kv, clock.now_ms),
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,
@@ -318,18 +328,18 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         snapshots=snapshots,
         backups=Backups(broker, cleaner, flusher, snapshots, wall_clock_ms),
     )
-    _introduce(node)
-    return node
 
 
 def _new_salt() -> bytes:
     return secrets.token_bytes(SALT_BYTES)
 
 
-def _introduce(node: Node) -> None:
+def _introduce(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Tell the parts of a node what they want to know of each other."""
     cleaner, flusher = node.cleaner, node.kv_flusher
-    node.driver.standing_listeners.append(node.standing_changed)
+    node.driver.standing_listeners += [node.standing_changed, node.releases.save_soon]
+    node.releases.assume(peer_versions)
+    node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
     node.eraser.queries_at_rest = node.streams.at_rest
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:

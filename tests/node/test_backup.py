@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import tarfile
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import pytest
 import trio
 
+import ayder
 from ayder.broker.state.checkpoint import without_membership
 from ayder.model.errors import CorruptLog
 from ayder.node.backup import SnapshotTaken
@@ -325,3 +327,16 @@ async def test_a_backup_that_another_one_overtook_is_refused_and_not_broken_off(
 
         monkeypatch.setattr(backups, "snapshot", overtaken)
         assert (await client.call("GET", "/admin/backup", ok=503)).json()["error"] == "overloaded"
+
+
+async def test_a_backup_is_complete_when_a_file_needs_no_padding(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with living(tmp_path / "a") as client:
+        await client.produce("t", b"record")
+        first = await download(client, tmp_path / "first.tar")
+        with tarfile.open(first) as tar:
+            missing = -tar.getmembers()[0].size % tarfile.BLOCKSIZE
+        monkeypatch.setattr("ayder.node.backup.__version__", ayder.__version__ + "+" * missing)
+        second = await download(client, tmp_path / "second.tar")
+    with tarfile.open(second) as tar:
+        assert tar.getmembers()[0].size % tarfile.BLOCKSIZE == 0
+    assert verify(str(second)).damages == []

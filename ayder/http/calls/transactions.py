@@ -139,10 +139,11 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
     """The use of the idempotency key: it counts within the topic or namespace of the first operation."""
     if not plan.idempotency_key:
         return NO_USE
-    topics = context.config.topics
     digest = hashlib.blake2b(request.body, digest_size=DIGEST_BYTES).digest()
-    identity = namespace_prefix(plan.scope) + plan.idempotency_key
-    return Use(identity, digest, topics.idempotency_window_ms, topics.idempotency_window_entries)
+    prefix = namespace_prefix(plan.scope)
+    identity = prefix + plan.idempotency_key
+    window = context.kv.idempotency_window(prefix, context.kv.is_new_idempotency_key(identity))
+    return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
 
 
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use, room: tuple[CommitOffset, ...]) -> Response:

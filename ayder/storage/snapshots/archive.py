@@ -147,7 +147,7 @@ def archive_pieces(manifest: BackupManifest, read: Callable[[int, int, int], byt
     no end.
     """
     crc = size = 0
-    for piece in _before_trailer(manifest, read):
+    for piece in filter(None, _before_trailer(manifest, read)):  # readers take an empty piece for the end
         crc = crc32c(piece, crc)
         size += len(piece)
         yield piece

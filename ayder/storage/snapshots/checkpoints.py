@@ -33,6 +33,7 @@ KEPT = 2
 _MAGIC = b"AYCK"
 _HEADER = struct.Struct("<HHIQQ")
 _HEADER_BYTES = PREFIX_BYTES + _HEADER.size
+_PIECE_BYTES = 256 << 10
 _NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
 
 
@@ -99,7 +100,7 @@ class FileCheckpointStore:
             return None
         if version != FORMAT_VERSION:
             raise CorruptLog(f"{path} has format version {version}, this release reads {FORMAT_VERSION}")
-        return data[_HEADER_BYTES:]
+        return _state_in(data)
 
     def keys_mark(self, index: LogIndex) -> int:
         """See ``CheckpointStore.keys_mark``."""
@@ -187,7 +188,12 @@ def read_checkpoint(data: bytes) -> tuple[LogIndex, bytes]:
     version, _, _, index, length = _HEADER.unpack_from(data, PREFIX_BYTES)
     if not data.startswith(_MAGIC) or version != FORMAT_VERSION or length != len(data) - _HEADER_BYTES:
         raise CorruptLog(f"a checkpoint has format version {version} and {length} bytes: this release reads {FORMAT_VERSION}")
-    return LogIndex(index), data[_HEADER_BYTES:]
+    return LogIndex(index), _state_in(data)
+
+
+def _state_in(data: bytes) -> bytes:
+    """The bytes after the header. One large slice would hold the interpreter lock throughout; ``join`` releases it."""
+    return b"".join([data[at : at + _PIECE_BYTES] for at in range(_HEADER_BYTES, len(data), _PIECE_BYTES)])
 
 
 class MemoryCheckpointStore:
