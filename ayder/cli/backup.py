@@ -16,6 +16,7 @@ from ayder.cli.node import Node
 from ayder.cli.one_node import NoAnswer, pieces
 from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended, WrongUsage
 from ayder.cli.progress import Progress, bytes_text
+from ayder.runtime import platform
 
 __all__ = ["add_arguments", "run"]
 
@@ -55,7 +56,7 @@ def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
         with open(os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:  # it holds all records
             _copy(node, call, file, progress)
             file.flush()
-            os.fsync(file.fileno())
+            platform.fsync(file.fileno())
         os.replace(aside, path)
     except OSError as error:
         raise WrongUsage(f"{path}: {error.strerror}") from None

@@ -15,6 +15,8 @@ import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
+import attrs
+
 from ayder import __version__
 from ayder.cli import restoring
 from ayder.cli.names import NODE_COMMANDS
@@ -24,6 +26,7 @@ from ayder.config.misplaced_tokens import HIDDEN
 from ayder.config.settings import Config
 from ayder.model.printable import printable
 from ayder.node import lifeline, process
+from ayder.runtime import platform
 
 __all__ = ["cluster_greeting", "flags_of", "greeting", "main"]
 
@@ -67,6 +70,10 @@ def _configured(options: argparse.Namespace) -> Config:
     """Load the settings of a command line and print their warnings. Raises ``ConfigError``."""
     flags, warnings = _settings_of(options)
     config = launch.config_from_process(flags, config_path=options.config)
+    if config.http.workers and not platform.has_packet_sockets():
+        reason = "frontend processes need SOCK_SEQPACKET Unix sockets, which this system lacks"
+        warnings.append(f"http.workers = {config.http.workers} is ignored: {reason}; the node runs as a single process")
+        config = attrs.evolve(config, http=attrs.evolve(config.http, workers=0))
     for warning in (*warnings, *config.warnings):
         print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
     return config
@@ -171,7 +178,7 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
 
 def _front_processes(workers: str | None) -> int:
     """What ``--workers N`` means here: N is an upper limit, because old scripts pass any number."""
-    processors = len(os.sched_getaffinity(0))
+    processors = platform.cpu_count()
     wanted = int(workers) if workers is not None and workers.isdecimal() else 0
     return min(wanted, processors - 1, 64) if wanted > 1 and processors >= _ENOUGH_PROCESSORS else 0
 

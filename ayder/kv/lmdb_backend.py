@@ -29,6 +29,7 @@ from ayder.kv.lmdb_errors import is_unclear, meaning, no_room, not_opened
 from ayder.kv.lmdb_pages import PageReader, Steps
 from ayder.kv.lmdb_room import DataFile, allocate_lock, fill_reserve, use_reserve
 from ayder.kv.lmdb_trust import CONDEMNED, CrashTrace, condemn, count_start, demand_whole, forget_starts, uncount_start
+from ayder.runtime import platform
 from ayder.storage.files import REAL_FILES, Poison
 from ayder.storage.interface import StorageFull
 
@@ -361,6 +362,7 @@ class LmdbKv:
             self._env.sync(True)
         except lmdb.Error as error:
             raise meaning(self._directory, error) from error
+        platform.fdatasync(self._file.fd)  # on macOS, LMDB may be built to call plain fsync, which is not durable
 
     def close(self) -> None:
         """See ``KvBackend.close``."""

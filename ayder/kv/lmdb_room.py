@@ -19,6 +19,7 @@ import errno
 import os
 from typing import Final
 
+from ayder.runtime import platform
 from ayder.storage.files import NO_SPACE
 
 __all__ = ["DataFile", "allocate_lock", "fill_reserve", "lacks_room", "use_reserve"]
@@ -65,7 +66,7 @@ class DataFile:
 
     def refusal(self, wanted_bytes: int) -> OSError | None:
         """Whether the file cannot grow by so much: the error says why. Raises ``OSError`` when the disk fails otherwise."""
-        os.fdatasync(self.fd)  # a write that failed later than it returned is told to each descriptor
+        platform.fdatasync(self.fd)  # a write that failed later than it returned is told to each descriptor
         length = self.length
         error = self._extend(length, wanted_bytes)
         os.ftruncate(self.fd, length)
@@ -79,7 +80,7 @@ class DataFile:
     def _extend(self, position: int, length: int) -> OSError | None:
         before = self.length
         try:
-            os.posix_fallocate(self.fd, position, length)
+            platform.fallocate(self.fd, position, length)
         except OSError as error:
             self.cut(before)  # some of it may have been allocated
             if error.errno in NO_SPACE:
@@ -105,7 +106,7 @@ def fill_reserve(directory: str) -> bool:
         return False
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
-        os.posix_fallocate(fd, 0, _RESERVE_BYTES)
+        platform.fallocate(fd, 0, _RESERVE_BYTES)
     except OSError:
         return False  # it is tried again
     finally:
@@ -139,6 +140,6 @@ def allocate_lock(path: str) -> None:
         return
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
-        os.posix_fallocate(fd, 0, _LOCK_BYTES)
+        platform.fallocate(fd, 0, _LOCK_BYTES)
     finally:
         os.close(fd)

@@ -18,6 +18,7 @@ from typing import IO, Final
 from ayder.kv.backend import KvDamaged
 from ayder.kv.items import decode_changes, verify_item
 from ayder.kv.lmdb_pages import PageReader
+from ayder.runtime import platform
 from ayder.storage.files import NO_SPACE, REAL_FILES, remove_if_there
 
 __all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "demand_whole", "forget_starts", "uncount_start"]
@@ -40,7 +41,7 @@ def condemn(directory: str, reason: str) -> None:
         with open(f"{directory}/{CONDEMNED}", "w", encoding="utf-8") as file:
             file.write(reason + "\n")
             file.flush()
-            os.fsync(file.fileno())
+            platform.fsync(file.fileno())
         REAL_FILES.fsync_dir(directory)
     except OSError as error:
         if error.errno not in NO_SPACE:

@@ -6,7 +6,6 @@ Owns: how they are found out. Must not know: which of them is a problem. Everyth
 
 from __future__ import annotations
 
-import ctypes
 import os
 import resource
 import tempfile
@@ -18,6 +17,7 @@ from ayder.config.loading import DEV_TOKEN, token_hash
 from ayder.config.settings import Config, is_loopback
 from ayder.model.certificates import common_validity
 from ayder.node.process import RESERVED_FILES
+from ayder.runtime import platform
 
 __all__ = ["machine_facts", "sync_times"]
 
@@ -27,16 +27,13 @@ _MOST_S: Final = 5.0
 """A disk that is slow is known after less than 40 pieces."""
 _PROCESS_BYTES: Final = 96 << 20
 """A node without any data."""
-_CGROUP_LIMITS: Final = ("/sys/fs/cgroup/memory.max", "/sys/fs/cgroup/memory/memory.limit_in_bytes")
-_NOT_SYNCHRONISED: Final = 5
-"""What ``adjtimex`` returns then (``TIME_ERROR``)."""
 
 
 def machine_facts(config: Config) -> dict[str, Any]:
     """What `GET /admin/checkup` says about machine and settings, for a process that runs with these settings."""
     files = _limit(resource.RLIMIT_NOFILE, hard=True)
     return {
-        "clock_synchronised": _clock_is_synchronised(),
+        "clock_synchronised": platform.clock_is_synchronised(),
         "open_files": {"limit": files, "wanted": config.http.max_connections + RESERVED_FILES},
         "memory_bytes": {"limit": _memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
@@ -54,7 +51,7 @@ def sync_times(directory: str) -> list[float]:
         while len(taken) < _TIMES and sum(taken) < _MOST_S:
             began = time.perf_counter()
             os.write(file.fileno(), _PIECE)
-            os.fdatasync(file.fileno())
+            platform.fdatasync(file.fileno())
             taken.append(time.perf_counter() - began)
     return taken
 
@@ -66,15 +63,9 @@ def _limit(kind: int, *, hard: bool = False) -> int | None:
 
 
 def _memory_limit() -> int:
-    """The least of the machine's memory, the limit of its control group, and that of the process."""
-    found = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
-    for path in _CGROUP_LIMITS:
-        try:
-            with open(path, encoding="ascii") as file:
-                found.append(int(file.read()))
-        except (OSError, ValueError):  # another version of control groups, or "max"
-            continue
-    return min([*found, *filter(None, [_limit(resource.RLIMIT_DATA)])])
+    """The smallest of physical memory, the cgroup limit and the process's data limit, in bytes."""
+    available = platform.memory_bytes()
+    return min(available, _limit(resource.RLIMIT_DATA) or available)
 
 
 def _wanted_memory(config: Config) -> int:
@@ -93,14 +84,6 @@ def _disk(config: Config) -> dict[str, int] | None:
         return None
     sizes = {"free_bytes": found.f_bavail * found.f_frsize, "total_bytes": found.f_blocks * found.f_frsize}
     return {**sizes, "reserve_bytes": config.storage.reserve_bytes, "segment_bytes": config.storage.segment_bytes}
-
-
-def _clock_is_synchronised() -> bool | None:
-    """What the kernel was told by whoever sets the clock; ``None``: it does not say."""
-    try:
-        return ctypes.CDLL(None).adjtimex(ctypes.create_string_buffer(512)) not in (-1, _NOT_SYNCHRONISED)
-    except (AttributeError, OSError):
-        return None
 
 
 def _certificates(config: Config) -> Iterable[dict[str, Any]]:

@@ -14,11 +14,12 @@ counted for that: the kernel gives the lowest free number, so a high one says th
 
 from __future__ import annotations
 
-import ctypes
 import gc
 import resource
 import sys
 from typing import Final
+
+from ayder.runtime import platform
 
 __all__ = ["RESERVED_FILES", "is_reserved", "raise_limit", "share_heaps", "tune_process"]
 
@@ -27,8 +28,6 @@ RESERVED_FILES: Final = 384
 _WANTED_FILES: Final = 1 << 20
 
 _SWITCH_INTERVAL_S: Final = 0.0005
-_M_ARENA_MAX: Final = -8
-"""``malloc.h`` of glibc."""
 _HEAPS: Final = 2
 
 
@@ -40,20 +39,20 @@ def tune_process() -> None:
 
 def share_heaps() -> None:
     """Limit the number of heaps, before there are other threads. Only glibc has so many."""
-    set_option = getattr(ctypes.CDLL(None), "mallopt", None)
-    if set_option is not None:
-        set_option(_M_ARENA_MAX, _HEAPS)
+    platform.limit_malloc_arenas(_HEAPS)
 
 
 def raise_limit() -> None:
-    """Raise the soft limit of open files, which is often 1024, to the hard limit."""
+    """Raise the soft limit of open files, often 1024 (256 on macOS), as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = _WANTED_FILES if hard == resource.RLIM_INFINITY else min(hard, _WANTED_FILES)
-    if soft != resource.RLIM_INFINITY and soft < wanted:
+    while soft != resource.RLIM_INFINITY and soft < wanted:
         try:
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
         except (OSError, ValueError):
-            return  # the system allows less than the hard limit says
+            wanted //= 2  # macOS reports no hard limit, but rejects more than kern.maxfilesperproc
+        else:
+            return
 
 
 def is_reserved(descriptor: int) -> bool:

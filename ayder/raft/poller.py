@@ -1,4 +1,4 @@
-"""Poller of readable descriptors: one epoll for the clients' sockets, the peers' sockets and the thread that writes the log.
+"""Poller of readable descriptors: one epoll or kqueue for client sockets, peer sockets and the thread that writes the log.
 
 Owns: the registrations, what a turn is, how many turns pass before other tasks run. Must not know: what a callback does.
 
@@ -21,6 +21,8 @@ from typing import Final
 
 import trio
 
+from ayder.runtime import platform
+
 __all__ = ["CALLBACKS_A_TURN", "Poller"]
 
 CALLBACKS_A_TURN: Final = 256
@@ -39,8 +41,8 @@ class Poller:
     def __init__(self) -> None:
         self.turn_ended: Callable[[], None] = _nothing
         """Called at the end of a turn in which, or before which, ``end_turn`` was called."""
-        self._epoll = select.epoll()
-        self._descriptors = (self._epoll.fileno(),)
+        self._poll_set = platform.open_poll_set()
+        self._descriptors = (self._poll_set.fileno(),)
         self._patience_s = 0.0
         self._task_clients = 0
         """How many clients are read by tasks: those over TLS or HTTP/2."""
@@ -70,14 +72,14 @@ class Poller:
 
     def watch(self, descriptor: int, read: Callable[[], None]) -> None:
         """Register a descriptor: ``read`` is called whenever it is readable, at the end of a stream and on errors too."""
-        if not self._epoll.closed:
-            self._epoll.register(descriptor, select.EPOLLIN)
+        if not self._poll_set.closed:
+            self._poll_set.register(descriptor, platform.READABLE)
             self._callbacks[descriptor] = read
 
     def forget(self, descriptor: int) -> None:
         """Unregister a descriptor, before it is closed."""
-        if not self._epoll.closed:
-            self._epoll.unregister(descriptor)
+        if not self._poll_set.closed:
+            self._poll_set.unregister(descriptor)
             del self._callbacks[descriptor]
 
     def end_turn(self) -> None:
@@ -97,10 +99,10 @@ class Poller:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._serve_requested)
                 while True:
-                    await trio.lowlevel.wait_readable(self._epoll.fileno())
+                    await trio.lowlevel.wait_readable(self._poll_set.fileno())
                     self._serve()
         finally:
-            self._epoll.close()
+            self._poll_set.close()
 
     async def _serve_requested(self) -> None:
         while True:
@@ -122,7 +124,7 @@ class Poller:
 
     def _turn(self) -> None:
         callbacks = self._callbacks
-        readable = self._epoll.poll(0, CALLBACKS_A_TURN)
+        readable = self._poll_set.poll(0, CALLBACKS_A_TURN)
         self._is_serving = True
         try:
             for descriptor, _ in readable:

@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NoReturn, Protocol
 
 from ayder.model.errors import CorruptLog, StoragePoisoned
+from ayder.runtime import platform
 
 __all__ = [
     "NO_SPACE", "REAL_FILES", "TEMPORARY_SUFFIX", "Files", "FreshReads", "Poison", "RealFiles", "link_or_copy", "pread_exactly",
@@ -30,7 +31,7 @@ TEMPORARY_SUFFIX = ".tmp"
 NO_SPACE = frozenset((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
 """The errors after which it is certain that bytes are missing: the caller may undo the write and go on."""
 
-_NO_LINKS = frozenset((errno.EPERM, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
+_NO_LINKS = frozenset((errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
 """The errors of file systems that have no hard links, or none left for a file."""
 _FILE_MODE, _DIRECTORY_MODE = 0o640, 0o750
 _COPY_BYTES = 1 << 20
@@ -83,7 +84,7 @@ class Files(Protocol):
     def forget_pages(self, fd: int, position: int, length: int) -> None:
         """Drop these bytes (length 0: up to the end) from the page cache, so that the next read comes from the disk.
 
-        Dirty pages stay, and those that are only partly in the range.
+        Dirty pages stay, and those that are only partly in the range. On macOS all pages stay.
         """
         ...
 
@@ -120,12 +121,12 @@ class RealFiles:
     """``Files`` by system calls."""
 
     close = staticmethod(os.close)
-    fsync = staticmethod(os.fsync)
-    fdatasync = staticmethod(os.fdatasync)
-    fallocate = staticmethod(os.posix_fallocate)
+    fsync = staticmethod(platform.fsync)
+    fdatasync = staticmethod(platform.fdatasync)
+    fallocate = staticmethod(platform.fallocate)
     ftruncate = staticmethod(os.ftruncate)
     pwrite = staticmethod(os.pwrite)
-    pwritev = staticmethod(os.pwritev)
+    pwritev = staticmethod(platform.pwritev)
     rename = staticmethod(os.replace)
     link = staticmethod(os.link)
     unlink = staticmethod(os.unlink)
@@ -157,15 +158,11 @@ class RealFiles:
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
         """See ``Files.forget_pages``."""
-        os.posix_fadvise(fd, position, length, os.POSIX_FADV_DONTNEED)
+        platform.drop_cache(fd, position, length)
 
     def fsync_dir(self, path: str) -> None:
         """See ``Files.fsync_dir``."""
-        fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
-            os.fsync(fd)
-        finally:
-            os.close(fd)
+        platform.sync_directory(path)
 
     def free_bytes(self, path: str) -> int:
         """See ``Files.free_bytes``."""

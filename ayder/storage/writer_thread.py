@@ -11,7 +11,6 @@ takes a write for undone because it stopped waiting; an exception of a call is r
 
 from __future__ import annotations
 
-import os
 import queue
 import threading
 from collections.abc import Callable
@@ -19,6 +18,8 @@ from typing import Any, Generic, TypeVar
 
 import outcome
 import trio
+
+from ayder.runtime import platform
 
 __all__ = ["Job", "LogWriter", "WriterThread", "and_then"]
 
@@ -107,7 +108,8 @@ class LogWriter:
     """
 
     def __init__(self, name: str, afterwards: Callable[[], None]) -> None:
-        self.descriptor = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._wakeup = platform.Wakeup()
+        self.descriptor = self._wakeup.descriptor
         self._calls: queue.SimpleQueue[Callable[[], Any] | None] = queue.SimpleQueue()
         self._result: outcome.Outcome[Any] | None = None
         self._afterwards = afterwards
@@ -120,7 +122,7 @@ class LogWriter:
 
     def result(self) -> Any:
         """What the call that has ended returned; raises what it raised."""
-        os.eventfd_read(self.descriptor)
+        self._wakeup.clear()
         result, self._result = self._result, None
         assert result is not None, "no call has ended"
         return result.unwrap()
@@ -129,13 +131,13 @@ class LogWriter:
         """End the thread after the call that runs. Blocks until then."""
         self._calls.put(None)
         self._thread.join()
-        os.close(self.descriptor)
+        self._wakeup.close()
 
     def _work(self) -> None:
         failure: BaseException | None = None
         while (call := self._calls.get()) is not None:
             self._result = outcome.capture(call) if failure is None else outcome.Error(failure)
-            os.eventfd_write(self.descriptor, 1)
+            self._wakeup.set()
             if failure is None:
                 done = outcome.capture(self._afterwards)
                 failure = done.error if isinstance(done, outcome.Error) else None

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import select
 from collections.abc import Sequence
 from types import SimpleNamespace
 
@@ -23,7 +22,7 @@ async def test_the_poller_keeps_nobody_waiting_whom_a_task_reads(monkeypatch: py
         waits.append(seconds)
         return [], [], []
 
-    monkeypatch.setattr(poller, "select", SimpleNamespace(epoll=select.epoll, EPOLLIN=select.EPOLLIN, select=wait))
+    monkeypatch.setattr(poller, "select", SimpleNamespace(select=wait))
     readiness = Poller()
 
     async def turn() -> list[float]:

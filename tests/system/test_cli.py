@@ -118,7 +118,7 @@ def test_the_help_of_a_command_says_what_it_does(command: str, capsys: pytest.Ca
 def test_workers_of_old_scripts_are_an_upper_limit(
     workers: str, processors: int, fronts: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(processors))
+    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: processors)
     assert main(["check-config", "--workers", workers]) == 0
     said = capsys.readouterr()
     assert re.search(r"^http.workers = (\d+)", said.out, re.MULTILINE)[1] == str(fronts)
@@ -128,7 +128,7 @@ def test_workers_of_old_scripts_are_an_upper_limit(
 def test_flags_that_mean_nothing_here_are_warned_about(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(2))
+    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: 2)
     assert main(["check-config", "--workers", "4", "--aof", "never"]) == 0
     said = capsys.readouterr().err
     assert "--workers 4" in said

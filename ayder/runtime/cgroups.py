@@ -1,0 +1,75 @@
+"""CPU and memory limits of the process's own control group (cgroup v1 and v2).
+
+A limit on any ancestor also applies, so the effective limit is the smallest one between the process's group and the root of the
+mounted hierarchy. Files that are missing or malformed impose no limit. ``root`` is a prefix for all paths, for tests.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import PurePosixPath
+
+__all__ = ["cpu_limit", "memory_limit"]
+
+
+def memory_limit(root: str = "") -> int | None:
+    """The memory limit in bytes, or ``None``. Cgroup v1 reports "no limit" as a number close to 2**63."""
+    limits = [
+        limit
+        for group in _groups(root, "memory")
+        for name in ("memory.max", "memory.limit_in_bytes")
+        for limit in _positive_numbers(f"{group}/{name}")
+    ]
+    return min(limits, default=None)
+
+
+def cpu_limit(root: str = "") -> float | None:
+    """The CPU quota as a number of CPUs, or ``None``."""
+    limits = []
+    for group in _groups(root, "cpu"):
+        for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
+            match [number for name in names for number in _positive_numbers(f"{group}/{name}")]:
+                case [quota, period]:  # an unlimited quota is "max" or -1, which leaves only the period
+                    limits.append(quota / period)
+    return min(limits, default=None)
+
+
+def _groups(root: str, controller: str) -> Iterator[str]:
+    """The directories of the process's group and its visible ancestors, in each hierarchy that may have the controller."""
+    own: dict[str, PurePosixPath] = {}
+    for line in _read(f"{root}/proc/self/cgroup").splitlines():
+        match line.split(":", 2):
+            case [_, "", path]:
+                own["cgroup2"] = PurePosixPath(path)
+            case [_, controllers, path] if controller in controllers.split(","):
+                own["cgroup"] = PurePosixPath(path)
+    for line in _read(f"{root}/proc/self/mountinfo").splitlines():
+        match line.split(" "):
+            case [_, _, _, subtree, mount_point, *_, "-", kind, _, options] if kind in own:
+                if kind == "cgroup2" or controller in options.split(","):
+                    yield from _ancestors(own[kind], _unescape(subtree), root + _unescape(mount_point))
+
+
+def _ancestors(group: PurePosixPath, subtree: str, mount_point: str) -> Iterator[str]:
+    # A container without a cgroup namespace sees the host's path of its group, but has only its own subtree mounted.
+    if group.is_relative_to(subtree) and ".." not in (relative := group.relative_to(subtree)).parts:
+        for directory in (relative, *relative.parents):
+            yield f"{mount_point}/{directory}"
+
+
+def _unescape(path: str) -> str:
+    """``mountinfo`` writes spaces and backslashes as octal escapes."""
+    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
+
+
+def _positive_numbers(path: str) -> list[int]:
+    return [int(word) for word in _read(path).split() if word.isdecimal() and int(word)]
+
+
+def _read(path: str) -> str:
+    try:
+        with open(path, encoding="utf-8", errors="surrogateescape") as file:
+            return file.read()
+    except OSError:
+        return ""

@@ -1,0 +1,266 @@
+"""System calls that are missing or behave differently outside Linux, each with a portable fallback.
+
+Implementations are chosen by feature, not by system name, so the fallbacks can be tested on Linux by hiding the calls. On Linux
+the functions on the write path are the system calls themselves, without a wrapper. Ruff's ``banned-api`` rule keeps these calls
+out of all other modules.
+"""
+
+# ruff: noqa: TID251
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import fcntl
+import functools
+import logging
+import math
+import os
+import select
+import selectors
+import socket
+import time
+from collections.abc import Callable, Sequence
+from typing import Final, Protocol
+
+from ayder.runtime import cgroups
+
+__all__ = [
+    "READABLE", "PollSet", "Wakeup", "boot_clock_ns", "boot_id", "clock_is_synchronised", "cpu_count", "drop_cache", "fallocate",
+    "fdatasync", "fsync", "has_packet_sockets", "limit_malloc_arenas", "memory_bytes", "open_poll_set", "packet_socketpair",
+    "pwritev", "set_tcp_user_timeout", "sync_directory",
+]  # fmt: skip
+
+logger = logging.getLogger("ayder.platform")
+
+_Buffer = bytes | bytearray | memoryview
+
+# -- files --------------------------------------------------------------------------------------------------------------
+_F_FULLFSYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
+_UNSUPPORTED: Final = frozenset((errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL))
+_ZEROS_BYTES: Final = 1 << 20
+
+
+def _full_fsync(fd: int) -> None:
+    """On macOS, ``fsync`` leaves the data in the drive's volatile cache; only ``F_FULLFSYNC`` flushes it."""
+    assert _F_FULLFSYNC is not None
+    while True:
+        try:
+            fcntl.fcntl(fd, _F_FULLFSYNC)
+        except InterruptedError:
+            continue
+        except OSError as error:
+            if error.errno not in _UNSUPPORTED:
+                raise  # a second sync could succeed although the data is lost
+            _warn_of_weak_sync()
+            os.fsync(fd)
+        return
+
+
+@functools.cache
+def _warn_of_weak_sync() -> None:
+    logger.warning("the file system does not support F_FULLFSYNC: using fsync, so a power failure can lose acknowledged writes")
+
+
+def _fallocate_by_writing(fd: int, position: int, length: int) -> None:
+    """Extend the file with zeros. Existing bytes are never overwritten, so holes among them stay unallocated."""
+    end = position + length
+    position = max(position, os.fstat(fd).st_size)
+    while position < end:
+        position += os.pwrite(fd, bytes(min(_ZEROS_BYTES, end - position)), position)
+
+
+def _pwritev_by_joining(fd: int, buffers: Sequence[_Buffer], position: int) -> int:
+    return os.pwrite(fd, b"".join(buffers), position)
+
+
+fsync: Final[Callable[[int], None]] = os.fsync if _F_FULLFSYNC is None else _full_fsync
+"""Make the contents and metadata of a file or directory durable."""
+fdatasync: Final[Callable[[int], None]] = getattr(os, "fdatasync", fsync) if _F_FULLFSYNC is None else _full_fsync
+"""Make the contents and size of a file durable."""
+fallocate: Final[Callable[[int, int, int], None]] = getattr(os, "posix_fallocate", _fallocate_by_writing)
+"""Allocate disk space for ``(fd, position, length)``. After a failure the file may have grown by part of it."""
+pwritev: Final[Callable[[int, Sequence[_Buffer], int], int]] = getattr(os, "pwritev", _pwritev_by_joining)
+"""Write ``(fd, buffers, position)`` and return the number of bytes written."""
+
+
+def sync_directory(path: str) -> None:
+    """Make the names in a directory durable."""
+    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        fsync(fd)
+    finally:
+        os.close(fd)
+
+
+def drop_cache(fd: int, position: int, length: int) -> None:
+    """Evict a range of a file (length 0: to its end) from the page cache. Does nothing on macOS."""
+    if hasattr(os, "posix_fadvise"):
+        os.posix_fadvise(fd, position, length, os.POSIX_FADV_DONTNEED)
+
+
+# -- waiting for descriptors --------------------------------------------------------------------------------------------
+class Wakeup:
+    """Lets a thread wake the event loop: ``descriptor`` is readable from ``set`` until ``clear``. The two calls alternate."""
+
+    def __init__(self) -> None:
+        self.set: Callable[[], object]
+        self.clear: Callable[[], object]
+        if hasattr(os, "eventfd"):
+            self.descriptor = self._write_end = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+            self.set = functools.partial(os.eventfd_write, self.descriptor, 1)
+            self.clear = functools.partial(os.eventfd_read, self.descriptor)
+        else:
+            self.descriptor, self._write_end = os.pipe()
+            os.set_blocking(self.descriptor, False)
+            self.set = functools.partial(os.write, self._write_end, b"\0")
+            self.clear = functools.partial(os.read, self.descriptor, 1)
+
+    def close(self) -> None:
+        """Close the descriptors."""
+        for descriptor in {self.descriptor, self._write_end}:
+            os.close(descriptor)
+
+
+READABLE: Final[int] = getattr(select, "EPOLLIN", selectors.EVENT_READ)
+"""The event mask for ``PollSet.register``."""
+
+
+class PollSet(Protocol):
+    """The part of ``select.epoll`` that the poller uses. It is level-triggered."""
+
+    @property
+    def closed(self) -> bool:
+        """Whether ``close`` was called."""
+        ...
+
+    def fileno(self) -> int:
+        """A descriptor that is readable while any registered descriptor is."""
+        ...
+
+    def register(self, fd: int, eventmask: int, /) -> None:
+        """Watch a descriptor; ``eventmask`` must be ``READABLE``."""
+        ...
+
+    def unregister(self, fd: int, /) -> None:
+        """Stop watching a descriptor."""
+        ...
+
+    def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
+        """Up to ``maxevents`` readable descriptors with their events. If there are more, successive calls take turns."""
+        ...
+
+    def close(self) -> None:
+        """Release the set's own descriptor."""
+        ...
+
+
+class _SelectorPollSet:
+    """A ``PollSet`` on the default selector, which is kqueue on macOS and the BSDs."""
+
+    def __init__(self) -> None:
+        self._selector = selectors.DefaultSelector()
+        self._last_reported = -1
+        self.closed = False
+
+    def fileno(self) -> int:
+        return self._selector.fileno()
+
+    def register(self, fd: int, eventmask: int, /) -> None:
+        if fd in self._selector.get_map():  # closed and reused: the kernel has forgotten it, but the selector has not
+            self._selector.unregister(fd)
+        self._selector.register(fd, selectors.EVENT_READ)
+
+    def unregister(self, fd: int, /) -> None:
+        self._selector.unregister(fd)
+
+    def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
+        ready = [key.fd for key, _ in self._selector.select(timeout)]
+        if len(ready) > maxevents:  # a selector reports all of them, so continue after the last one that had its turn
+            ready = sorted(ready, key=lambda fd: (fd <= self._last_reported, fd))[:maxevents]
+            self._last_reported = ready[-1]
+        return [(fd, READABLE) for fd in ready]
+
+    def close(self) -> None:
+        self.closed = True
+        self._selector.close()
+
+
+def open_poll_set() -> PollSet:
+    """A new, empty ``PollSet``."""
+    return select.epoll() if hasattr(select, "epoll") else _SelectorPollSet()
+
+
+# -- sockets ------------------------------------------------------------------------------------------------------------
+def packet_socketpair() -> tuple[socket.socket, socket.socket]:
+    """Connected Unix sockets that preserve message boundaries. Check ``has_packet_sockets`` first: there is no fallback."""
+    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+
+
+def has_packet_sockets() -> bool:
+    """Whether ``packet_socketpair`` works. macOS defines ``SOCK_SEQPACKET`` but rejects it for Unix sockets."""
+    try:
+        pair = packet_socketpair()
+    except (AttributeError, OSError):
+        return False
+    for end in pair:
+        end.close()
+    return True
+
+
+def set_tcp_user_timeout(setsockopt: Callable[[int, int, int], None], seconds: float) -> None:
+    """Have the kernel close a connection whose data stays unacknowledged for this long. Does nothing on macOS."""
+    if hasattr(socket, "TCP_USER_TIMEOUT"):
+        setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
+
+
+# -- clocks -------------------------------------------------------------------------------------------------------------
+_BOOT_CLOCK: Final[int] = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)  # on macOS the latter includes sleep
+_BOOT_ID_FILE: Final = "/proc/sys/kernel/random/boot_id"
+_TIME_ERROR: Final = 5
+"""The result of ``adjtimex`` for a clock that is not synchronised."""
+
+
+def boot_clock_ns() -> int:
+    """Nanoseconds since boot, including time spent suspended. This clock cannot be set."""
+    return time.clock_gettime_ns(_BOOT_CLOCK)
+
+
+def boot_id() -> str:
+    """An identifier that changes with each boot; empty where the system has none."""
+    try:
+        with open(_BOOT_ID_FILE, encoding="ascii") as file:
+            return file.read().strip()
+    except (OSError, UnicodeDecodeError):
+        return ""
+
+
+def clock_is_synchronised() -> bool | None:
+    """Whether the kernel considers the wall clock synchronised; ``None`` where it cannot be asked."""
+    adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
+    return None if adjtimex is None else adjtimex(ctypes.create_string_buffer(512)) not in (-1, _TIME_ERROR)
+
+
+# -- CPUs and memory ----------------------------------------------------------------------------------------------------
+_M_ARENA_MAX: Final = -8
+"""From glibc's ``malloc.h``."""
+
+
+def cpu_count() -> int:
+    """The number of CPUs that this process can keep busy, given its affinity mask and its cgroup's quota. At least 1."""
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    quota = cgroups.cpu_limit()
+    return count if quota is None else max(1, min(count, math.floor(quota)))
+
+
+def memory_bytes() -> int:
+    """The memory available to this process: physical memory, or its cgroup's limit if that is lower."""
+    physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return min(physical, cgroups.memory_limit() or physical)
+
+
+def limit_malloc_arenas(count: int) -> None:
+    """Limit the number of heaps that glibc's allocator creates for threads. Does nothing with other C libraries."""
+    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    if mallopt is not None:
+        mallopt(_M_ARENA_MAX, count)
