@@ -75,10 +75,15 @@ class SegmentCollector:
         found = sorted(((self._weigh(info)[0], info) for info in infos), key=lambda one: one[0])
         return [info for remaining, info in found if self._is_worth_it(info, remaining)]
 
-    def waste_bytes(self, infos: Sequence[SegmentInfo]) -> int:
-        """Bytes of records that collecting these segments would free once they are sealed and behind two checkpoints."""
-        found = [(info, *self._weigh(info)) for info in infos]
-        return sum(dead for info, remaining, dead in found if self._is_worth_it(info, remaining))
+    def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
+        """Bytes of records that collecting these segments would free once they are sealed and covered by two checkpoints.
+
+        With ``export_bytes``, other commands count too, as far as they exceed the size of the KV export that replaces them.
+        """
+        weighed = [(info, *self._weigh(info)) for info in infos]
+        found = [(info.size_bytes - remaining, dead) for info, remaining, dead in weighed if self._is_worth_it(info, remaining)]
+        records = sum(dead for _, dead in found)
+        return records if export_bytes is None else max(records, sum(freed for freed, _ in found) - export_bytes)
 
     def collect(self, info: SegmentInfo) -> int:
         """Delete or rewrite a segment. Returns the bytes freed."""

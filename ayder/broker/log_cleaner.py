@@ -9,7 +9,7 @@ both are beyond it. Each of them takes a new entry: a leader appends one without
 a while, because its followers need them too.
 
 On a full disk the order is the one that needs the least room: what lies behind the checkpoints goes first, the emptiest segment
-before all others, then the rest. The reserve of the log store pays for footers and checkpoints, and clients get nothing of it.
+before all others, then the rest. The log store's reserve pays for this work, and client writes are refused meanwhile.
 
 Invariants: a segment is sealed before the checkpoint at its end is written, so that a restart finds either its footer or the
 entries to rebuild it from; one collection runs at a time.
@@ -35,7 +35,7 @@ from ayder.model.commands import TrimPartitions
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
-from ayder.storage.capabilities import erases_records, frees_space
+from ayder.storage.capabilities import erases_records, frees_space, reserve_of
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull
 
 __all__ = ["LogCleaner", "LogDependent"]
@@ -250,6 +250,8 @@ class LogCleaner:
                 continue  # a reclamation would keep that room to itself: first comes what was refused
             started, idle = trio.current_time(), last_index == self._store.last_index
             last_index = self._store.last_index
+            if (not idle or self._is_full()) and frees_space(self._store):
+                await trio.to_thread.run_sync(self._store.has_room)  # the reserve grows with the open segment
             if started >= rested_at and self._has_moved():
                 owed_entries = _ENTRIES_FOR_FOLLOWERS
             elif started < rested_at or not (self._is_full() or (self._covered_index < self._wanted_index and not idle)):
@@ -290,7 +292,8 @@ class LogCleaner:
             return freed
         if self._covered_index >= self._wanted_index:
             beyond = [info for info in self._store.segments() if info.end_index > self._covered_index]
-            waste = await trio.to_thread.run_sync(self._collector().waste_bytes, beyond)
+            export_bytes = self._broker.state.kv.live_bytes if self._is_full() else None
+            waste = await trio.to_thread.run_sync(self._collector().waste_bytes, beyond, export_bytes)
             if waste < enough_bytes:
                 return freed
             self._wanted_index = self._broker.applied_index
@@ -340,13 +343,29 @@ class LogCleaner:
             collector = self._collector()
             freed = 0
             async with self._reserve_lent():
-                for info in await self._released(await trio.to_thread.run_sync(collector.worth_collecting, self._covered())):
+                wanted = await trio.to_thread.run_sync(collector.worth_collecting, self._covered())
+                released = await self._released(wanted)
+                for info in released:
                     freed += await trio.to_thread.run_sync(collector.collect, info)
+                await self._export_keys_for([info for info in wanted if info not in released])
                 groups = await self._groups(collector.max_bytes)
                 collector = self._collector()  # these segments may hold partitions that did not exist before
                 for group in groups:
                     freed += await trio.to_thread.run_sync(collector.join, group)
             return freed
+
+    async def _export_keys_for(self, held: Sequence[SegmentInfo]) -> None:
+        """On a full disk, begin to free segments that only the KV store needs: export it, and ask for checkpoints after that.
+
+        Otherwise they would wait for checkpoints that only new writes bring about, and those are refused.
+        """
+        if self._keys is None or not held or not self._is_full() or self._covered_index < self._wanted_index:
+            return
+        if await trio.to_thread.run_sync(self._collector().waste_bytes, held, self._broker.state.kv.live_bytes):
+            try:
+                self._wanted_index = max(self._wanted_index, await self._keys.export_changes(self.collectable_index))
+            except StorageFull as full:
+                logger.warning("cannot export the KV store, so log segments are retained", extra={"reason": str(full)})
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Write segments anew that hold records which ``mask`` means, from before entry ``until``.
@@ -511,7 +530,8 @@ class LogCleaner:
     # -- full disk ------------------------------------------------------------------------------------------------
     def _is_full(self) -> bool:
         """Whether the disk was full not long ago."""
-        if self._broker.driver.refuse_until_ns:
+        reserve = reserve_of(self._store)
+        if self._broker.driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
             self._full_at = trio.current_time()
         return trio.current_time() < self._full_at + _FULL_S
 
@@ -540,6 +560,7 @@ class LogCleaner:
             yield
         finally:
             store.take_reserve()
+        await trio.to_thread.run_sync(store.has_room)  # releases what the reserve has kept beyond its normal size
 
     # -- snapshots ------------------------------------------------------------------------------------------------
     @contextmanager

@@ -84,6 +84,11 @@ class KvExports:
                 files.unlink(f"{directory}/{name}")
         files.fsync_dir(directory)  # the log is released on account of these names
 
+    @property
+    def files(self) -> Files:
+        """The files that exports are written through, which may draw on reserved disk space."""
+        return self._files
+
     def indexes(self) -> list[LogIndex]:
         """Log indexes of all exports, newest first."""
         found = (_index_of(name) for name in self._files.listdir(self._directory))
@@ -139,6 +144,9 @@ class KvExports:
         index = view.facts.applied_index
         if not anew and index in self.indexes() and index not in self._damaged:
             return index
+        # An export that fails halfway would hand the space that it drew from the reserve to other programs.
+        if view.facts.live_bytes > self._files.free_bytes(self._directory):
+            raise StorageFull(f"an export to {self._directory} needs at least {view.facts.live_bytes} bytes of free space")
         path = self.path(index)
         aside = path + ".tmp"
         try:

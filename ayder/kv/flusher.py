@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, closing
+from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from typing import Final
 
@@ -47,6 +47,8 @@ _FINAL_FLUSH_S: Final = 5.0
 _TRUST_S: Final = 5.0
 """A process that lives this long was not killed by a damaged page of the backend."""
 _FULL_RETRY_S: Final = 1.0
+_MIN_ALLOCATION_BYTES: Final = 256 << 10
+_ALLOCATIONS: Final = 6
 _MAX_HOLD_S: Final = 5.0
 _UNKNOWN_HASH: Final = b""
 """Equals the hash of no state."""
@@ -214,10 +216,24 @@ class KvFlusher:
 
     async def flush_durably(self) -> LogIndex:
         """``flush``, then sync: the backend survives a power cut and needs the log up to the returned index no more."""
-        index = await self.flush()
+        index = await self._flush_using_reserve()
         await self._in_writer(self._store.backend.sync)
         self._durable_index = max(self._durable_index, index)
         return index
+
+    async def _flush_using_reserve(self) -> LogIndex:
+        """``flush``, drawing on the log's reserve if the disk is full: the log cannot be freed until the changes are written."""
+        length = 2 * self._store.dirty_bytes + _MIN_ALLOCATION_BYTES
+        for _ in range(_ALLOCATIONS):
+            with suppress(StorageFull):
+                return await self.flush()
+            async with self._flushing:
+                backend = self._store.backend
+                if self._exports is None or not isinstance(backend, LmdbKv) or self._store.damage:
+                    break
+                await self._in_writer(partial(backend.allocate, self._exports.files, length))
+            length *= 2  # a small change may copy a whole page, so the need is known only by trying
+        return await self.flush()
 
     # -- the log that the keys still need -------------------------------------------------------------------------
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:

@@ -30,7 +30,7 @@ from ayder.kv.lmdb_pages import PageReader, Steps
 from ayder.kv.lmdb_room import DataFile, allocate_lock, fill_reserve, use_reserve
 from ayder.kv.lmdb_trust import CONDEMNED, CrashTrace, condemn, count_start, demand_whole, forget_starts, uncount_start
 from ayder.runtime import platform
-from ayder.storage.files import REAL_FILES, Poison
+from ayder.storage.files import REAL_FILES, Files, Poison
 from ayder.storage.interface import StorageFull
 
 __all__ = ["CONDEMNED", "LmdbKv"]
@@ -308,6 +308,11 @@ class LmdbKv:
         self._shortage = "" if refusal is None else str(no_room(self._directory, refusal.errno))
         self._room_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
         self._has_reserve = self._has_reserve or fill_reserve(self._directory)
+
+    def allocate(self, files: Files, length: int) -> None:
+        """If fewer than ``length`` bytes are free, try to allocate them through ``files``, which may draw on a reserve."""
+        if REAL_FILES.free_bytes(self._directory) < length:
+            self._file.allocate(files, self._pages.newest_meta().end, length)
 
     def _write_items(self, txn: lmdb.Transaction, batch: KvBatch) -> None:
         with txn.cursor(self._items) as cursor:

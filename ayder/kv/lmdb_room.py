@@ -11,16 +11,20 @@ A node begins each life with an entry in its log, and deletions may have used up
 
 Some space behind the data is allocated ahead. Puts are refused once it cannot be had any more, so it is there for deletions. It
 also makes the file as long as LMDB believes it is: reading a mapped page behind its end would end the process (SIGBUS).
+
+LMDB never writes pages that are allocated and freed within one transaction, which leaves holes. Later transactions reuse those
+pages, so the holes are filled while there is space; otherwise a deletion could fail in a file that is half empty.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+from collections.abc import Callable
 from typing import Final
 
 from ayder.runtime import platform
-from ayder.storage.files import NO_SPACE
+from ayder.storage.files import NO_SPACE, Files
 
 __all__ = ["DataFile", "allocate_lock", "fill_reserve", "lacks_room", "use_reserve"]
 
@@ -42,7 +46,9 @@ class DataFile:
     def __init__(self, path: str) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._allocated = 0
-        """Up to here the file has disk space."""
+        """The end of the space that is allocated ahead."""
+        self._first_hole = 0
+        """The file has no holes before this position."""
 
     def close(self) -> None:
         """Close it."""
@@ -55,14 +61,31 @@ class DataFile:
 
     def reserve(self, end: int) -> OSError | None:
         """Allocate space after ``end``, where the data end. Returns the error that says there is none. Raises other errors."""
-        if end + _AHEAD_BYTES // 2 <= self._allocated:
-            return None
         if self.length < end:
             os.ftruncate(self.fd, end)  # takes no space
-        error = self._extend(end, _AHEAD_BYTES)
-        if error is None:
+        error = None
+        if end + _AHEAD_BYTES // 2 > self._allocated and (error := self._extend(end, _AHEAD_BYTES)) is None:
             self._allocated = end + _AHEAD_BYTES
+        if self._first_hole < end and self._extend(self._first_hole, end - self._first_hole) is None:
+            self._first_hole = end
         return error
+
+    def allocate(self, files: Files, end: int, length: int) -> None:
+        """Allocate about ``length`` bytes through ``files``, if there is space: holes first, then after ``end``.
+
+        LMDB reuses the lowest free pages first. Raises errors other than lack of space.
+        """
+        enough = self._disk_bytes() + length
+        while self._first_hole < end and self._disk_bytes() < enough:
+            step = min(_AHEAD_BYTES, end - self._first_hole)
+            if self._extend(self._first_hole, step, files.fallocate) is not None:
+                return
+            self._first_hole += step
+        if self._first_hole >= end:
+            self._extend(end, length, files.fallocate)
+
+    def _disk_bytes(self) -> int:
+        return os.fstat(self.fd).st_blocks * 512
 
     def refusal(self, wanted_bytes: int) -> OSError | None:
         """Whether the file cannot grow by so much: the error says why. Raises ``OSError`` when the disk fails otherwise."""
@@ -77,10 +100,10 @@ class DataFile:
         if self.length > length:
             os.ftruncate(self.fd, length)
 
-    def _extend(self, position: int, length: int) -> OSError | None:
+    def _extend(self, position: int, length: int, fallocate: Callable[[int, int, int], None] | None = None) -> OSError | None:
         before = self.length
         try:
-            platform.fallocate(self.fd, position, length)
+            (fallocate or platform.fallocate)(self.fd, position, length)
         except OSError as error:
             self.cut(before)  # some of it may have been allocated
             if error.errno in NO_SPACE:

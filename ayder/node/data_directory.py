@@ -27,8 +27,9 @@ from ayder.model.errors import CorruptLog
 from ayder.node import members
 from ayder.raft.membership import Membership
 from ayder.storage.backends import log_store_backend
-from ayder.storage.capabilities import missing_names, serves_member
+from ayder.storage.capabilities import missing_names, reserve_of, serves_member
 from ayder.storage.directory_lock import DirectoryLock
+from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, MemberLogStore
 from ayder.storage.member_file import MemberFile, load_member, remove_member
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, MemoryCheckpointStore
@@ -151,6 +152,9 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
     files.callback(log.close)
     if log.damaged and not is_member:
         raise CorruptLog(f"{directory} belongs to a cluster that has not repaired it yet: start it with its cluster.nodes")
+    reserve = reserve_of(log)
+    if reserve is not None:
+        checkpoints = FileCheckpointStore(directory / "checkpoints", reserve.for_metadata)
     return log, checkpoints, kept
 
 
@@ -216,7 +220,8 @@ def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
 def _open_keys(config: Config, log: LogStore, files: ExitStack) -> tuple[KvStateMachine, KvExports | None]:
     if not log.survives_restart:
         return open_memory_kv(config.kv), None
-    exports = KvExports(f"{config.storage.data_dir}/checkpoints")
+    reserve = reserve_of(log)
+    exports = KvExports(f"{config.storage.data_dir}/checkpoints", REAL_FILES if reserve is None else reserve.for_copies)
     keys = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
 
     def close() -> None:

@@ -23,7 +23,7 @@ from typing import TypeVar
 
 import attrs
 
-from ayder.model.entries import HardState, LogEntry, LogIndex, NodeId, Placement, Term
+from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
 from ayder.model.erasing import Mask
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.storage import damage
@@ -32,6 +32,7 @@ from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo, Stora
 from ayder.storage.meta import DroppedSegments, MetaFile, MetaState, Watermark
 from ayder.storage.opening import Opened, open_directory
 from ayder.storage.recovery import Listing, Recovered, recover_log
+from ayder.storage.reserve import Reserve
 from ayder.storage.segment_changes import SegmentChanges
 from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, encode_hard_state, encode_header
@@ -45,6 +46,10 @@ __all__ = ["AofLogStore", "AofOptions"]
 
 _Result = TypeVar("_Result")
 _MAX_BUFFERS = 512  # writev takes 1024
+_SWITCH_BYTES = 256 << 10
+"""Released from the reserve for the small files that replace the log with a snapshot."""
+_CLEANER_ENTRY_BYTES = 256
+"""Upper bound for the empty commands that the log cleaner appends in order to end a segment."""
 _NS_PER_MS = 1_000_000
 _MIN_SEGMENT_BYTES, _SEGMENTS_THAT_FIT = 512 << 10, 8
 
@@ -71,6 +76,7 @@ class AofLogStore:
         poison: Poison,
         opened: Opened,
         *,
+        reserve: Reserve,
         is_member: bool,
     ) -> None:
         """Use ``open``."""
@@ -78,7 +84,9 @@ class AofLogStore:
         self.report = log.report
         """What the recovery found and did."""
         self._reader = reader
-        self._files = reader.files
+        self._files = reserve.without
+        """For client writes. Those of ``reader`` may draw on the reserve."""
+        self._reserve = reserve
         self._directory = reader.directory
         self._options = options
         self._monotonic_ns = monotonic_ns
@@ -102,7 +110,7 @@ class AofLogStore:
         """See ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
         self._segment_changes = SegmentChanges(
-            reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve_bytes=options.reserve_bytes
+            reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve=reserve
         )
         self._take_over(log)
 
@@ -122,13 +130,16 @@ class AofLogStore:
         """
         directory, poison, is_member = str(path), Poison(), incarnation > 0
         files.mkdir(directory)
-        reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
+        options = options or AofOptions()
+        reserve = Reserve(files, directory, options.reserve_bytes)
+        reserve.load()
+        reader = SegmentReader(reserve.for_metadata, directory, FileHandles(files, directory), PageCache())
         identity = MetaState(node_id, cluster_id, max(1, incarnation), damaged=is_member)
         with ExitStack() as on_failure:
             on_failure.callback(reader.handles.close)
             opened = open_directory(reader, poison, identity, start_over=start_over)
             on_failure.callback(opened.meta.close)
-            store = cls(reader, options or AofOptions(), monotonic_ns, poison, opened, is_member=is_member)
+            store = cls(reader, options, monotonic_ns, poison, opened, reserve=reserve, is_member=is_member)
             on_failure.callback(store._writer.close)
             store._start()
             on_failure.pop_all()
@@ -164,13 +175,13 @@ class AofLogStore:
             self._is_watermark_owed = True
             with suppress(StorageFull):
                 self._save_watermark(sync=True)
-        self._segment_changes.make_reserve()
+        self.has_room()
 
     def _take_over(self, log: Recovered) -> None:
         """Continue the log that the directory has: open its newest segment for writing, or begin the first one."""
         self._terms, self._hard_state, self._last_index = log.terms, log.hard_state, log.last_index
         if not log.unsealed:
-            self._begin_segment(1, 0, 0)
+            self._begin_segment(1, 0, 0, self._files)
             return
         self._open_segment = log.unsealed[-1]
         self._max_segment_bytes = self._find_max_bytes()
@@ -190,6 +201,8 @@ class AofLogStore:
         """
         self._poison.check()
         try:
+            if self._may_use_reserve:
+                self._reserve.release(_SWITCH_BYTES)
             prepare(self._hard_state)
         except (OSError, CorruptLog) as error:
             self._poison.raise_for("writing down that a snapshot takes the place of the log", error)
@@ -200,8 +213,8 @@ class AofLogStore:
                 self._reader.handles.close()
                 switch()
                 names = self._files.listdir(self._directory)
-                self._dropped = DroppedSegments.load(self._files, self._directory, names)
-                self._meta = MetaFile.open(self._files, self._directory, self._poison)
+                self._dropped = DroppedSegments.load(self._reader.files, self._directory, names)
+                self._meta = MetaFile.open(self._reader.files, self._directory, self._poison)
                 log = recover_log(self._reader, Listing.of(names, self._dropped), self._dropped, self._meta.state)
                 self._segment_changes.begin_again(self._dropped, log.terms)
                 self._views.swap(lambda _: View(tuple(log.sealed), tuple(log.unsealed)))
@@ -314,11 +327,11 @@ class AofLogStore:
         self._poison.check()
         if entries:
             self._check_follows(entries)
-        self._demand_room()
+        files = self._files_for(entries)
         if self._end_segment_wanted and len(self._open_segment.positions):
             self._roll_if_possible()
         elif self._open_segment.tail >= self._max_segment_bytes or self._open_segment.blocks >= self._options.segment_blocks:
-            self._roll()
+            self._roll(files)
         if self._is_watermark_owed:
             self._save_watermark(sync=True)
         segment = self._open_segment
@@ -337,7 +350,7 @@ class AofLogStore:
             starts.append(position)
             position += FRAME_HEADER_BYTES + len(payload)
         if buffers:
-            self._writer.step = self._preallocation
+            self._writer.use(files, self._preallocation(files))
             self._writer.write(buffers if len(buffers) <= _MAX_BUFFERS else (b"".join(buffers),), position - segment.tail)
             self._index(segment, entries, starts, hard_state)
             segment.tail = position
@@ -349,7 +362,8 @@ class AofLogStore:
         """See ``FillingLogStore``."""
         with suppress(StoragePoisoned):  # the next call raises it again
             self._poison.check()
-            self._writer.fill_ahead()
+            if not self._reserve.is_short:
+                self._writer.fill_ahead()
 
     def _check_follows(self, entries: Sequence[LogEntry]) -> None:
         first = entries[0].index
@@ -377,38 +391,38 @@ class AofLogStore:
             self._terms.add(entry.index, entry.term)
         self._last_index = entries[-1].index
 
-    def _roll(self) -> None:
+    def _roll(self, files: Files) -> None:
         """Continue in a new segment. Everything in the old one is synced."""
         old = self._open_segment
         writer = self._writer
         self._end_segment_wanted = False
-        self._begin_segment(old.segment_id + 1, old.tail_chain, old.last_time_ms)
+        self._begin_segment(old.segment_id + 1, old.tail_chain, old.last_time_ms, files)
         writer.close()
         self._is_watermark_owed = True
         self._save_watermark(sync=True)
 
     def _roll_if_possible(self) -> None:
         with suppress(StorageFull):  # the open segment stays
-            self._roll()
+            self._roll(self._reserve.for_metadata)
 
     def _find_max_bytes(self) -> int:
         """Where the open segment is full: early on a small disk, because compacting it takes as much room as it retains."""
         room = max(_MIN_SEGMENT_BYTES, self._files.free_bytes(self._directory) // _SEGMENTS_THAT_FIT)
         return min(self._options.segment_bytes, room)
 
-    @property
-    def _preallocation(self) -> int:
-        """The unit of preallocation; a byte on a full disk, where more would take what the work that makes room needs."""
-        return min(1 if self._segment_changes.reserve_is_lent else self._max_segment_bytes, self._options.preallocate_bytes)
+    def _preallocation(self, files: Files) -> int:
+        """The unit of preallocation: one byte if it would be paid from the reserve, or take space that the reserve lacks."""
+        is_scarce = self._reserve.is_short or self._reserve.reclaiming or files is not self._files
+        return min(1 if is_scarce else self._max_segment_bytes, self._options.preallocate_bytes)
 
-    def _begin_segment(self, segment_id: int, chain_in: int, log_time_ms: int) -> None:
+    def _begin_segment(self, segment_id: int, chain_in: int, log_time_ms: int, files: Files) -> None:
         header = SegmentHeader(segment_id, self._last_index + 1, chain_in, self.cluster_id, log_time_ms)
         self._max_segment_bytes = self._find_max_bytes()
         segment = UnsealedSegment(header)
         state, chain = encode_hard_state(header.seed, self._last_index, self._hard_state)
         prologue = header.encode() + state
         self._writer = SegmentWriter.create(
-            self._files, self._poison, self._directory, segment.name, prologue, self._preallocation
+            files, self._poison, self._directory, segment.name, prologue, self._preallocation(files)
         )
         segment.tail = len(prologue)
         segment.tail_chain = chain
@@ -447,14 +461,23 @@ class AofLogStore:
 
     def release_reserve(self) -> bool:
         """See ``LogStore.release_reserve``."""
-        self._may_use_reserve = self._segment_changes.give_reserve() or self._segment_changes.reserve_is_lent
+        self._may_use_reserve = self._reserve.held_bytes > 0 or not self._reserve.allows_clients
         return self._may_use_reserve
 
-    def _demand_room(self) -> None:
-        """Raise ``StorageFull`` while what is left of the disk is for work that makes room, and this append is no part of it."""
-        allowed, self._may_use_reserve = self._may_use_reserve, False
-        if self._segment_changes.reserve_is_lent and not allowed and not self._segment_changes.make_reserve():
-            raise StorageFull(f"{self._directory}: what is left of the disk is reserved for deletions")
+    def _files_for(self, entries: Sequence[LogEntry]) -> Files:
+        """The files for the next append. Raises ``StorageFull`` if it may not use the reserve, and that lacks space."""
+        reserve = self._reserve
+        if self._may_use_reserve:
+            self._may_use_reserve = False
+            block_bytes = sum(len(entry.payload) for entry in entries if entry.kind is EntryKind.BLOCK)
+            is_essential = block_bytes <= (_CLEANER_ENTRY_BYTES if reserve.reclaiming else 0)
+            return reserve.for_metadata if is_essential else reserve.for_commands
+        if reserve.is_short or reserve.reclaiming:
+            if not reserve.reclaiming:
+                reserve.refill()
+            if not reserve.allows_clients:
+                raise StorageFull(f"{self._directory}: the remaining disk space is reserved for deletions")
+        return self._files
 
     def idle(self) -> None:
         """See ``LogStore.idle``."""
@@ -586,15 +609,23 @@ class AofLogStore:
 
     def has_room(self) -> bool:
         """See ``CompactingLogStore.has_room``."""
-        return not self._segment_changes.reserve_is_lent or self._segment_changes.make_reserve()
+        self._reserve.resize(max(info.size_bytes for info in self.segments()))
+        return self._reserve.allows_clients
 
     def lend_reserve(self) -> None:
         """See ``CompactingLogStore.lend_reserve``."""
-        self._segment_changes.lend_reserve()
+        self._reserve.reclaiming = True
+        self.has_room()
 
     def take_reserve(self) -> None:
         """See ``CompactingLogStore.take_reserve``."""
-        self._segment_changes.is_reserve_in_use = False
+        self._reserve.reclaiming = False
+        self._reserve.is_short = True  # so that the next append restores its normal size
+
+    @property
+    def reserve(self) -> Reserve:
+        """The reserved disk space, which checkpoints and the KV store may draw on too."""
+        return self._reserve
 
     def join_segments(self, segment_ids: Sequence[int], log_starts: Mapping[int, int]) -> int:
         """See ``CompactingLogStore.join_segments``."""

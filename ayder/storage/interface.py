@@ -175,7 +175,7 @@ class LogStore(Protocol):
         ...
 
     def release_reserve(self) -> bool:
-        """Free the room that is reserved for writes that must succeed on a full disk, for the next ``append``.
+        """Let the next ``append`` use the disk space that is reserved for writes that must succeed on a full disk.
 
         False when there is none.
         """
@@ -360,7 +360,7 @@ class CompactingLogStore(LogStore, Protocol):
         ...
 
     def has_room(self) -> bool:
-        """Whether the room that is reserved for deletions is there, or could be reserved again."""
+        """Bring the reserve for deletions up to date, and return whether it is large enough for clients to write."""
         ...
 
     def lend_reserve(self) -> None:

@@ -21,15 +21,15 @@ from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage.files import TEMPORARY_SUFFIX, remove_if_there
 from ayder.storage.meta import DROPPED_FILE, LOST_SUFFIX, META_FILE, ROT_FILE, USELESS_FILE, DroppedSegments, MetaState
+from ayder.storage.reserve import RESERVE_FILE
 from ayder.storage.segments.footer import TRAILER_BYTES, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, decode_hard_state, scan_frames
 from ayder.storage.segments.rewrite_unsynced import write_again, write_tail_again
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
 
-__all__ = ["RESERVE_FILE", "Listing", "Recovered", "RecoveryReport", "TermStarts", "recover_log"]
+__all__ = ["Listing", "Recovered", "RecoveryReport", "TermStarts", "recover_log"]
 
-RESERVE_FILE = "reserve"
 """A file without content whose disk space is freed when the disk is full (``segment_changes.py``)."""
 
 _READ_BYTES = 1 << 20

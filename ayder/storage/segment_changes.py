@@ -1,4 +1,4 @@
-"""Changes of whole segments while the log is open: sealing, removal, compaction, joining, and the disk space reserved for them.
+"""Changes of whole segments while the log is open: sealing, removal, compaction and joining.
 
 Owns: the order of these changes, one at a time, and undoing them on a full disk. Must not know: appending, the content of
 segments (``segments/sealing.py``, ``segments/compaction.py``).
@@ -23,10 +23,11 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Mask
-from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Poison, remove_if_there
+from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_there
 from ayder.storage.interface import StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
-from ayder.storage.recovery import RESERVE_FILE, TermStarts
+from ayder.storage.recovery import TermStarts
+from ayder.storage.reserve import Reserve
 from ayder.storage.segments import compaction, sealing
 from ayder.storage.segments.footer import Trailer
 from ayder.storage.segments.lookup import View, Views
@@ -50,7 +51,7 @@ class SegmentChanges:
         *,
         dropped: DroppedSegments,
         terms: TermStarts,
-        reserve_bytes: int,
+        reserve: Reserve,
     ) -> None:
         self._reader = reader
         self._files = reader.files
@@ -59,14 +60,7 @@ class SegmentChanges:
         self._poison = poison
         self._dropped = dropped
         self._terms = terms
-        self._reserve_bytes = reserve_bytes
-        self._reserved = 0
-        self.reserve_is_lent = False
-        """Whether the reserve was freed and there is no room to take it again: what is left is for the work that makes room."""
-        self.is_reserve_in_use = False
-        """See ``CompactingLogStore.lend_reserve``."""
-        self._reserve_lock = Lock()
-        """The writer thread frees the reserve while a worker changes segments."""
+        self._reserve = reserve
         self._lock = Lock()
 
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> str:
@@ -93,6 +87,8 @@ class SegmentChanges:
             sealed = SealedSegment(self._reader, segment.name, trailer, size)
             self._views.swap(lambda view: View((*view.sealed, sealed), view.unsealed[1:]))
             self._reader.handles.forget(segment.name, segment.generation)
+            if self._reserve.reclaiming:
+                self._reserve.refill()  # sealing has freed the preallocated end of the file
             return damage
 
     def _cut(self, path: str, tail: int) -> None:
@@ -109,7 +105,6 @@ class SegmentChanges:
             self._poison.check()
             segment = self._views.current.sealed_segment(segment_id)
             self._drop(segment)
-            self.make_reserve()
             return segment.size_bytes
 
     def _drop(self, segment: SealedSegment) -> None:
@@ -117,6 +112,7 @@ class SegmentChanges:
         self._change(f"removing {path}", partial(self._remove, segment, path))
         self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(one for one in view.sealed if one is not segment)))
         self._reader.handles.forget(segment.name, segment.generation)
+        self._reserve.refill()  # the space is free only now that the file is closed
 
     def _remove(self, segment: SealedSegment, path: str) -> None:
         self._reader.handles.pin(segment.name, segment.generation)
@@ -139,26 +135,31 @@ class SegmentChanges:
                 raise ValueError(f"segments {list(segment_ids)} do not follow each other, or are to be removed")
             sources = [one for one in group if one is first or one.segment_id not in view.copied]
             path = f"{self._directory}/{first.name}"
+            files = self._reserve.without if others else self._reserve.for_copies  # joining is not urgent
+            # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
+            needed = sum(compaction.compacted_bytes(one, log_starts) for one in sources)
+            if needed > files.free_bytes(self._directory):
+                raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
             trailer, size = self._change(
                 f"rewriting {path}",
-                partial(self._compact, sources, path, log_starts, mask),
+                partial(self._compact, files, sources, path, log_starts, mask),
                 undo=partial(remove_if_there, self._files, path + TEMPORARY_SUFFIX),
             )
             new = SealedSegment(self._reader, first.name, trailer, size)
             self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(new if one is first else one for one in view.sealed)))
             self._reader.handles.forget(first.name, first.generation)
+            self._reserve.refill()
             for segment in others:
                 self._drop(segment)
-            self.make_reserve()
             return sum(segment.size_bytes for segment in group) - size
 
     def _compact(
-        self, segments: Sequence[SealedSegment], path: str, log_starts: Mapping[int, int], mask: Mask
+        self, files: Files, segments: Sequence[SealedSegment], path: str, log_starts: Mapping[int, int], mask: Mask
     ) -> tuple[Trailer, int]:
         aside = path + TEMPORARY_SUFFIX
         self._reader.handles.pin(segments[0].name, segments[0].generation)
         remove_if_there(self._files, aside)  # of an attempt that met a damaged run
-        result = compaction.rewrite_into(self._files, aside, segments, log_starts, mask)
+        result = compaction.rewrite_into(files, aside, segments, log_starts, mask)
         self._files.rename(aside, path)
         self._files.fsync_dir(self._directory)
         return result
@@ -197,87 +198,14 @@ class SegmentChanges:
             return found
 
     def _change(self, what: str, change: Callable[[], _Result], undo: Callable[[], None] = lambda: None) -> _Result:
-        """Call ``change``; on a full disk call ``undo``, free the reserve and try once more.
-
-        Raises ``StorageFull`` (nothing was changed), ``StoragePoisoned``.
-        """
+        """Call ``change``, and ``undo`` if the disk is full. Raises ``StorageFull`` (nothing changed), ``StoragePoisoned``."""
         try:
             try:
                 return change()
             except OSError as error:
-                self._undo(what, error, undo)
-                if not self.give_reserve():
-                    raise StorageFull(f"{what}: {error}") from error
-            try:
-                return change()
-            except OSError as error:
-                self._undo(what, error, undo)
+                if error.errno not in NO_SPACE:
+                    raise
+                undo()
                 raise StorageFull(f"{what}: {error}") from error
         except OSError as error:
             self._poison.raise_for(what, error)
-
-    def _undo(self, what: str, error: OSError, undo: Callable[[], None]) -> None:
-        if error.errno not in NO_SPACE:
-            self._poison.raise_for(what, error)
-        undo()
-
-    # -- the reserve ------------------------------------------------------------------------------------------------
-    def give_reserve(self) -> bool:
-        """Free the reserved disk space. ``False``: there was none."""
-        with self._reserve_lock:
-            if not self._reserved:
-                return False
-            self._reserved, self.reserve_is_lent = 0, True
-            try:
-                self._files.unlink(f"{self._directory}/{RESERVE_FILE}")
-                self._files.fsync_dir(self._directory)
-            except FileNotFoundError:  # somebody needed the room
-                return False
-            return True
-
-    def lend_reserve(self) -> None:
-        """See ``CompactingLogStore.lend_reserve``."""
-        self.is_reserve_in_use = self.reserve_is_lent = True
-        self.give_reserve()
-
-    def make_reserve(self) -> bool:
-        """Reserve disk space again, a quarter of it at least. ``False``: there is no room, or it is in use.
-
-        The file has no content, so it needs no sync.
-        """
-        with self._reserve_lock:
-            if self.is_reserve_in_use:
-                return False
-            if self._reserved < self._reserve_bytes:
-                self._reserve(f"{self._directory}/{RESERVE_FILE}")
-            self.reserve_is_lent = self._reserved == 0 < self._reserve_bytes
-            return not self.reserve_is_lent
-
-    def _reserve(self, path: str) -> None:
-        try:
-            fd = self._open_reserve(path)
-        except OSError:
-            return  # there is no room for a name
-        try:
-            for size in (self._reserve_bytes, self._reserve_bytes // 2, self._reserve_bytes // 4):
-                if size <= self._reserved:
-                    break
-                try:
-                    self._files.fallocate(fd, 0, size)
-                except OSError as error:
-                    self._files.ftruncate(fd, self._reserved)  # some file systems keep what they had found
-                    if error.errno not in NO_SPACE:
-                        self._reserve_bytes = 0  # this one cannot reserve
-                        break
-                else:
-                    self._reserved = size
-        finally:
-            self._files.close(fd)
-            if not self._reserved:
-                self._files.unlink(path)
-
-    def _open_reserve(self, path: str) -> int:
-        try:
-            return self._files.open(path)
-        except FileNotFoundError:
-            return self._files.open(path, create=True)

@@ -188,3 +188,13 @@ def test_a_store_without_a_lock_file_is_not_opened_on_a_full_disk(disk: Disk) ->
     store = lmdb_at(disk.path)
     assert store.facts.applied_index == 1
     store.close()
+
+
+def test_free_pages_have_disk_space(tmp_path: Path) -> None:
+    """History that is trimmed by the transaction that adds it leaves free pages that LMDB has never written."""
+    store = lmdb_at(tmp_path)
+    history = [(revision, bytes(100_000)) for revision in range(1, 21)]
+    store.write(KvBatch({b"key": b"item"}, [], [], history, NO_FACTS._replace(applied_index=1, revision=20)))
+    store.close()
+    status = (tmp_path / "kv" / "data.mdb").stat()
+    assert status.st_blocks * 512 >= status.st_size > 2_000_000

@@ -192,7 +192,7 @@ def sealed_store() -> tuple[RecordingFiles, FaultFiles, AofLogStore, list[Any], 
     return disk, files, store, entries, replay(store, entries)
 
 
-@pytest.mark.parametrize("error", NO_ROOM)
+@pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("nth", [1, 2])
 def test_sealing_on_a_full_disk_uses_the_reserve_and_else_leaves_the_segment_as_it_was(error: Any, nth: int) -> None:
     disk, files, store, entries, applied = sealed_store()
@@ -243,7 +243,7 @@ def test_rewriting_and_dropping_on_a_full_disk(nth: int) -> None:
     check_entries(store, entries)
     assert not [name for name in disk.names if name.endswith(".tmp")]
     files.heal()
-    files.fail("pwrite", 1, errno.ENOSPC)
+    files.fail_always("pwrite", errno.ENOSPC)
     with pytest.raises(StorageFull):
         store.drop_segment(1)
     check_runs(store, applied)

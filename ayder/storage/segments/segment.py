@@ -255,6 +255,10 @@ class SegmentWriter:
         except OSError as error:
             poison.raise_for(f"removing {path}", error)
 
+    def use(self, files: Files, step: int) -> None:
+        """Set the files, which decide whether the next writes may draw on the reserve, and their unit of preallocation."""
+        self._files, self.step = files, step
+
     def write(self, buffers: Sequence[bytes], length: int) -> None:
         """Append the buffers and sync them. Raises ``StorageFull`` (nothing was appended) or ``StoragePoisoned``."""
         if self.tail + length > self.allocated:

@@ -1,0 +1,240 @@
+"""Disk space set aside so that data can still be deleted when the disk is full.
+
+Deleting needs space before it frees any: a log entry, new segments, footers, checkpoints and compacted copies. The file
+``reserve`` holds that space. A disk is often full because another program keeps writing to it, and that program takes whatever
+is freed. So the reserve is never released ahead of time: a write that fails for lack of space shrinks it by a small step and is
+retried at once (``ReserveFiles``), and space that is freed afterwards refills it before clients may use it.
+
+The reserve has at least the configured size. On a disk with little free space it grows to fit a copy of the largest segment,
+because a segment with retained records is freed only by copying them. The file has no content, so it is never synced for
+durability.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from threading import RLock
+from typing import Any, Final, TypeVar
+
+from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_there
+
+__all__ = ["RESERVE_FILE", "Reserve", "ReserveFiles"]
+
+RESERVE_FILE: Final = "reserve"
+
+_Result = TypeVar("_Result")
+_DISK_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+"""Unlike ``NO_SPACE``, without the file size limit, which freeing space does not lift."""
+_BLOCK_BYTES: Final = 4096
+_MIN_STEP_BYTES: Final = 16 << 10
+"""Several blocks, so that one is still free when the write is retried, however fast another program takes them."""
+_MAX_STEP_BYTES: Final = 256 << 10
+_FULL_BYTES: Final = 64 << 10
+_LOW_SPACE_SEGMENTS: Final = 64
+"""The reserve grows beyond its configured size only if fewer than this many of the largest segment fit on the disk."""
+
+
+class Reserve:
+    """The reserve file of one log directory. Thread-safe."""
+
+    def __init__(self, files: Files, directory: str, configured_bytes: int) -> None:
+        self._files = files
+        self._directory = directory
+        self._path = f"{directory}/{RESERVE_FILE}"
+        self._lock = RLock()
+        self._configured_bytes = configured_bytes
+        self._normal_bytes = configured_bytes
+        """The size that is restored after a write has drawn on the reserve."""
+        self._reclaiming_bytes = configured_bytes
+        """The size that is allowed while ``reclaiming``, so that each compaction keeps the space that the next one needs."""
+        self.held_bytes = 0
+        self.reclaiming = False
+        """Whether the log cleaner is freeing space on a full disk. Client writes are refused meanwhile."""
+        self.is_short = False
+        """Whether the reserve is smaller than it should be."""
+        self.disk_is_full = False
+        """Whether, at the last ``resize``, the disk had next to no free space outside the reserve."""
+        self.without = files
+        """For writes that must not draw on the reserve."""
+        self.for_metadata = ReserveFiles(files, self, 0)
+        """For small writes without which nothing can be freed. They may use up the reserve."""
+        self.for_commands = ReserveFiles(files, self, configured_bytes // 8)
+        """For log entries with deletions. They leave enough for the metadata writes that make the deletions take effect."""
+        self.for_copies = ReserveFiles(files, self, configured_bytes // 4)
+        """For compaction and the KV store."""
+
+    def load(self) -> None:
+        """Adopt the reserve that an earlier process left."""
+        with suppress(OSError):
+            fd = self._files.open(self._path, write=False)
+            try:
+                self.held_bytes = self._files.size(fd)
+            finally:
+                self._files.close(fd)
+        self._normal_bytes = max(self._configured_bytes, self.held_bytes)
+
+    @property
+    def allows_clients(self) -> bool:
+        """Whether client writes may use free space: a quarter of the configured size is reserved, and nothing is reclaimed."""
+        return not self.reclaiming and self.held_bytes >= self._configured_bytes // 4
+
+    def resize(self, largest_segment_bytes: int) -> None:
+        """Choose the size for the current segments and free space, then ``refill``."""
+        with self._lock:
+            wanted = configured = self._configured_bytes
+            free = self._files.free_bytes(self._directory)
+            if configured and free < _LOW_SPACE_SEGMENTS * largest_segment_bytes:
+                wanted = max(configured, largest_segment_bytes + configured // 2)
+            self._reclaiming_bytes = max(wanted, self._normal_bytes)
+            if not self.reclaiming:
+                # Growing must not swallow the space that a deletion has just freed for clients.
+                is_affordable = free >= 2 * (wanted - self.held_bytes)
+                self._normal_bytes = wanted if is_affordable else max(configured, min(self._normal_bytes, self.held_bytes))
+            self.refill()
+            self.disk_is_full = self._files.free_bytes(self._directory) < min(_FULL_BYTES, configured // 16)
+
+    def refill(self) -> None:
+        """Bring the reserve to its size, as far as there is space."""
+        with self._lock:
+            size = self._reclaiming_bytes if self.reclaiming else self._normal_bytes
+            if self.held_bytes > size:
+                self.release(self.held_bytes - size)
+            elif self.held_bytes < size:
+                with suppress(OSError):  # no space for the file's name; a failing disk is reported by the next real write
+                    self._grow(size)
+            self.is_short = self.held_bytes < size and self._configured_bytes > 0
+
+    def _grow(self, size: int) -> None:
+        with self._opened(create=True) as fd:
+            step = _MAX_STEP_BYTES  # in steps, because a failed allocation keeps nothing
+            while self.held_bytes < size and step >= _BLOCK_BYTES:
+                length = min(step, size - self.held_bytes)
+                try:
+                    self._files.fallocate(fd, self.held_bytes, length)
+                except OSError as error:
+                    self._files.ftruncate(fd, self.held_bytes)  # some file systems keep a partial allocation
+                    if error.errno not in NO_SPACE:  # this file system cannot preallocate
+                        self._configured_bytes = self._normal_bytes = self._reclaiming_bytes = 0
+                        return
+                    step = length // 4 // _BLOCK_BYTES * _BLOCK_BYTES
+                else:
+                    self.held_bytes += length
+
+    def release(self, length: int) -> None:
+        """Give up to ``length`` bytes back to the file system."""
+        with self._lock, suppress(FileNotFoundError), self._opened() as fd:
+            self._shrink(fd, max(0, self.held_bytes - length))
+
+    def draw(self, write: Callable[[], _Result], length: int, floor: int) -> _Result:
+        """Call ``write``, which needs ``length`` bytes. While it finds the disk full, release a step and call it again.
+
+        Raises the error of ``write`` when only ``floor`` bytes are left, or at once if the reserve is too small for it.
+        """
+        try:
+            return write()
+        except OSError as error:
+            if error.errno not in _DISK_FULL or self.held_bytes - floor < max(1, length):
+                raise
+            full = error
+        step = min(_MAX_STEP_BYTES, _MIN_STEP_BYTES + length // _BLOCK_BYTES * _BLOCK_BYTES)
+        with self._lock, ExitStack() as stack:
+            try:
+                fd = stack.enter_context(self._opened())
+            except FileNotFoundError:
+                raise full from None
+            while self.held_bytes > floor:
+                self._shrink(fd, max(floor, self.held_bytes - step))
+                for is_committed in (False, True):
+                    if is_committed:
+                        self._files.fsync(fd)  # some file systems reuse freed blocks only after a commit
+                    try:
+                        return write()
+                    except OSError as error:
+                        if error.errno not in _DISK_FULL:
+                            raise
+        raise full
+
+    def _shrink(self, fd: int, size: int) -> None:
+        self.held_bytes, self.is_short = size, True
+        self._files.ftruncate(fd, size)
+
+    @contextmanager
+    def _opened(self, *, create: bool = False) -> Iterator[int]:
+        """The reserve file, which is removed afterwards if it is empty. Raises ``FileNotFoundError`` unless ``create``."""
+        try:
+            fd = self._files.open(self._path)
+        except FileNotFoundError:
+            self.held_bytes, self.is_short = 0, True  # an operator may have deleted it to get the space
+            if not create:
+                raise
+            fd = self._files.open(self._path, create=True)
+        try:
+            yield fd
+        finally:
+            self._files.close(fd)
+            if not self.held_bytes:
+                remove_if_there(self._files, self._path)
+
+
+class ReserveFiles:
+    """``Files`` whose writes draw on a reserve when the disk is full, until ``floor`` bytes of it are left."""
+
+    def __init__(self, files: Files, reserve: Reserve, floor: int) -> None:
+        self._files = files
+        self._reserve = reserve
+        self._floor = floor
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._files, name)
+
+    def free_bytes(self, path: str) -> int:
+        """The free space, including the part of the reserve that these files may use."""
+        return self._files.free_bytes(path) + max(0, self._reserve.held_bytes - self._floor)
+
+    def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
+        """See ``Files.open``. A new name may need a block for the directory."""
+        return self._reserve.draw(partial(self._files.open, path, create=create, write=write), 0, self._floor)
+
+    def rename(self, old: str, new: str) -> None:
+        """See ``Files.rename``."""
+        self._reserve.draw(partial(self._files.rename, old, new), 0, self._floor)
+
+    def unlink(self, path: str) -> None:
+        """Remove a name, and refill the reserve before another program takes the space."""
+        self._files.unlink(path)
+        if self._reserve.is_short:
+            self._reserve.refill()
+
+    def pwrite(self, fd: int, data: Buffer, position: int) -> int:
+        """Write all of ``data``, or raise ``OSError``; then a part of it may have been written."""
+        rest = memoryview(data).cast("B")
+        length = len(rest)
+        while rest:
+            write = partial(self._files.pwrite, fd, rest, position + length - len(rest))
+            written = self._reserve.draw(write, len(rest), self._floor)
+            if not written:
+                raise OSError(errno.ENOSPC, "short write")
+            rest = rest[written:]
+        return length
+
+    def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
+        """As ``pwrite``."""
+        return self.pwrite(fd, b"".join(buffers), position)
+
+    def fallocate(self, fd: int, position: int, length: int) -> None:
+        """See ``Files.fallocate``."""
+        try:
+            self._files.fallocate(fd, position, length)
+        except OSError as error:
+            if error.errno not in _DISK_FULL:
+                raise
+            end = position + length
+            inside = min(end, self._files.size(fd)) - position
+            if inside > 0:
+                self._reserve.draw(partial(self._files.fallocate, fd, position, inside), inside, self._floor)
+                position += inside
+            # Zeros are written after the end of the file: a short write keeps its blocks, and a failed allocation does not.
+            self.pwrite(fd, bytes(end - position), position)

@@ -1,0 +1,183 @@
+"""Deletions free space on a full disk while another process takes every free byte as fast as it can (S-9).
+
+Each test waits until the node's files have shrunk while the other process is still running. That process then has all of the
+freed space, so a last deletion after it has stopped must make the node writable again.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.server import Server
+from tests.system.chaos.http_client import Blocking
+from tests.system.chaos.test_full_disk import resize, small_disk  # noqa: F401
+from tests.system.cluster.local import Cluster
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
+
+MIB = 1 << 20
+RECORD = b"x" * 100_000
+BEYOND_FULL = 40
+"""Records that the other members accept while one is full."""
+DEFAULTS = {
+    "storage__segment_bytes": 64 * MIB,
+    "storage__segment_blocks": 32_768,
+    "storage__preallocate_bytes": 8 * MIB,
+    "storage__reserve_bytes": MIB,
+}
+COMPETITOR = """
+import os, sys
+fd = os.open(sys.argv[1], os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+data = bytes(65536)
+while True:
+    try:
+        os.write(fd, data)
+    except OSError:
+        pass
+"""
+
+
+@pytest.fixture
+def disk(small_disk: Path) -> Path:  # noqa: F811
+    resize(small_disk, "48m")
+    return small_disk
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    deadline = time.monotonic() + 30
+    while not condition():
+        assert time.monotonic() < deadline, what
+        time.sleep(0.1)
+
+
+@contextmanager
+def competitor(disk: Path) -> Iterator[None]:
+    with subprocess.Popen([sys.executable, "-c", COMPETITOR, str(disk / "other")]) as process:
+        try:
+            until(lambda: not os.statvfs(disk).f_bavail, "the disk fills up")
+            yield
+        finally:
+            process.kill()
+
+
+def segment_bytes(disk: Path) -> int:
+    with suppress(FileNotFoundError):  # a segment was removed while they were listed
+        return sum(path.stat().st_size for path in disk.glob("data/log/seg-*.log"))
+    return segment_bytes(disk)
+
+
+def produce(client: Blocking, topic: str, value: bytes = RECORD) -> int:
+    return client.request("POST", f"/broker/topics/{topic}/produce?partition=0", value).status
+
+
+def write_three_topics(client: Blocking, disk: Path, *, interleaved: bool = False) -> None:
+    """8 MB each."""
+    for number in range(240):
+        assert produce(client, "abc"[number % 3 if interleaved else number // 80]) == 200
+    until(lambda: (disk / "data/log/reserve").stat().st_size > 2 * MIB, "the reserve grows with the segments")
+
+
+def use_up_preallocated_space(client: Blocking) -> None:
+    for size in (100_000, 2000, 100):
+        while produce(client, "c", RECORD[:size]) == 200:
+            pass
+
+
+def delete(client: Blocking, topic: str, how: str = "topic") -> None:
+    if how == "topic":
+        reply = client.request("DELETE", f"/broker/topics/{topic}")
+    else:
+        reply = client.request("POST", "/broker/retention", json.dumps({"topic": topic, "max_bytes": 1}).encode())
+    assert reply.status == 200, reply
+
+
+def check_third_topic(client: Blocking) -> None:
+    for offset in range(80):
+        (message,) = client.get(f"/broker/topics/c/0/records?offset={offset}&limit=1")["messages"]
+        assert (message["offset"], message["value"]) == (offset, RECORD.decode())
+
+
+@pytest.mark.parametrize("case", ["topic", "retention", "interleaved", "restart", "unflushed keys"])
+def test_deleted_records_free_their_space(disk: Path, tmp_path: Path, case: str) -> None:
+    with Server(tmp_path / "node", **DEFAULTS) as server:
+        server.data = disk / "data"
+        server.start()
+        client = Blocking(server.port)
+        write_three_topics(client, disk, interleaved=case == "interleaved")
+        with competitor(disk):
+            for number in range(20 if case == "unflushed keys" else 0):
+                client.request("PUT", f"/kv/n/{number}", RECORD[:30_000])
+            use_up_preallocated_space(client)
+            time.sleep(3)  # the log cleaner sees the full disk and has nothing to free yet
+            before = segment_bytes(disk)
+            delete(client, "a", "retention" if case == "retention" else "topic")
+            for _ in range(3 if case == "restart" else 0):
+                server.kill()
+                server.start()
+                client = Blocking(server.port)
+                produce(client, "c")
+            until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+            time.sleep(3)
+        delete(client, "b")
+        until(lambda: produce(client, "c") == 200, "writes are accepted again")
+        check_third_topic(client)
+
+
+def test_deleted_keys_free_their_part_of_the_log(disk: Path, tmp_path: Path) -> None:
+    with Server(tmp_path / "node", kv__history_bytes=MIB, **DEFAULTS) as server:
+        server.data = disk / "data"
+        server.start()
+        client = Blocking(server.port)
+        assert produce(client, "c") == 200
+        for number in range(100):
+            assert client.request("PUT", f"/kv/n/{number}", RECORD).status == 200
+        time.sleep(3)
+        with competitor(disk):
+            use_up_preallocated_space(client)
+            time.sleep(3)
+            before = segment_bytes(disk)
+            for number in range(1, 100):
+                assert client.request("DELETE", f"/kv/n/{number}").status == 200
+            until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+        server.kill()
+        server.start()
+        assert [Blocking(server.port).request("GET", f"/kv/n/{number}").status for number in (0, 1)] == [200, 404]
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_a_cluster_member_frees_its_disk(disk: Path, tmp_path: Path, role: str) -> None:
+    with Cluster(tmp_path / "cluster", **DEFAULTS) as cluster:
+        cluster.nodes["n1"].data = disk / "data"
+        cluster.start()
+
+        def on_leader() -> Blocking:
+            return cluster.client(cluster.wait_leader())
+
+        def has_role() -> bool:
+            if (cluster.wait_leader() == "n1") == (role == "leader"):
+                return True
+            on_leader().request("POST", "/ha/transfer", json.dumps({"node_id": "n1" if role == "leader" else "n2"}).encode())
+            return False
+
+        until(has_role, f"n1 becomes the {role}")
+        write_three_topics(on_leader(), disk)
+        with competitor(disk):
+            for _ in range(BEYOND_FULL):
+                produce(on_leader(), "c")
+            time.sleep(3)
+            before = segment_bytes(disk)
+            until(lambda: on_leader().request("DELETE", "/broker/topics/a").status == 200, "the deletion is accepted")
+            until(lambda: segment_bytes(disk) < before - 6 * MIB, "the segments shrink")
+        delete(on_leader(), "b")
+        until(lambda: produce(on_leader(), "c") == 200, "writes are accepted")
+        member = cluster.client("n1")
+        until(lambda: not member.request("GET", "/ready").json.get("warnings"), "the member has space again")

@@ -1,0 +1,48 @@
+"""The lowest dependency versions that ``pyproject.toml`` allows really work. Needs access to a package index."""
+
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+pytestmark = [pytest.mark.soak, pytest.mark.slow, pytest.mark.timeout(1800)]
+
+ROOT = Path(__file__).parents[2]
+TEST_TOOLS = ["avro", "hypothesis", "pytest", "pytest-timeout", "pytest-trio", "pytest-xdist", "trustme"]
+SELECTION = [
+    "tests/archive",
+    "tests/client/test_async_client.py",
+    "tests/client/test_http.py",
+    "tests/config",
+    *(f"tests/http/test_{name}.py" for name in ("asgi", "asgi_calls", "connection_corpus", "kv", "metrics", "produce")),
+    *(f"tests/kv/test_{name}.py" for name in ("backends", "exports", "lmdb_room", "lmdb_trust")),
+    "tests/raft/test_peers.py",
+    "tests/schemas",
+]
+"""Together these exercise every runtime and ``archive`` dependency."""
+
+
+def run(*command: object) -> str:
+    done = subprocess.run([str(word) for word in command], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout[-6000:] + done.stderr[-2000:]
+    return done.stdout
+
+
+def test_the_lowest_allowed_versions_pass(tmp_path: Path) -> None:
+    python = tmp_path / "venv" / "bin" / "python"
+    run(sys.executable, "-m", "pip", "install", "--quiet", "--target", tmp_path / "tools", "uv")
+    uv = tmp_path / "tools" / "bin" / "uv"
+    run(uv, "venv", "--python", sys.executable, tmp_path / "venv")
+    install = [uv, "pip", "install", "--python", python]
+    run(*install, "--resolution", "lowest-direct", "-r", "pyproject.toml", "--extra", "archive")
+    lowest = tmp_path / "lowest.txt"
+    lowest.write_text(run(uv, "pip", "freeze", "--python", python))
+    run(*install, "--constraint", lowest, "--editable", ".", *TEST_TOOLS)
+
+    requirements = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    (protobuf,) = [text for text in requirements if text.startswith("protobuf>=")]
+    assert protobuf.replace(">=", "==") in run(uv, "pip", "freeze", "--python", python)
+    quick = "not soak and not slow and not chaos and not bench"
+    run(python, "-m", "pytest", "-q", "-p", "no:cacheprovider", "--basetemp", tmp_path / "tests", "-m", quick, *SELECTION)
