@@ -35,8 +35,9 @@ from ayder.model.commands import TrimPartitions
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
-from ayder.storage.capabilities import erases_records, frees_space, reserve_of
+from ayder.storage.capabilities import erases_records, frees_space
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull
+from ayder.storage.reserve import reserve_of, segment_limit
 
 __all__ = ["LogCleaner", "LogDependent"]
 
@@ -449,7 +450,9 @@ class LogCleaner:
     def _collector(self) -> SegmentCollector:
         storage = self._broker.config.storage
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._is_full() else storage.gc_live_ratio
-        return SegmentCollector(self._store, self._log_starts(), ratio, storage.segment_bytes)
+        reserve = reserve_of(self._store)
+        max_bytes = storage.segment_bytes if reserve is None else segment_limit(storage.segment_bytes, reserve.free_bytes)
+        return SegmentCollector(self._store, self._log_starts(), ratio, max_bytes)
 
     def _covered(self) -> list[SegmentInfo]:
         """The segments that may go."""

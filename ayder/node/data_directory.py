@@ -27,11 +27,12 @@ from ayder.model.errors import CorruptLog
 from ayder.node import members
 from ayder.raft.membership import Membership
 from ayder.storage.backends import log_store_backend
-from ayder.storage.capabilities import missing_names, reserve_of, serves_member
+from ayder.storage.capabilities import missing_names, serves_member
 from ayder.storage.directory_lock import DirectoryLock
 from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, MemberLogStore
 from ayder.storage.member_file import MemberFile, load_member, remove_member
+from ayder.storage.reserve import reserve_of
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, MemoryCheckpointStore
 from ayder.storage.snapshots.install import finish_switch
 from ayder.storage.snapshots.restore import refuse_unfinished

@@ -32,7 +32,7 @@ from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo, Stora
 from ayder.storage.meta import DroppedSegments, MetaFile, MetaState, Watermark
 from ayder.storage.opening import Opened, open_directory
 from ayder.storage.recovery import Listing, Recovered, recover_log
-from ayder.storage.reserve import Reserve
+from ayder.storage.reserve import Reserve, segment_limit
 from ayder.storage.segment_changes import SegmentChanges
 from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, encode_hard_state, encode_header
@@ -51,7 +51,6 @@ _SWITCH_BYTES = 256 << 10
 _CLEANER_ENTRY_BYTES = 256
 """Upper bound for the empty commands that the log cleaner appends in order to end a segment."""
 _NS_PER_MS = 1_000_000
-_MIN_SEGMENT_BYTES, _SEGMENTS_THAT_FIT = 512 << 10, 8
 
 
 @attrs.frozen(kw_only=True)
@@ -406,9 +405,7 @@ class AofLogStore:
             self._roll(self._reserve.for_metadata)
 
     def _find_max_bytes(self) -> int:
-        """Where the open segment is full: early on a small disk, because compacting it takes as much room as it retains."""
-        room = max(_MIN_SEGMENT_BYTES, self._files.free_bytes(self._directory) // _SEGMENTS_THAT_FIT)
-        return min(self._options.segment_bytes, room)
+        return segment_limit(self._options.segment_bytes, self._files.free_bytes(self._directory))
 
     def _preallocation(self, files: Files) -> int:
         """The unit of preallocation: one byte if it would be paid from the reserve, or take space that the reserve lacks."""

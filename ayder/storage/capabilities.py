@@ -17,7 +17,6 @@ from ayder.storage.interface import (
     RevocableLogStore,
     SnapshotLogStore,
 )
-from ayder.storage.reserve import Reserve
 
 __all__ = [
     "erases_records",
@@ -27,7 +26,6 @@ __all__ = [
     "may_be_marked",
     "may_grow",
     "missing_names",
-    "reserve_of",
     "serves_member",
 ]
 
@@ -60,12 +58,6 @@ def fills_ahead(store: object) -> TypeGuard[FillingLogStore]:
 def frees_space(store: LogStore) -> TypeGuard[CompactingLogStore]:
     """Whether the store frees disk space soon."""
     return not missing_names(store, CompactingLogStore)
-
-
-def reserve_of(store: object) -> Reserve | None:
-    """The store's reserved disk space, if it shares it with the node's other files."""
-    reserve = getattr(store, "reserve", None)
-    return reserve if isinstance(reserve, Reserve) else None
 
 
 def erases_records(store: LogStore) -> TypeGuard[ErasingLogStore]:

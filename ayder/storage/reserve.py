@@ -13,6 +13,7 @@ durability.
 from __future__ import annotations
 
 import errno
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
@@ -20,8 +21,9 @@ from threading import RLock
 from typing import Any, Final, TypeVar
 
 from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_there
+from ayder.storage.interface import StorageFull
 
-__all__ = ["RESERVE_FILE", "Reserve", "ReserveFiles"]
+__all__ = ["RESERVE_FILE", "Reserve", "ReserveFiles", "reserve_of", "segment_limit"]
 
 RESERVE_FILE: Final = "reserve"
 
@@ -31,10 +33,21 @@ _DISK_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 _BLOCK_BYTES: Final = 4096
 _MIN_STEP_BYTES: Final = 16 << 10
 """Several blocks, so that one is still free when the write is retried, however fast another program takes them."""
-_MAX_STEP_BYTES: Final = 256 << 10
+_MAX_STEP_BYTES: Final = 1 << 20
+_PIECE_BYTES: Final = 128 << 10
+"""Space is allocated in pieces, because a failed allocation keeps nothing."""
+_MIN_SEGMENT_BYTES: Final = 512 << 10
+_SEGMENTS_THAT_FIT: Final = 8
+_PROBE_S: Final = 0.03
+_PROBE_INTERVAL_S: Final = 3.0
 _FULL_BYTES: Final = 64 << 10
 _LOW_SPACE_SEGMENTS: Final = 64
 """The reserve grows beyond its configured size only if fewer than this many of the largest segment fit on the disk."""
+
+
+def segment_limit(configured_bytes: int, free_bytes: int) -> int:
+    """The maximum size of a new or joined segment. It is lower on a small disk, because compaction needs space for a copy."""
+    return min(configured_bytes, max(_MIN_SEGMENT_BYTES, free_bytes // _SEGMENTS_THAT_FIT))
 
 
 class Reserve:
@@ -50,13 +63,14 @@ class Reserve:
         """The size that is restored after a write has drawn on the reserve."""
         self._reclaiming_bytes = configured_bytes
         """The size that is allowed while ``reclaiming``, so that each compaction keeps the space that the next one needs."""
+        self._next_probe = 0.0
         self.held_bytes = 0
         self.reclaiming = False
         """Whether the log cleaner is freeing space on a full disk. Client writes are refused meanwhile."""
         self.is_short = False
         """Whether the reserve is smaller than it should be."""
-        self.disk_is_full = False
-        """Whether, at the last ``resize``, the disk had next to no free space outside the reserve."""
+        self.free_bytes = files.free_bytes(directory)
+        """The free space outside the reserve at the last ``resize``."""
         self.without = files
         """For writes that must not draw on the reserve."""
         self.for_metadata = ReserveFiles(files, self, 0)
@@ -81,6 +95,11 @@ class Reserve:
         """Whether client writes may use free space: a quarter of the configured size is reserved, and nothing is reclaimed."""
         return not self.reclaiming and self.held_bytes >= self._configured_bytes // 4
 
+    @property
+    def disk_is_full(self) -> bool:
+        """Whether next to no space was free at the last ``resize``."""
+        return self.free_bytes < min(_FULL_BYTES, self._configured_bytes // 16)
+
     def resize(self, largest_segment_bytes: int) -> None:
         """Choose the size for the current segments and free space, then ``refill``."""
         with self._lock:
@@ -94,7 +113,7 @@ class Reserve:
                 is_affordable = free >= 2 * (wanted - self.held_bytes)
                 self._normal_bytes = wanted if is_affordable else max(configured, min(self._normal_bytes, self.held_bytes))
             self.refill()
-            self.disk_is_full = self._files.free_bytes(self._directory) < min(_FULL_BYTES, configured // 16)
+            self.free_bytes = self._files.free_bytes(self._directory)
 
     def refill(self) -> None:
         """Bring the reserve to its size, as far as there is space."""
@@ -109,7 +128,7 @@ class Reserve:
 
     def _grow(self, size: int) -> None:
         with self._opened(create=True) as fd:
-            step = _MAX_STEP_BYTES  # in steps, because a failed allocation keeps nothing
+            step = _PIECE_BYTES
             while self.held_bytes < size and step >= _BLOCK_BYTES:
                 length = min(step, size - self.held_bytes)
                 try:
@@ -127,6 +146,22 @@ class Reserve:
         """Give up to ``length`` bytes back to the file system."""
         with self._lock, suppress(FileNotFoundError), self._opened() as fd:
             self._shrink(fd, max(0, self.held_bytes - length))
+
+    def require_uncontested(self) -> None:
+        """Raise ``StorageFull`` if another program takes freed space at once. Sleeps briefly; call it before a large draw.
+
+        Such a program wins a share of all space that changes hands, so one compaction could exhaust the reserve for good. The
+        probe releases a single block and checks that it can be taken back a moment later.
+        """
+        if time.monotonic() >= self._next_probe:
+            before = self.held_bytes
+            self.release(_BLOCK_BYTES)
+            time.sleep(_PROBE_S)
+            self.refill()
+            if self.held_bytes >= before:
+                return
+            self._next_probe = time.monotonic() + _PROBE_INTERVAL_S
+        raise StorageFull("another program takes all disk space as soon as it is freed; compaction waits until it pauses")
 
     def draw(self, write: Callable[[], _Result], length: int, floor: int) -> _Result:
         """Call ``write``, which needs ``length`` bytes. While it finds the disk full, release a step and call it again.
@@ -179,6 +214,12 @@ class Reserve:
                 remove_if_there(self._files, self._path)
 
 
+def reserve_of(store: object) -> Reserve | None:
+    """The reserve of a log store, if it shares one with the node's other files. Plug-ins need not."""
+    reserve = getattr(store, "reserve", None)
+    return reserve if isinstance(reserve, Reserve) else None
+
+
 class ReserveFiles:
     """``Files`` whose writes draw on a reserve when the disk is full, until ``floor`` bytes of it are left."""
 
@@ -225,16 +266,8 @@ class ReserveFiles:
         return self.pwrite(fd, b"".join(buffers), position)
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
-        """See ``Files.fallocate``."""
-        try:
-            self._files.fallocate(fd, position, length)
-        except OSError as error:
-            if error.errno not in _DISK_FULL:
-                raise
-            end = position + length
-            inside = min(end, self._files.size(fd)) - position
-            if inside > 0:
-                self._reserve.draw(partial(self._files.fallocate, fd, position, inside), inside, self._floor)
-                position += inside
-            # Zeros are written after the end of the file: a short write keeps its blocks, and a failed allocation does not.
-            self.pwrite(fd, bytes(end - position), position)
+        """See ``Files.fallocate``. After a failure a part of the range may be allocated."""
+        end = position + length
+        for start in range(position, end, _PIECE_BYTES):
+            allocate = partial(self._files.fallocate, fd, start, min(_PIECE_BYTES, end - start))
+            self._reserve.draw(allocate, end - start, self._floor)

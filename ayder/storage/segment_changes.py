@@ -140,9 +140,12 @@ class SegmentChanges:
             needed = sum(compaction.compacted_bytes(one, log_starts) for one in sources)
             if needed > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
+            preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
+            if preallocate:
+                self._reserve.require_uncontested()
             trailer, size = self._change(
                 f"rewriting {path}",
-                partial(self._compact, files, sources, path, log_starts, mask),
+                partial(self._compact, files, sources, path, log_starts, mask, preallocate),
                 undo=partial(remove_if_there, self._files, path + TEMPORARY_SUFFIX),
             )
             new = SealedSegment(self._reader, first.name, trailer, size)
@@ -154,12 +157,18 @@ class SegmentChanges:
             return sum(segment.size_bytes for segment in group) - size
 
     def _compact(
-        self, files: Files, segments: Sequence[SealedSegment], path: str, log_starts: Mapping[int, int], mask: Mask
+        self,
+        files: Files,
+        segments: Sequence[SealedSegment],
+        path: str,
+        log_starts: Mapping[int, int],
+        mask: Mask,
+        preallocate: int,
     ) -> tuple[Trailer, int]:
         aside = path + TEMPORARY_SUFFIX
         self._reader.handles.pin(segments[0].name, segments[0].generation)
         remove_if_there(self._files, aside)  # of an attempt that met a damaged run
-        result = compaction.rewrite_into(files, aside, segments, log_starts, mask)
+        result = compaction.rewrite_into(files, aside, segments, log_starts, mask, preallocate)
         self._files.rename(aside, path)
         self._files.fsync_dir(self._directory)
         return result

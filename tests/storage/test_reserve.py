@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from itertools import count
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
+from ayder.storage import reserve
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.interface import StorageFull
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
@@ -114,7 +117,7 @@ def test_interleaved_records_are_freed_and_clients_get_the_space() -> None:
     log.store.lend_reserve()
     log.seal_and_checkpoint()
     starts = log.starts_without(0)
-    freed = 0
+    freed = log.disk.greed = 0  # from here on, the other program fills the disk only between two compactions
     for info in log.store.segments()[:-1]:
         log.disk.fill()
         freed += log.store.rewrite_segment(info.segment_id, starts)
@@ -122,11 +125,27 @@ def test_interleaved_records_are_freed_and_clients_get_the_space() -> None:
     with pytest.raises(StorageFull):
         log.append(1, 10)
     log.store.take_reserve()
-    log.disk.greed = 0
     assert log.store.has_room()
     log.append(1, 20 * KIB)
     check_runs(log.store, log.applied, starts)
     assert log.store.verify() == []
+
+
+def test_compaction_waits_for_a_program_that_takes_all_freed_space(monkeypatch: pytest.MonkeyPatch) -> None:
+    log = FullLog()
+    log.store.lend_reserve()
+    log.seal_and_checkpoint()
+    starts = log.starts_without(0)
+    clock = SimpleNamespace(monotonic=count(step=60).__next__, sleep=lambda _: log.disk.fill())
+    monkeypatch.setattr(reserve, "time", clock)
+    left = log.store.reserve.held_bytes
+    for _ in range(3):
+        with pytest.raises(StorageFull, match="another program"):
+            log.store.rewrite_segment(1, starts)
+    assert log.store.reserve.held_bytes >= left - 12 * KIB
+    clock.sleep = lambda _: None
+    log.disk.greed = 0
+    assert log.store.rewrite_segment(1, starts) > 250 * KIB
 
 
 def test_accepted_deletions_leave_enough_to_carry_them_out() -> None:

@@ -244,10 +244,12 @@ class _LiveRuns:
 
 
 def rewrite_into(
-    files: Files, path: str, segments: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask = _NO_MASK
+    files: Files, path: str, segments: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask = _NO_MASK,
+    preallocate: int = 0,
 ) -> tuple[Trailer, int]:  # fmt: skip
     """Write neighbouring segments, oldest first, to the new file ``path``, without dead runs and what ``mask`` means; sync it.
 
+    ``preallocate`` bytes are allocated first: on a full disk that loses less space to other programs than many small writes.
     Returns its trailer and size. Raises ``OSError``, and ``CorruptLog`` when a live run does not verify.
     """
     old = segments[0].trailer
@@ -257,6 +259,8 @@ def rewrite_into(
     ends = [end for end in segments[-1].directory() if end.uid in log_starts]
     fd = files.open(path, create=True)
     try:
+        if preallocate:
+            files.fallocate(fd, 0, preallocate)
         write_exactly(files, fd, header.encode(), 0)
         for source in sources:
             for data, at in source.copy_frames(frames):
@@ -271,6 +275,8 @@ def rewrite_into(
             flags=old.flags | COMPACTED, frames_end=frames.position, parts=parts.parts, own_chain=frames.seed,
         )  # fmt: skip
         write_exactly(files, fd, trailer.encode(), parts.position)
+        if preallocate:
+            files.ftruncate(fd, parts.position + TRAILER_BYTES)
         files.fsync(fd)
     finally:
         files.close(fd)
