@@ -138,7 +138,7 @@ class Reserve:
                     if error.errno not in NO_SPACE:  # this file system cannot preallocate
                         self._configured_bytes = self._normal_bytes = self._reclaiming_bytes = 0
                         return
-                    step = length // 4 // _BLOCK_BYTES * _BLOCK_BYTES
+                    step //= 2
                 else:
                     self.held_bytes += length
 
