@@ -38,6 +38,8 @@ __all__ = ["SegmentChanges"]
 
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
+_CHEAP_COPY_RATIO = 8
+"""A copy this many times smaller than its segment repays the reserve even if another program takes most of the freed space."""
 
 
 class SegmentChanges:
@@ -141,7 +143,7 @@ class SegmentChanges:
             if needed > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
             preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
-            if preallocate:
+            if preallocate > first.size_bytes // _CHEAP_COPY_RATIO:
                 self._reserve.require_uncontested()
             trailer, size = self._change(
                 f"rewriting {path}",
