@@ -17,6 +17,7 @@ from urllib.parse import unquote, urlsplit
 
 from ayder.archive.bucket import BucketError, MissingObject, Stored
 from ayder.config.settings import ArchiveConfig
+from ayder.runtime import platform
 
 __all__ = ["DirectoryBucket", "open_bucket"]
 
@@ -54,7 +55,7 @@ class DirectoryBucket:
                 is_new = False
             finally:
                 _remove(aside)
-            _sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
+            platform.sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
         return is_new
@@ -66,7 +67,7 @@ class DirectoryBucket:
             if not os.path.isdir(path):
                 with suppress(FileExistsError):
                     os.mkdir(path, mode=0o750)  # not makedirs, which would recreate a root that has just disappeared
-                _sync_directory(parent)
+                platform.sync_directory(parent)
 
     def get(self, name: str) -> bytes:
         """See ``Bucket.get``."""
@@ -134,7 +135,7 @@ def _write(path: str, data: bytes) -> None:
     with open(descriptor, "wb") as file:
         file.write(data)
         file.flush()
-        os.fsync(file.fileno())
+        platform.fsync(file.fileno())
 
 
 def _remove(path: str) -> None:
@@ -142,11 +143,3 @@ def _remove(path: str) -> None:
         os.unlink(path)
     except FileNotFoundError:
         pass
-
-
-def _sync_directory(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

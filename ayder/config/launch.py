@@ -17,6 +17,7 @@ import attrs
 from ayder.config.loading import CONFIG_FILE_VARIABLE, ConfigError, load_config, token_hash
 from ayder.config.settings import Config, StartedWith, TokenConfig
 from ayder.model.saved_text import decode_text
+from ayder.runtime import platform
 
 __all__ = ["TOKEN_FILE", "config_from_process", "module_command", "read_again", "refuse_optimised", "token_path", "with_token"]
 
@@ -120,20 +121,12 @@ def _make_token(path: str) -> str:
         with open(descriptor, "w", encoding="ascii") as file:
             file.write(token + "\n")
             file.flush()
-            os.fsync(file.fileno())
+            platform.fsync(file.fileno())
         try:
             os.link(aside, path)
         except FileExistsError:
             token = _read_token(path) or token
     finally:
         os.unlink(aside)
-    _sync_directory(os.path.dirname(path))
+    platform.sync_directory(os.path.dirname(path))
     return token
-
-
-def _sync_directory(path: str) -> None:
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(descriptor)
-    finally:
-        os.close(descriptor)

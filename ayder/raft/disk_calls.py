@@ -25,6 +25,7 @@ from ayder.raft.progress import ReadRange
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.capabilities import may_be_marked
 from ayder.storage.interface import StorageFull
+from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
 
 __all__ = ["WriteCalls", "placement", "read_for"]
@@ -68,7 +69,7 @@ class WriteCalls:
             self._use_reserve_if_full(snapshots.install, ready.snapshot)
             self._installed = ready.snapshot
         size = sum(len(entry.payload) for entry in ready.entries)
-        if may_use_reserve or (cannot_wait and self._taken_bytes + size <= _MAX_TAKEN_BYTES):
+        if may_use_reserve or (cannot_wait and self._fits_reserve(size)):
             placements = self._use_reserve_if_full(self._log.append, ready.entries, ready.hard_state)
             self._taken_bytes += size if self.short_of_room else 0
         else:
@@ -77,6 +78,12 @@ class WriteCalls:
         if ready.repaired:
             self._log.mark_repaired()
         return placements
+
+    def _fits_reserve(self, size: int) -> bool:
+        """Whether client entries may use the reserve. A follower reaches a deletion only by appending all entries before it."""
+        reserve = reserve_of(self._log)
+        is_plenty = reserve is not None and reserve.held_bytes - size >= _MAX_TAKEN_BYTES
+        return is_plenty or self._taken_bytes + size <= _MAX_TAKEN_BYTES
 
     def _mark_damaged(self, incarnation: int) -> None:
         if may_be_marked(self._log):

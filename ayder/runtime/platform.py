@@ -238,7 +238,8 @@ def boot_id() -> str:
 def clock_is_synchronised() -> bool | None:
     """Whether the kernel considers the wall clock synchronised; ``None`` where it cannot be asked."""
     adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
-    return None if adjtimex is None else adjtimex(ctypes.create_string_buffer(512)) not in (-1, _TIME_ERROR)
+    state = -1 if adjtimex is None else int(adjtimex(ctypes.create_string_buffer(512)))
+    return None if state == -1 else state != _TIME_ERROR  # a system call filter, as in a systemd unit, makes the call fail
 
 
 # -- CPUs and memory ----------------------------------------------------------------------------------------------------

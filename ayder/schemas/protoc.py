@@ -68,7 +68,8 @@ class ProtoCompiler:
             await trio.Path(source).write_text(text, encoding="utf-8")
         except UnicodeEncodeError as error:
             raise SchemaRefused("the schema is not Unicode text") from error
-        limited = ["/bin/sh", "-c", f'ulimit -v {_MEMORY_KIB} && exec "$0" "$@"', protoc]
+        # macOS rejects this limit; there only the timeout applies.
+        limited = ["/bin/sh", "-c", f'ulimit -v {_MEMORY_KIB} 2>/dev/null; exec "$0" "$@"', protoc]
         arguments = [f"--proto_path={directory}", "--include_imports", f"--descriptor_set_out={out}", str(source)]
         with trio.move_on_after(_TIMEOUT_S):
             done = await trio.run_process(

@@ -36,6 +36,8 @@ _MIN_STEP_BYTES: Final = 16 << 10
 _MAX_STEP_BYTES: Final = 1 << 20
 _PIECE_BYTES: Final = 128 << 10
 """Space is allocated in pieces, because a failed allocation keeps nothing."""
+_SMALL_RESERVE_BYTES: Final = 1 << 20
+"""A configured size beyond this one is limited to half of the free disk space."""
 _MIN_SEGMENT_BYTES: Final = 512 << 10
 _SEGMENTS_THAT_FIT: Final = 8
 _PROBE_S: Final = 0.03
@@ -58,6 +60,11 @@ class Reserve:
         self._directory = directory
         self._path = f"{directory}/{RESERVE_FILE}"
         self._lock = RLock()
+        if configured_bytes > _SMALL_RESERVE_BYTES:  # a reserve that does not fit would make an empty disk count as full
+            stored = self._stored_bytes()
+            configured_bytes = min(
+                configured_bytes, max(_SMALL_RESERVE_BYTES, stored, (files.free_bytes(directory) + stored) // 2)
+            )
         self._configured_bytes = configured_bytes
         self._normal_bytes = configured_bytes
         """The size that is restored after a write has drawn on the reserve."""
@@ -82,13 +89,17 @@ class Reserve:
 
     def load(self) -> None:
         """Adopt the reserve that an earlier process left."""
+        self.held_bytes = self._stored_bytes()
+        self._normal_bytes = max(self._configured_bytes, self.held_bytes)
+
+    def _stored_bytes(self) -> int:
         with suppress(OSError):
             fd = self._files.open(self._path, write=False)
             try:
-                self.held_bytes = self._files.size(fd)
+                return self._files.size(fd)
             finally:
                 self._files.close(fd)
-        self._normal_bytes = max(self._configured_bytes, self.held_bytes)
+        return 0
 
     @property
     def allows_clients(self) -> bool:

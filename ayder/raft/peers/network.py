@@ -31,6 +31,7 @@ from ayder.raft.peers.link import PeerCounters, PeerLimits
 from ayder.raft.peers.outbound import OutboundPeer
 from ayder.raft.peers.tls import PeerContexts, PeerTls, demand_loopback, demand_name
 from ayder.raft.poller import Poller
+from ayder.runtime import platform
 
 __all__ = ["NetworkFacts", "PeerClocks", "PeerFacts", "PeerLimits", "PeerNetwork", "PeerTls"]
 
@@ -371,5 +372,4 @@ def _limit_unacknowledged(stream: trio.SocketStream, seconds: float) -> None:
     Timeouts of this process would take hours to notice: pings are small, and the socket's buffer takes them.
     """
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    if hasattr(socket, "TCP_USER_TIMEOUT"):
-        stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(seconds * 1000))
+    platform.set_tcp_user_timeout(stream.setsockopt, seconds)
