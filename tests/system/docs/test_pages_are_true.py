@@ -22,7 +22,13 @@ OWN = [
     *sorted((DOCS / "adr").glob("*.md")),
     *sorted((DOCS / "operations").glob("*.md")),
 ]
-ALL = [ROOT / "README.md", ROOT / "deploy" / "README.md", *sorted((ROOT / "examples").rglob("*.md")), *sorted(DOCS.rglob("*.md"))]
+ALL = [
+    ROOT / "README.md",
+    ROOT / "CHANGELOG.md",
+    ROOT / "deploy" / "README.md",
+    *sorted((ROOT / "examples").rglob("*.md")),
+    *sorted(DOCS.rglob("*.md")),
+]
 MODULES = {str(path.relative_to(PACKAGE)): path for path in PACKAGE.rglob("*.py") if path.name != "__init__.py"}
 
 
