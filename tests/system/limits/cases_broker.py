@@ -1,0 +1,146 @@
+"""Cases for topics, retention, consumer groups, erasures and administration."""
+
+from __future__ import annotations
+
+import base64
+
+from tests.system.cluster.local import wait_for
+from tests.system.limits.api import TIMEOUT_S
+from tests.system.limits.generator import CONTROL_BODY, INT64, NAME, OneOf, Range, Request, case, compact
+
+PARTITIONS = Range(1024, minimum=1)
+COUNT = Range(INT64, 0, minimum=0)
+GROUP = Range(NAME, 8)
+
+
+def long_enough(limit):
+    """Retention must not remove records while a later probe compares states."""
+    return max(limit, 1 << 40) if limit > 0 else limit
+
+
+@case("POST /broker/topics", name=Range(NAME, 8, minimum=1), partitions=PARTITIONS, ttl_ms=COUNT, max_bytes=COUNT,
+      storage=OneOf("sealed", "rocket"))  # fmt: skip
+def create_topic(api, name, partitions, ttl_ms, max_bytes, storage):
+    retention = {"ttl_ms": ttl_ms, "max_bytes": max_bytes}
+    body = {"name": api.name(name), "partitions": partitions, "retention": retention, "storage": storage}
+    return Request("/broker/topics", body)
+
+
+@case("PUT /broker/topics/{topic}", partitions=PARTITIONS, storage=OneOf("sealed", "rocket"))
+def add_partitions(api, partitions, storage):
+    return Request(f"/broker/topics/{api.topic(storage=storage)}", {"partitions": partitions})
+
+
+@case("DELETE /broker/topics/{topic}", name=Range(NAME, 8), partitions=OneOf(1, 1024))
+def delete_topic(api, name, partitions):
+    topic = api.topic(partitions, name_length=min(name, NAME))
+    return Request(f"/broker/topics/{topic.ljust(name, '_')}")
+
+
+@case("POST /broker/retention", partition=Range(1023, 0, minimum=0), ttl_ms=COUNT, max_bytes=COUNT)
+def retention(api, partition, ttl_ms, max_bytes):
+    topic = api.shared_topic(1024, records=1)
+    body = {"topic": topic, "partition": partition, "ttl_ms": long_enough(ttl_ms), "max_bytes": long_enough(max_bytes)}
+    return Request("/broker/retention", body, watch=(f"/broker/topics/{topic}",))
+
+
+@case("POST /broker/delete-before", partition=Range(3, 0, minimum=0), offset=Range(5, minimum=0))
+def delete_before(api, partition, offset):
+    body = {"topic": api.shared_topic(4, records=5), "partition": partition, "before_offset": offset}
+    return Request("/broker/delete-before", body)
+
+
+# -- consumer groups ------------------------------------------------------------------------------------------------
+@case("POST /broker/commit", group=Range(NAME, 8, minimum=1), partition=Range(3, 0, minimum=0), offset=Range(5, minimum=0))
+def commit(api, group, partition, offset):
+    body = {"topic": api.shared_topic(4, records=5), "group": api.name(group), "partition": partition, "next_offset": offset}
+    return Request("/broker/commit", body)
+
+
+@case("POST /broker/commit", form=OneOf("one cursor", "cursors", "offsets"), group=OneOf(8, NAME))
+def commit_many_partitions(api, form, group):
+    """As many commits as fit into the body."""
+    topic = api.shared_topic(1024, records=1)
+    cursor = api.get(f"/broker/topics/{topic}/records?limit=10000")["next_cursor"]
+    position = {"partition": 1023, "offset": 0} if form == "offsets" else {"cursor": cursor}
+
+    def one():
+        return {"topic": topic, "group": api.name(group), **position}
+
+    count = 1 if form == "one cursor" else (CONTROL_BODY - 1) // (len(compact(one())) + 1)
+    return Request("/broker/commit", [one() for _ in range(count)], expands=form == "cursors")
+
+
+@case("POST /broker/groups/{group}/reset", group=GROUP, partitions=OneOf(1, 1024), to=OneOf("latest", "earliest", "tail:1"))
+def reset_group(api, group, partitions, to):
+    return Request(f"/broker/groups/{api.name(group)}/reset", {"topic": api.shared_topic(partitions, records=1), "to": to})
+
+
+@case("DELETE /broker/groups/{group}", group=GROUP, partitions=OneOf(1, 1024))
+def delete_group(api, group, partitions):
+    name = api.name(min(group, NAME))
+    api.ok("POST", f"/broker/groups/{name}/reset", {"topic": api.shared_topic(partitions, records=1), "to": "latest"})
+    return Request(f"/broker/groups/{name.ljust(group, '_')}")
+
+
+# -- erasures -------------------------------------------------------------------------------------------------------
+def erasure_finishes(api):
+    def verify(response):
+        wait_for(lambda: api.get(f"/broker/erase/{response['id']}")["done"] or None, "the erasure does not finish", TIMEOUT_S)
+
+    return verify
+
+
+def erase_request(api, topics, keys, stored, names, verify=None):
+    def encoded(number, length):
+        return base64.b64encode(str(number).encode().ljust(length, b"\xff")).decode()
+
+    api.ok("PUT", "/kv/e/0" + "%FF" * (min(names, 511) - 2), b"v")
+    body = {
+        "keys": [encoded(at, 8) for at in range(keys)],
+        "topics": topics,
+        "stored": [{"namespace": "e", "key": encoded(at, names - 1 if at == 0 else 8)} for at in range(stored)],
+    }
+    return Request("/broker/erase?encoding=b64", body, verify=verify)
+
+
+@case("POST /broker/erase", keys=Range(100, minimum=1), stored=Range(100), names=Range(511, 8))
+def erase(api, keys, stored, names):
+    return erase_request(api, [api.shared_topic(records=1)], keys, stored, names)
+
+
+@case("POST /broker/erase", heavy=True, topics=OneOf(1, 40), everything=OneOf(False, True), keys=Range(100, 100))
+def erase_in_many_partitions(api, topics, everything, keys):
+    names = [api.topic(1024) for _ in range(topics)]
+    for name in names:
+        api.fill(name, [{"value": "v", "key": str(at % 200).ljust(8, "_"), "partition": at} for at in range(1024)])
+    return erase_request(api, "*" if everything else names, keys, 1, 8, erasure_finishes(api))
+
+
+# -- administration -------------------------------------------------------------------------------------------------
+@case("POST /admin/sealed/gc", "POST /admin/sealed/release", "POST /admin/compact", max_age_ms=COUNT, max_bytes=COUNT)
+def collect_segments(api, max_age_ms, max_bytes):
+    return Request(api.route.split()[1], {"max_age_ms": long_enough(max_age_ms), "max_bytes": long_enough(max_bytes)})
+
+
+@case("POST /admin/snapshot", "POST /admin/clock/confirm")
+def without_parameters(api):
+    return Request(api.route.split()[1], {})
+
+
+@case("POST /ha/transfer", known=OneOf(True, False))
+def transfer_leadership(api, known):
+    """To the present leader, because the other probes rely on rocket topics keeping their records."""
+    return Request("/ha/transfer", {"node_id": api.leader if known else "n" * 60_000}, beyond=not known)
+
+
+@case("POST /ha/membership/{change}", priority=Range(1000, 10, minimum=0))
+def add_learner(api, priority):
+    """The learner never starts. Its ports are reserved for this test."""
+    peer, client = (f"127.0.0.1:{port}" for port in api.spare_ports)
+    body = {"node_id": "learner", "advertise_addr": peer, "http_addr": client, "priority": priority}
+
+    def remove(_response):
+        api.ok("POST", "/ha/membership/remove", {"node_id": "learner"})
+
+    return Request("/ha/membership/add", body, verify=remove)
