@@ -41,6 +41,7 @@ _SHORT_SCHEMA_CHARACTERS: Final = 4_096
 _NAMES: Final = ("avro", "json", "proto")
 Made = TypeVar("Made")
 _compiler: trio.lowlevel.RunVar[ProtoCompiler] = trio.lowlevel.RunVar("ayder_proto_compiler")
+_worker: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("ayder_schema_worker")
 
 
 async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None, options: ReadOptions = ReadOptions()) -> Codec:
@@ -84,7 +85,16 @@ async def made_from(make: Callable[[], Made], *schema_texts: str | None) -> Made
     """Call ``make``, in a worker thread if its schemas are long: that may take tens of milliseconds. Raises what it raises."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
-    return await trio.to_thread.run_sync(make)
+    return await trio.to_thread.run_sync(make, limiter=_schema_worker())
+
+
+def _schema_worker() -> trio.CapacityLimiter:
+    """One thread at a time: more would not be faster, and the event loop would compete with each for the GIL."""
+    try:
+        return _worker.get()
+    except LookupError:
+        _worker.set(limiter := trio.CapacityLimiter(1))
+        return limiter
 
 
 def _needs_schema_ids(decode: Decode) -> bool:
@@ -193,7 +203,9 @@ async def _protobuf(decode: Decode, options: ReadOptions) -> Codec:
     if decode.schema_text is None:
         raise SchemaRefused("Protobuf needs schema_text")
     demand_no_writer_schema(decode)  # before the text is compiled
-    return protobuf_codec(await compiled(decode.schema_text), decode, decode.encoding or "binary", decode.message, options)
+    descriptor_set = await compiled(decode.schema_text)
+    make = partial(protobuf_codec, descriptor_set, decode, decode.encoding or "binary", decode.message, options)
+    return await made_from(make, decode.schema_text)
 
 
 async def compiled(text: str) -> bytes:

@@ -11,6 +11,8 @@ number not reused. Source: Avro specification 1.12, "Schema Resolution"; Protoco
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final, Literal
 
 from google.protobuf import descriptor_pb2
@@ -21,10 +23,8 @@ from ayder.schemas.avro.names import (
     Definitions,
     definitions,
     kind_of,
-    names_read_by,
     resolved,
     source_field,
-    unqualified,
 )
 from ayder.schemas.avro.unions import ReaderUnions
 
@@ -49,12 +49,13 @@ class _AvroComparison:
         self._writers = writers
         self._unions = ReaderUnions(readers)
         self._records: dict[tuple[int, int], list[str]] = {}
+        self._unknown_symbols: dict[tuple[int, int], str | None] = {}
 
     def reasons(self, reader: Any, writer: Any, path: str) -> list[str]:
         reader, writer = resolved(reader, self._readers), resolved(writer, self._writers)
         if isinstance(writer, list):
-            each = [self.reasons(reader, branch, path) for branch in writer]
-            return [f"{reason} (a branch of what was written)" for reasons in each for reason in reasons]
+            each = (reason for branch in writer for reason in self.reasons(reader, branch, path))
+            return [f"{reason} (a branch of what was written)" for reason in islice(each, _MAX_REASONS)]
         if isinstance(reader, list):
             branch = self._unions.branch_for(reader, writer)
             return [f"{path}: no branch reads {kind_of(writer)}"] if branch is None else self.reasons(branch, writer, path)
@@ -68,11 +69,11 @@ class _AvroComparison:
             case "record":
                 pair = id(reader), id(writer)
                 if pair not in self._records:
-                    self._records[pair] = self._record(reader, writer, path)[:_MAX_REASONS]
+                    self._records[pair] = list(islice(self._record(reader, writer, path), _MAX_REASONS))
                 return self._records[pair]
             case "enum":
-                gone = [] if "default" in reader else sorted(set(writer["symbols"]) - set(reader["symbols"]))
-                unknown = [f"{path}: no symbol {gone[0]!r}, and no default"] if gone else []
+                gone = None if "default" in reader else self._unknown_symbol(reader, writer)
+                unknown = [] if gone is None else [f"{path}: no symbol {gone!r}, and no default"]
                 return self._same_name(reader, writer, path) + unknown
             case "fixed":
                 sizes = reader["size"], writer["size"]
@@ -84,23 +85,26 @@ class _AvroComparison:
                 return self.reasons(reader["values"], writer["values"], f"{path}.values")
         return []
 
-    @staticmethod
-    def _same_name(reader: Any, writer: Any, path: str) -> list[str]:
-        if unqualified(writer["name"]) in names_read_by(reader):
+    def _unknown_symbol(self, reader: Any, writer: Any) -> str | None:
+        pair = id(reader), id(writer)
+        if pair not in self._unknown_symbols:
+            self._unknown_symbols[pair] = min(set(writer["symbols"]) - set(reader["symbols"]), default=None)
+        return self._unknown_symbols[pair]
+
+    def _same_name(self, reader: Any, writer: Any, path: str) -> list[str]:
+        if self._unions.reads_name(reader, writer):
             return []
         return [f"{path}: {reader['name']} does not read {writer['name']}"]
 
-    def _record(self, reader: Any, writer: Any, path: str) -> list[str]:
-        reasons = self._same_name(reader, writer, path)
+    def _record(self, reader: Any, writer: Any, path: str) -> Iterator[str]:
+        yield from self._same_name(reader, writer, path)
         written = {field["name"]: field for field in writer["fields"]}
         for field in reader["fields"]:
-            field_path = f"{path}.{field['name']}"
             source = source_field(field, written)
             if source is not None:
-                reasons += self.reasons(field["type"], source["type"], field_path)
+                yield from self.reasons(field["type"], source["type"], f"{path}.{field['name']}")
             elif "default" not in field:
-                reasons.append(f"{field_path}: the field is new and has no default")
-        return reasons
+                yield f"{path}.{field['name']}: the field is new and has no default"
 
 
 # -- Protobuf -----------------------------------------------------------------------------------------------------
@@ -148,6 +152,7 @@ def _messages(descriptor_set: bytes) -> dict[str, Any]:
 
 def _message_reasons(name: str, reader: Any, writer: Any) -> list[str]:
     written = {field.number: field for field in writer.field}
+    own_maps, maps_before = _map_types(name, reader), _map_types(name, writer)
     reasons = []
     for field in reader.field:
         source = written.get(field.number)
@@ -156,7 +161,7 @@ def _message_reasons(name: str, reader: Any, writer: Any) -> list[str]:
             reasons.append(f"{path}: the field is required, and may be missing in what was written")
         if source is None:
             continue
-        own, before = _wire_type(field, name, reader), _wire_type(source, name, writer)
+        own, before = _wire_type(field, own_maps), _wire_type(source, maps_before)
         if own != before:
             reasons.append(f"{path}: number {field.number} was {before}, and is {own}")
         elif (field.label == _Field.LABEL_REPEATED) != (source.label == _Field.LABEL_REPEATED):
@@ -164,12 +169,15 @@ def _message_reasons(name: str, reader: Any, writer: Any) -> list[str]:
     return reasons
 
 
-def _wire_type(field: Any, name: str, message: Any) -> str:
-    """How values of a field of ``message``, called ``name``, are encoded; for one that holds messages the name of their type."""
-    wire_type = _WIRE_TYPES.get(field.type)
-    if wire_type is not None:
-        return wire_type
-    for entry in message.nested_type:
-        if entry.options.map_entry and field.type_name == f".{name}.{entry.name}":
-            return f"a map of {' to '.join(_wire_type(part, name, entry) for part in entry.field)}"
-    return str(field.type_name)
+def _map_types(name: str, message: Any) -> dict[str, str]:
+    """The encoding of each map of a message, by the type name of its entries."""
+    return {
+        f".{name}.{entry.name}": f"a map of {' to '.join(_wire_type(part, {}) for part in entry.field)}"
+        for entry in message.nested_type
+        if entry.options.map_entry
+    }
+
+
+def _wire_type(field: Any, maps: dict[str, str]) -> str:
+    """How the values of a field are encoded; for a field that holds messages, the name of their type."""
+    return _WIRE_TYPES.get(field.type) or maps.get(field.type_name) or str(field.type_name)

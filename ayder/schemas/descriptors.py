@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
-from google.protobuf import descriptor, descriptor_pb2, descriptor_pool, message
+from google.protobuf import descriptor, descriptor_pb2, descriptor_pool, message, message_factory
 
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 
@@ -18,6 +18,7 @@ __all__ = [
     "WELL_KNOWN",
     "files_of",
     "message_called",
+    "message_classes",
     "message_levels",
     "message_name_at",
     "own_file_of",
@@ -62,6 +63,24 @@ def pool_of(files: Sequence[File]) -> descriptor_pool.DescriptorPool:
     except (TypeError, ValueError, KeyError) as error:
         raise SchemaRefused(f"the descriptors do not fit together: {error}") from error
     return pool
+
+
+def message_classes(file: descriptor.FileDescriptor) -> dict[str, type[message.Message]]:
+    """A class for each message type of a file and each imported type that it uses, by full name.
+
+    ``message_factory`` would recurse through the field types, which a long chain of references takes beyond the recursion limit.
+    """
+    metaclass: Any = type(File)
+    classes: dict[str, type[message.Message]] = {}
+    kinds: list[Any] = list(file.message_types_by_name.values())
+    while kinds:
+        kind = kinds.pop()
+        kinds += kind.nested_types
+        classes[kind.full_name] = metaclass(kind.name, (message.Message,), {"DESCRIPTOR": kind, "__module__": None})
+        for field in kind.fields:
+            if field.message_type is not None and field.message_type.file.name != file.name:
+                classes[field.message_type.full_name] = message_factory.GetMessageClass(field.message_type)
+    return classes
 
 
 def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Descriptor | None:

@@ -15,12 +15,12 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
-from google.protobuf import descriptor, json_format, message, message_factory
+from google.protobuf import descriptor, json_format, message
 
 from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.schemas.confluent import split_message_indexes
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
-from ayder.schemas.descriptors import files_of, message_called, message_name_at, own_file_of, pool_of, widest
+from ayder.schemas.descriptors import files_of, message_called, message_classes, message_name_at, own_file_of, pool_of, widest
 from ayder.schemas.errors import SchemaRefused, Undecodable, binary_fault, json_of
 from ayder.schemas.protobuf_values import PlainMessages, Present
 
@@ -78,7 +78,8 @@ class ProtobufCodec:
         self._by_indexes = self._framed and message_name is None
         candidates = list(self._file.message_types_by_name.values()) if self._by_indexes else []
         chosen = candidates or [self._message(message_name)]
-        self._class = message_factory.GetMessageClass(chosen[0])
+        self._classes = message_classes(self._file)
+        self._class = self._classes[chosen[0].full_name]
         self._indexed: dict[tuple[int, ...], type[message.Message]] = {}
         aliases = dict(field_aliases or {})
         self._new_names = {name: given if isinstance(given, str) else name for name, given in aliases.items()}
@@ -144,7 +145,7 @@ class ProtobufCodec:
             return payload, self._class
         kind = self._indexed.get(indexes)
         if kind is None:
-            kind = self._indexed[indexes] = message_factory.GetMessageClass(self._message_at(indexes))
+            kind = self._indexed[indexes] = self._classes[self._message_at(indexes).full_name]
         return payload, kind
 
     def _message_at(self, indexes: tuple[int, ...]) -> descriptor.Descriptor:

@@ -61,6 +61,10 @@ class PlainMessages:
         """Values of the present payload, as ``_MAX_VALUES`` counts them."""
         self._present: dict[str, Present] = {}
         """By the full name of a message type."""
+        self._unfinished: list[Callable[[], None]] = []
+        """Each adds the fields to a function in ``_present``. A work list, because references may form chains of any length."""
+        self._enums: dict[str, Present] = {}
+        self._json_names: dict[str, set[str]] = {}
 
     def begin_payload(self) -> None:
         """Count the values of the next payload from 0."""
@@ -70,13 +74,23 @@ class PlainMessages:
         """The names of a field in a plain message: mostly one; two if the request calls it by either."""
         kind = field.containing_type
         assert kind is not None
-        own = field.name if field.name in self._names and all(one.json_name != field.name for one in kind.fields) else None
-        if own is None:
+        if field.name not in self._names:
             return [field.json_name]
-        return [own, field.json_name] if field.json_name in self._names else [own]
+        if kind.full_name not in self._json_names:
+            self._json_names[kind.full_name] = {one.json_name for one in kind.fields}
+        if field.name in self._json_names[kind.full_name]:
+            return [field.json_name]
+        return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
     def of_type(self, kind: descriptor.Descriptor) -> Present:
         """The function for messages of this type; made once for each type, so that types may contain themselves."""
+        present = self._declare(kind)
+        while self._unfinished:
+            self._unfinished.pop()()
+        return present
+
+    def _declare(self, kind: descriptor.Descriptor) -> Present:
+        """The function for messages of this type, which must not be called until ``_unfinished`` is empty."""
         name = kind.full_name
         if name in self._present:
             return self._present[name]
@@ -95,6 +109,7 @@ class PlainMessages:
             for field, one in value.ListFields():
                 if field.number not in fields:  # an extension, written as in canonical JSON
                     fields[field.number] = (f"[{field.full_name}]", self._field(field))
+                    self.of_type(kind)  # finishes the types that the extension uses
                 field_name, present_field = fields[field.number]
                 plain[field_name] = one if present_field is None else present_field(one)
             for field_name, second in second_names:
@@ -102,13 +117,16 @@ class PlainMessages:
                     plain[second] = plain[field_name]
             return plain
 
+        def add_fields() -> None:
+            for field in kind.fields:
+                field_name, *more = self.names_of(field)
+                second_names.extend((field_name, second) for second in more)
+                fields[field.number] = (field_name, self._field(field))
+                if not field.has_presence and (self._apply_defaults or self._has_value(field)):
+                    missing.append((field_name, _default(field, fields[field.number][1])))
+
         self._present[name] = present
-        for field in kind.fields:
-            field_name, *more = self.names_of(field)
-            second_names += [(field_name, second) for second in more]
-            fields[field.number] = (field_name, self._field(field))
-            if not field.has_presence and (self._apply_defaults or self._has_value(field)):
-                missing.append((field_name, _default(field)))
+        self._unfinished.append(add_fields)
         return present
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
@@ -141,7 +159,10 @@ class PlainMessages:
                 return {text(one): entries[one] if value is None else value(entries[one]) for one in entries}
 
             return present_map
-        each = _scalar(field) if kind is None else self.of_type(kind)
+        if field.enum_type is not None:
+            each: Present | None = self._enum(field.enum_type)
+        else:
+            each = _scalar(field) if kind is None else self._declare(kind)
         if not field.is_repeated:
             return each
         if each is None:
@@ -153,18 +174,19 @@ class PlainMessages:
 
         return present
 
-
-def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
-    """The function for a field that holds no message; ``None``: its value is plain."""
-    if field.type == _Field.TYPE_BYTES:
-        return lambda value: base64.b64encode(value).decode()
-    if field.type == _Field.TYPE_ENUM:
-        enum = field.enum_type
-        assert enum is not None
+    def _enum(self, enum: descriptor.EnumDescriptor) -> Present:
         if enum.full_name == f"{WELL_KNOWN}NullValue":
             return lambda _: None
-        names = {number: value.name for number, value in enum.values_by_number.items()}
-        return lambda number: names.get(number, number)
+        if enum.full_name not in self._enums:
+            names = {number: value.name for number, value in enum.values_by_number.items()}
+            self._enums[enum.full_name] = lambda number: names.get(number, number)
+        return self._enums[enum.full_name]
+
+
+def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
+    """The function for a field that holds neither a message nor an enum; ``None``: its value is plain."""
+    if field.type == _Field.TYPE_BYTES:
+        return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == _Field.CPPTYPE_FLOAT:
         return lambda value: _floating(shortest_decimal(value))
     return _floating if field.cpp_type == _Field.CPPTYPE_DOUBLE else None
@@ -181,9 +203,8 @@ def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
     return (lambda one: "true" if one else "false") if key.type == _Field.TYPE_BOOL else str
 
 
-def _default(field: descriptor.FieldDescriptor) -> Any:
+def _default(field: descriptor.FieldDescriptor, present: Present | None) -> Any:
     """The value of a field without presence that was not set; a constructor where each message needs an object of its own."""
     if field.is_repeated:
         return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
-    present = _scalar(field)
     return field.default_value if present is None else present(field.default_value)

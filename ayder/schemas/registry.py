@@ -161,10 +161,18 @@ class SchemaRegistry:
         return content
 
     async def judge(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Verdict:
-        """Whether ``content`` could be the next version. Nothing else runs between its verdict and the return.
+        """Whether ``content`` could be the next version. The verdict holds for the directory at the time of the return.
 
-        Raises ``AyderError``: storage_damaged; invalid_schema for one that is beyond the limits for new schemas.
+        Raises ``AyderError``: storage_damaged; overloaded; invalid_schema for one that is beyond the limits for new schemas.
         """
+        for _ in range(_MAX_ATTEMPTS):
+            before = self.directory().subjects.get(name)
+            verdict = await self._compare(name, content, compatibility)
+            if self.directory().subjects.get(name) == before:
+                return verdict
+        raise _contended()
+
+    async def _compare(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Verdict:
         same = await self._version_with(name, content)
         subject = self.directory().subjects.get(name)
         if same is None:
@@ -174,7 +182,8 @@ class SchemaRegistry:
         rule = compatibility or subject.compatibility
         if same is not None:
             return Verdict((), rule, subject.latest.version, same.version)
-        reasons = reasons_between(content, self._content(subject.latest), rule)
+        latest = self._content(subject.latest)
+        reasons = await made_from(partial(reasons_between, content, latest, rule), content.text, latest.text)
         return Verdict(tuple(reasons[:_MAX_REASONS]), rule, subject.latest.version, None)
 
     async def _version_with(self, name: str, content: SchemaContent) -> VersionFacts | None:
@@ -186,13 +195,16 @@ class SchemaRegistry:
                 return None
             if (same := subject.with_digest(content.digest)) is not None:
                 return same
-            unread = next((one for one in subject.versions if one.key not in self._normal_digests), None)
-            if unread is None:
+            unread = [one for one in subject.versions if one.key not in self._normal_digests]
+            if not unread:
                 return next((one for one in reversed(subject.versions) if self._normal_digests[one.key] == digest), None)
             if len(self._normal_digests) >= _CACHED_DIGESTS:
                 self._normal_digests.clear()
-            self._normal_digests[unread.key] = await _digest_of(self._content(unread))
-            await trio.lowlevel.checkpoint()  # a name may have many versions
+            for one in unread:
+                if self.directory().subjects.get(name) is not subject:
+                    break  # its contents may have been deleted
+                self._normal_digests[one.key] = await _digest_of(self._content(one))
+                await trio.lowlevel.checkpoint()  # a name may have many versions
 
     # -- changing -------------------------------------------------------------------------------------------------
     async def register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration:
@@ -318,9 +330,9 @@ async def _digest_of(content: SchemaContent) -> bytes:
 
 
 def _demand_registrable(content: SchemaContent) -> None:
-    """Raises ``AyderError`` (invalid_schema) for a Protobuf schema beyond the limits for new versions, which are those of Avro.
+    """Raises ``AyderError`` (invalid_schema) for a Protobuf schema beyond the limits for new versions.
 
-    Versions that were registered before may be beyond them, and go on working.
+    Versions that were registered before may be beyond them, and go on working. Only nested definitions count as levels.
     """
     if content.type != "proto":
         return

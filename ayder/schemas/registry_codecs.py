@@ -131,31 +131,22 @@ def written_with(
 class CodecBySchemaId:
     """Decodes each value with the codec of the schema id it has."""
 
-    def __init__(
-        self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None, *, only_name: str | None = None
-    ) -> None:
-        """``unknown``: decodes values whose id is not registered. ``only_name``: values of other schemas are undecodable."""
+    def __init__(self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None) -> None:
+        """``unknown``: decodes values whose id is not registered."""
         self._schemas = schemas
         self._make = make
         self._unknown = unknown
-        self._only_name = only_name
         self._codecs: dict[int, Codec] = {}
 
     def decode(self, value: bytes, /) -> object:
         """See ``Codec``."""
-        return self.codec_for(value).decode(value)
-
-    def codec_for(self, value: bytes) -> Codec:
-        """The codec for a value. Raises ``Undecodable``."""
         number = schema_id_of(value)
-        return self._codecs.get(number) or self._new(number)
+        return (self._codecs.get(number) or self._new(number)).decode(value)
 
     def _new(self, number: int) -> Codec:
         if len(self._codecs) >= _MAX_SCHEMA_IDS:
             raise Undecodable(f"more than {_MAX_SCHEMA_IDS} schema ids")
         found = self._schemas.with_id(number)
-        if found is not None and self._only_name not in (None, found.name):
-            raise Undecodable(f"schema {number} is a version of {found.name!r}, not of {self._only_name!r}")
         try:
             codec = self._unknown if found is None else self._make(found)
         except SchemaRefused as refused:

@@ -12,7 +12,9 @@ Invariants: if one value of a call does not match, none is taken; a check yields
 from __future__ import annotations
 
 import time
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import attrs
@@ -20,11 +22,13 @@ import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.codecs import made_from
+from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import with_path
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.registry_codecs import CodecBySchemaId, codec_of
+from ayder.schemas.registry_codecs import codec_of
 from ayder.schemas.subjects import Registered
 
 __all__ = ["SMALL_BYTES", "SchemaCheck"]
@@ -32,21 +36,37 @@ __all__ = ["SMALL_BYTES", "SchemaCheck"]
 SMALL_BYTES: Final = 16 << 10
 """A value up to this size is checked on the event loop, larger ones in a worker thread."""
 
+_MAX_INLINE_WORK: Final = 1 << 21
+"""JSON objects in a value times characters of its schema. Protobuf's parser goes through all fields of a type for each object."""
 _SLICE_S: Final = 0.001
 _MAX_REASON_CHARACTERS: Final = 500
 _MAX_CHECKERS: Final = 256
 
 
-@attrs.frozen(eq=False)
+@attrs.define(eq=False)
 class _Checker:
-    """The codecs of one topic schema."""
+    """Checks values against one registered version. The codecs are built on first use, which may take tens of milliseconds."""
 
-    codec_for: Callable[[bytes], Codec]
-    """The codec for a value. Raises ``Undecodable`` where the value must have a schema id and has none."""
-    workers_codec_for: Callable[[bytes], Codec]
-    """The same for the worker thread: a codec counts while it decodes, so threads do not share one."""
-    registered: Registered | None
-    """``None`` if the schema ids in the values choose the version."""
+    registered: Registered
+    build: Callable[[], Codec]
+    max_inline_objects: int
+    codec: Codec | None = None
+    workers_codec: Codec | None = None
+    """A codec counts while it decodes, so threads do not share one."""
+
+    def is_cheap(self, value: bytes) -> bool:
+        size = len(value)
+        return size <= SMALL_BYTES and (size <= self.max_inline_objects or value.count(b"{") <= self.max_inline_objects)
+
+    def check(self, value: bytes) -> None:
+        if self.codec is None:
+            self.codec = self.build()
+        self.codec.decode(value)
+
+    def check_in_worker(self, value: bytes) -> None:
+        if self.workers_codec is None:
+            self.workers_codec = self.build()
+        self.workers_codec.decode(value)
 
 
 class SchemaCheck:
@@ -54,94 +74,121 @@ class SchemaCheck:
 
     def __init__(self, registry: SchemaRegistry) -> None:
         self._registry = registry
-        self._checkers: dict[TopicSchema, _Checker] = {}
+        self._checkers: OrderedDict[tuple[int, str, str], _Checker] = OrderedDict()
+        """By schema id, encoding and framing. A version never changes, so these outlast changes of the registry."""
+        self._chosen: dict[tuple[TopicSchema, int | None], _Checker] = {}
+        """By topic schema and the schema id in a framed value, as of ``_registry_version``."""
         self._registry_version = -1
-        """The version of the registry that the checkers were made from."""
         self._slice_lock = trio.Lock()
         self._worker_lock = trio.Lock()
         self.mismatches = 0
         """Calls refused because of a value, since the process started."""
 
     def demand_usable(self, schema: TopicSchema) -> None:
-        """Raises ``AyderError``: schema_not_found; invalid_request where encoding or framing do not suit the schema."""
-        self._checker(schema)
+        """Raises ``AyderError`` (schema_not_found)."""
+        self._checker(schema, None)
+
+    def is_quick(self, schema: TopicSchema, value: bytes) -> bool:
+        """Whether ``check`` is fast enough for the event loop. If it is not, use ``check_all``."""
+        try:
+            checker = self._checker_for(schema, value)
+        except (Undecodable, AyderError):
+            return False
+        return checker.codec is not None and checker.is_cheap(value)
 
     def check(self, schema: TopicSchema, value: bytes) -> None:
         """Check one value. Raises ``AyderError``: schema_mismatch, schema_not_found."""
-        self._check_one(self._checker(schema), 0, value)
+        try:
+            self._checker_for(schema, value).check(value)
+        except (Undecodable, SchemaRefused) as error:
+            raise self._mismatch(schema, 0, error) from None
 
     async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> None:
         """Check the values of a call, in slices. Raises what ``check`` raises, for the first value that does not match."""
-        checker = self._checker(schema)
+        unframed = self._checker(schema, None)
         number = 0
-        while number < len(values):
-            async with self._slice_lock:
-                number = self._check_slice(checker, values, number)
-            if number < len(values) and len(values[number]) > SMALL_BYTES:
-                await self._check_large(checker, number, values[number])
-                number += 1
-
-    def _check_slice(self, checker: _Checker, values: Sequence[bytes], number: int) -> int:
-        """Check small values until the slice ends. Returns the index of the next value, which may be a large one."""
-        until = time.perf_counter() + _SLICE_S
-        while number < len(values) and len(values[number]) <= SMALL_BYTES:
-            self._check_one(checker, number, values[number])
-            number += 1
-            if time.perf_counter() >= until:
-                break
-        return number
-
-    def _check_one(self, checker: _Checker, number: int, value: bytes) -> None:
         try:
-            checker.codec_for(value).decode(value)
-        except Undecodable as error:
-            raise self._mismatch(checker, number, error) from None
+            while number < len(values):
+                async with self._slice_lock:
+                    until = time.perf_counter() + _SLICE_S
+                    while True:
+                        value = values[number]
+                        checker = self._checker_for(schema, value) if schema.framing == "confluent" else unframed
+                        if not (is_quick := checker.codec is not None and checker.is_cheap(value)):
+                            break
+                        checker.check(value)
+                        number += 1
+                        if number == len(values) or time.perf_counter() >= until:
+                            break
+                if not is_quick:
+                    await self._check_slowly(checker, value)
+                    number += 1
+        except (Undecodable, SchemaRefused) as error:
+            raise self._mismatch(schema, number, error, unframed) from None
 
-    async def _check_large(self, checker: _Checker, number: int, value: bytes) -> None:
-        try:
-            if len(value) > MAX_VALUE_BYTES:
-                raise Undecodable(f"{len(value)} bytes; with a schema a value has at most {MAX_VALUE_BYTES}")
-            async with self._worker_lock:
-                await trio.to_thread.run_sync(checker.workers_codec_for(value).decode, value)
-        except Undecodable as error:
-            raise self._mismatch(checker, number, error) from None
+    async def _check_slowly(self, checker: _Checker, value: bytes) -> None:
+        if len(value) > MAX_VALUE_BYTES:
+            raise Undecodable(f"{len(value)} bytes; with a schema a value has at most {MAX_VALUE_BYTES}")
+        async with self._worker_lock:
+            if not checker.is_cheap(value):
+                await trio.to_thread.run_sync(checker.check_in_worker, value)
+                return
+            if checker.codec is None:
+                checker.codec = await made_from(checker.build, checker.registered.content.text)
+        checker.check(value)
 
-    def _checker(self, schema: TopicSchema) -> _Checker:
+    def _checker_for(self, schema: TopicSchema, value: bytes) -> _Checker:
+        """Raises ``Undecodable`` for a framed value without the id of a version that the topic accepts."""
+        checker = self._checker(schema, None)
+        return self._checker(schema, schema_id_of(value)) if schema.framing == "confluent" else checker
+
+    def _checker(self, schema: TopicSchema, schema_id: int | None) -> _Checker:
         self._registry.directory()  # brings ``version`` up to date
-        if self._registry.version != self._registry_version:
-            self._checkers.clear()
+        if self._registry.version != self._registry_version or len(self._chosen) > _MAX_CHECKERS:
+            self._chosen.clear()
             self._registry_version = self._registry.version
-        found = self._checkers.get(schema)
-        if found is None:
-            if len(self._checkers) >= _MAX_CHECKERS:
-                self._checkers.clear()
-            found = self._checkers[schema] = self._new_checker(schema)
-        return found
+        checker = self._chosen.get((schema, schema_id))
+        if checker is None:
+            found = self._named_version(schema) if schema_id is None else self._version_with_id(schema, schema_id)
+            key = found.id, schema.encoding, schema.framing
+            checker = self._checkers.pop(key, None) or _new_checker(found, schema)
+            self._chosen[schema, schema_id] = self._checkers[key] = checker
+            if len(self._checkers) > _MAX_CHECKERS:
+                self._checkers.popitem(last=False)
+        return checker
 
-    def _new_checker(self, schema: TopicSchema) -> _Checker:
+    def _named_version(self, schema: TopicSchema) -> Registered:
         found = self._registry.find(schema.name, schema.version or None)
         if found is None:
             which = f" of version {schema.version}" if schema.version else ""
             raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}{which}", schema=schema.name)
-        encoding: Encoding = "binary" if schema.encoding == "binary" else "json"
-        framing: Framing = "confluent" if schema.framing == "confluent" else "none"
-        decode = Decode(type=found.content.type, apply_defaults=encoding == "json", framing=framing)
-        if framing == "none":
-            codec, workers_codec = codec_of(found, decode, encoding), codec_of(found, decode, encoding)
-            return _Checker(lambda _: codec, lambda _: workers_codec, found)
+        return found
 
-        def make(writer: Registered) -> Codec:
-            if schema.version not in (0, writer.version):
-                raise SchemaRefused(f"it is version {writer.version}, and {schema.version} is asked for")
-            return codec_of(writer, decode, encoding)
+    def _version_with_id(self, schema: TopicSchema, number: int) -> Registered:
+        found = self._registry.with_id(number)
+        if found is None:
+            raise Undecodable(f"no schema has the id {number}")
+        if found.name != schema.name:
+            raise Undecodable(f"schema {number} is a version of {found.name!r}, not of {schema.name!r}")
+        if schema.version not in (0, found.version):
+            raise Undecodable(f"schema {number}: it is version {found.version}, and {schema.version} is asked for")
+        return found
 
-        by_id, workers_by_id = (CodecBySchemaId(self._registry, make, None, only_name=schema.name) for _ in range(2))
-        return _Checker(by_id.codec_for, workers_by_id.codec_for, None)
-
-    def _mismatch(self, checker: _Checker, number: int, error: Undecodable) -> AyderError:
+    def _mismatch(
+        self, schema: TopicSchema, number: int, fault: Undecodable | SchemaRefused, used: _Checker | None = None
+    ) -> AyderError:
         self.mismatches += 1
-        error = with_path(error)
+        error = with_path(fault) if isinstance(fault, Undecodable) else Undecodable(str(fault))
         facts: dict[str, object] = {"record": number, "path": error.path or "$", "reason": error.reason[:_MAX_REASON_CHARACTERS]}
-        if checker.registered is not None:
-            facts |= {"schema": checker.registered.name, "version": checker.registered.version}
+        if schema.framing != "confluent":
+            registered = (used or self._checker(schema, None)).registered
+            facts |= {"schema": registered.name, "version": registered.version}
         return AyderError(ErrorCode.SCHEMA_MISMATCH, f"record {number}: {facts['path']}: {facts['reason']}", **facts)
+
+
+def _new_checker(found: Registered, schema: TopicSchema) -> _Checker:
+    encoding: Encoding = "binary" if schema.encoding == "binary" else "json"
+    framing: Framing = "confluent" if schema.framing == "confluent" else "none"
+    decode = Decode(type=found.content.type, apply_defaults=encoding == "json", framing=framing)
+    max_objects = SMALL_BYTES if encoding == "binary" else _MAX_INLINE_WORK // max(len(found.content.text), 1 << 10)
+    return _Checker(found, partial(codec_of, found, decode, encoding), max_objects)

@@ -111,7 +111,8 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
             body[name]["partitions"] = "all"
         if source.decode.schema is not None:
             found = context.schemas.find(source.decode.schema, source.decode.version)
-            assert found is not None, "a codec was built from it"
+            if found is None:  # deleted while its codec was built
+                raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {source.decode.schema!r}")
             body[name]["decode"]["version"] = found.version
 
 
@@ -144,18 +145,27 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     _pin_sources(context, spec, body)
     _pin_rules(context, name, body)
     inputs_of(broker, spec)
+    text, existing = _canonical(body), broker.state.streams.by_name.get(name)
+    if existing is None or existing.spec != text:
+        await context.streams.row_check.demand_possible(spec)
+    _require_creatable(context, name, text)  # before the output topic is created, so that a refusal changes nothing
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
+        _require_creatable(context, name, text)
     output_of(broker, spec)
-    queries, text = broker.state.streams.by_name, _canonical(body)
-    if len(queries) >= MAX_STREAMS and name not in queries:
-        raise invalid("stream", f"there are {MAX_STREAMS} continuous queries, the most there may be")
-    if name not in queries or queries[name].spec != text:
-        context.streams.row_check.demand_possible(spec)
     result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     return Response(200, _encode({"ok": True, "stream": name, "created": result.changed}))
+
+
+def _require_creatable(context: Context, name: str, text: bytes) -> None:
+    queries = context.broker.state.streams.by_name
+    if name not in queries and len(queries) >= MAX_STREAMS:
+        raise invalid("stream", f"there are {MAX_STREAMS} continuous queries, the most there may be")
+    if name in queries and queries[name].spec != text:
+        message = f"a continuous query {name!r} with another definition exists: delete it first"
+        raise AyderError(ErrorCode.STREAM_EXISTS, message, stream=name)
 
 
 async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
@@ -163,7 +173,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     with refusing():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
-    context.streams.row_check.demand_possible(spec)
+    await context.streams.row_check.demand_possible(spec)
     deadline = trio.current_time() + spec.max_ms / 1000
     left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
     rows: list[bytes] = []

@@ -78,7 +78,7 @@ class AvroCodec:
         """The payload as plain values. Raises ``Undecodable``."""
         if self._framed:
             payload = without_header(payload)
-        value = self._from_json.read(json_of(payload)) if self._json else self._read(payload)
+        value = self._from_json.read(json_of(payload), len(payload)) if self._json else self._read(payload)
         try:
             return self._resolution.present(value)
         except (ArithmeticError, ValueError) as error:
@@ -133,7 +133,7 @@ def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
 def _plain_defaults(own: Resolution, reader: JsonReader) -> dict[int, Any]:
     """The default of each field of the reader's schema as a plain value, by the identity of the field."""
     plain = {}
-    for field, base in reader.defaults.items():
+    for field, base in reader.base_defaults().items():
         present = own.fields[field]
         try:
             plain[field] = base if present is None else present(base)

@@ -13,23 +13,43 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from ayder.schemas.avro.names import branch_name, unqualified
-from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
+from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable
 
 __all__ = ["JsonReader"]
 
-Read = Callable[[Any, str], Any]
-"""JSON value and its path → base value. Raises ``Undecodable``."""
+Path = str | tuple["Path", str | int]
+"""A root, or a path and a name or an index. Only an error needs the text, which would repeat a long key for each item below it."""
+Read = Callable[[Any, Path], Any]
+"""JSON value and its path → base value. Raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]
 """Union and index of a branch → tag of its values, see ``Resolution.tag``."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
 """Items of one value, and branches that did not match: more would hold the event loop for too long."""
+_SPARE_FIELDS: Final = 50_000
+"""Record fields that may be read beyond one for each byte of the payload: a union reads them again for each branch it tries."""
+_MAX_SHOWN_CHARACTERS: Final = 256
 _NO_BRANCH: Final = object()
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 
-class _TooMuch(Undecodable):
+class _Mismatch(Exception):
+    """A value is not of its type."""
+
+    def __init__(self, reason: str, path: Path = "") -> None:
+        self.reason = reason
+        self.path = path
+
+    def path_text(self) -> str:
+        steps, path = [], self.path
+        while not isinstance(path, str):
+            path, step = path
+            steps.append(f"[{step}]" if isinstance(step, int) else f".{step}")
+        return path + "".join(reversed(steps))
+
+
+class _TooMuch(_Mismatch):
     """The value needs too much work. Other branches of a union are not tried after it."""
 
 
@@ -45,16 +65,35 @@ class JsonReader:
         self._tag = tag
         self._apply_defaults = apply_defaults
         self._strict = strict
-        self._defaults_used = self._work = 0
+        self._defaults_used = self._work = self._fields_left = 0
         """Of the present value."""
-        self.defaults: dict[int, Any] = {}
-        """Base values of the defaults, by the identity of the field; empty without ``apply_defaults``."""
+        self._defaults: dict[int, tuple[Read, Any]] = {}
+        """The reader and the JSON value of each default, by the identity of the field; empty without ``apply_defaults``."""
+        self._default_costs: dict[int, tuple[int, int]] = {}
+        """What each default adds to ``_defaults_used`` and ``_work``. Only while the defaults are validated."""
         self._read = self._of(schema)
+        self._default_costs.clear()
 
-    def read(self, value: Any) -> Any:
+    def read(self, value: Any, payload_bytes: int) -> Any:
         """The base value of a JSON value. Raises ``Undecodable`` with the path of the first mismatch."""
+        try:
+            return self._read_whole(self._read, value, "$", payload_bytes)
+        except _Mismatch as error:
+            raise Undecodable(error.reason, error.path_text()) from None
+
+    def base_defaults(self) -> dict[int, Any]:
+        """The base values of the defaults, by the identity of the field. Raises ``SchemaRefused``."""
+        try:
+            return {
+                field: self._read_whole(read, value, "$", MAX_SCHEMA_BYTES) for field, (read, value) in self._defaults.items()
+            }
+        except _Mismatch as error:
+            raise SchemaRefused(f"a default: {error.reason}") from None
+
+    def _read_whole(self, read: Read, value: Any, root: str, size: int) -> Any:
         self._defaults_used = self._work = 0
-        return self._read(value, "$")
+        self._fields_left = _SPARE_FIELDS + size
+        return read(value, root)
 
     def _of(self, schema: Any) -> Read:
         if isinstance(schema, str):
@@ -83,47 +122,55 @@ class JsonReader:
         fields = [(field["name"], self._of(field["type"]), field) for field in schema["fields"]]
         names = {name for name, _, _ in fields}
         if self._apply_defaults:
-            self._read_defaults(fields, unqualified(schema["name"]))
+            self._validate_defaults(fields, unqualified(schema["name"]))
 
-        def read(value: Any, path: str) -> dict[str, Any]:
+        def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise Undecodable(f"{_kind(value)} where a record is due", path)
-            if self._strict and (unknown := value.keys() - names):
-                raise Undecodable(f"unknown field {min(unknown)!r}", path)
+                raise _Mismatch(f"{_kind(value)} where a record is due", path)
+            if self._strict and not value.keys() <= names:
+                unknown = next(name for name in value if name not in names)
+                raise _Mismatch(f"unknown field {unknown[:_MAX_SHOWN_CHARACTERS]!r}", path)
             return {name: self._field(value, name, read_field, field, path) for name, read_field, field in fields}
 
         return self._define(schema, read)
 
-    def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: str) -> Any:
+    def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: Path) -> Any:
+        self._fields_left -= 1
+        if self._fields_left < 0:
+            raise _TooMuch("too many fields were read in branches of unions that do not match", path)
         if name in record:
-            return read(record[name], f"{path}.{name}")
+            return read(record[name], (path, name))
         if (
             not self._strict
             and (given := next((alias for alias in field.get("aliases", ()) if alias in record), None)) is not None
         ):
-            return read(record[given], f"{path}.{given}")
+            return read(record[given], (path, given))
         if self._apply_defaults and "default" in field:
-            self._defaults_used += 1
+            validated = self._default_costs.get(id(field))
+            self._defaults_used += 1 if validated is None else 1 + validated[0]
             if self._defaults_used > MAX_NODES:
                 raise _TooMuch(f"more than {MAX_NODES} fields are missing", path)
-            return read(field["default"], f"{path}.{name} (its default)")
-        raise Undecodable("the field is missing", f"{path}.{name}")
+            if validated is None:
+                return read(field["default"], (path, f"{name} (its default)"))
+            self._count(validated[1])  # reading it again for each default that contains it would be quadratic
+            return None
+        raise _Mismatch("the field is missing", (path, name))
 
     def _array(self, item: Read) -> Read:
-        def read(value: Any, path: str) -> list[Any]:
+        def read(value: Any, path: Path) -> list[Any]:
             if not isinstance(value, list):
-                raise Undecodable(f"{_kind(value)} where an array is due", path)
+                raise _Mismatch(f"{_kind(value)} where an array is due", path)
             self._count(len(value))
-            return [item(one, f"{path}[{number}]") for number, one in enumerate(value)]
+            return [item(one, (path, number)) for number, one in enumerate(value)]
 
         return read
 
     def _map(self, entry: Read) -> Read:
-        def read(value: Any, path: str) -> dict[str, Any]:
+        def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise Undecodable(f"{_kind(value)} where a map is due", path)
+                raise _Mismatch(f"{_kind(value)} where a map is due", path)
             self._count(len(value))
-            return {key: entry(one, f"{path}.{key}") for key, one in value.items()}
+            return {key: entry(one, (path, key)) for key, one in value.items()}
 
         return read
 
@@ -132,14 +179,15 @@ class JsonReader:
         if self._work > _MAX_WORK:
             raise _TooMuch(f"more than {_MAX_WORK} items, or branches tried")
 
-    def _read_defaults(self, fields: list[tuple[str, Read, dict[str, Any]]], record: str) -> None:
+    def _validate_defaults(self, fields: list[tuple[str, Read, dict[str, Any]]], record: str) -> None:
         for name, read, field in fields:
             if "default" in field:
-                self._defaults_used = self._work = 0
                 try:
-                    self.defaults[id(field)] = read(field["default"], f"{record}.{name}")
-                except Undecodable as error:
-                    raise SchemaRefused(f"its default: {error.reason}", error.path) from error
+                    self._read_whole(read, field["default"], f"{record}.{name}", MAX_SCHEMA_BYTES)
+                except _Mismatch as error:
+                    raise SchemaRefused(f"its default: {error.reason}", error.path_text()) from None
+                self._defaults[id(field)] = read, field["default"]
+                self._default_costs[id(field)] = self._defaults_used, self._work
 
     def _union(self, branches: list[Any]) -> Read:
         reads = [self._branch(branches, index) for index in range(len(branches))]
@@ -149,7 +197,7 @@ class JsonReader:
             by_name[name] = read
             by_name.setdefault(unqualified(name), read)
 
-        def first_fitting(value: Any, path: str) -> Any:
+        def first_fitting(value: Any, path: Path) -> Any:
             for read in reads:
                 if read is _null and value is not None:
                     continue
@@ -157,15 +205,15 @@ class JsonReader:
                     return read(value, path)
                 except _TooMuch:
                     raise
-                except Undecodable:
+                except _Mismatch:
                     self._count(1)
             return _NO_BRANCH
 
-        def read_branch(value: Any, path: str) -> Any:
+        def read_branch(value: Any, path: Path) -> Any:
             if isinstance(value, dict) and len(value) == 1:
                 (name, inner), *_ = value.items()
                 if name in by_name:
-                    return by_name[name](inner, f"{path}.{name}")
+                    return by_name[name](inner, (path, name))
             strict, self._strict = self._strict, True  # the branch that fits exactly, before one that would drop fields
             try:
                 found = first_fitting(value, path)
@@ -174,7 +222,7 @@ class JsonReader:
             if found is _NO_BRANCH and not strict:
                 found = first_fitting(value, path)
             if found is _NO_BRANCH:
-                raise Undecodable(f"{_kind(value)} fits no branch of the union", path)
+                raise _Mismatch(f"{_kind(value)} fits no branch of the union", path)
             return found
 
         return read_branch
@@ -192,66 +240,66 @@ def _kind(value: Any) -> str:
     return names.get(type(value), "a number")
 
 
-def _null(value: Any, path: str) -> None:
+def _null(value: Any, path: Path) -> None:
     if value is not None:
-        raise Undecodable(f"{_kind(value)} where null is due", path)
+        raise _Mismatch(f"{_kind(value)} where null is due", path)
 
 
-def _boolean(value: Any, path: str) -> bool:
+def _boolean(value: Any, path: Path) -> bool:
     if type(value) is not bool:
-        raise Undecodable(f"{_kind(value)} where a boolean is due", path)
+        raise _Mismatch(f"{_kind(value)} where a boolean is due", path)
     return value
 
 
 def _integer(allowed: range) -> Read:
-    def read(value: Any, path: str) -> int:
+    def read(value: Any, path: Path) -> int:
         if type(value) is not int or value not in allowed:
-            raise Undecodable(f"{_kind(value)} where an integer of {allowed.start} to {allowed.stop - 1} is due", path)
+            raise _Mismatch(f"{_kind(value)} where an integer of {allowed.start} to {allowed.stop - 1} is due", path)
         return value
 
     return read
 
 
-def _floating(value: Any, path: str) -> float:
+def _floating(value: Any, path: Path) -> float:
     if isinstance(value, str) and value in _NOT_FINITE:
         return _NOT_FINITE[value]
     if type(value) not in (int, float):
-        raise Undecodable(f"{_kind(value)} where a number is due", path)
+        raise _Mismatch(f"{_kind(value)} where a number is due", path)
     try:
         return float(value)
     except OverflowError as error:
-        raise Undecodable("a number beyond any double", path) from error
+        raise _Mismatch("a number beyond any double", path) from error
 
 
-def _string(value: Any, path: str) -> str:
+def _string(value: Any, path: Path) -> str:
     if not isinstance(value, str):
-        raise Undecodable(f"{_kind(value)} where a string is due", path)
+        raise _Mismatch(f"{_kind(value)} where a string is due", path)
     return value
 
 
-def _binary(value: Any, path: str) -> bytes:
+def _binary(value: Any, path: Path) -> bytes:
     try:
         return _string(value, path).encode("latin-1")
     except UnicodeEncodeError as error:
-        raise Undecodable("bytes are written as characters up to U+00FF", path) from error
+        raise _Mismatch("bytes are written as characters up to U+00FF", path) from error
 
 
 def _enum(symbols: list[str]) -> Read:
     allowed = frozenset(symbols)
 
-    def read(value: Any, path: str) -> str:
+    def read(value: Any, path: Path) -> str:
         if _string(value, path) not in allowed:
-            raise Undecodable("none of the enum's symbols", path)
+            raise _Mismatch("none of the enum's symbols", path)
         return str(value)
 
     return read
 
 
 def _fixed(size: int) -> Read:
-    def read(value: Any, path: str) -> bytes:
+    def read(value: Any, path: Path) -> bytes:
         data = _binary(value, path)
         if len(data) != size:
-            raise Undecodable(f"{len(data)} bytes where {size} are due", path)
+            raise _Mismatch(f"{len(data)} bytes where {size} are due", path)
         return data
 
     return read

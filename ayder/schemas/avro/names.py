@@ -12,7 +12,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final
 
 __all__ = [
-    "PRIMITIVES", "PROMOTIONS", "Definitions", "branch_name", "definitions", "full_name", "is_named", "kind_of", "names_read_by",
+    "PRIMITIVES", "PROMOTIONS", "Definitions", "branch_name", "definitions", "full_name", "is_named", "kind_of",
     "referenced", "resolved", "source_field", "unqualified", "with_full_names",
 ]  # fmt: skip
 
@@ -94,11 +94,6 @@ def branch_name(branch: Any) -> str:
 def unqualified(name: str) -> str:
     """A name without its namespace."""
     return name.rpartition(".")[2]
-
-
-def names_read_by(reader: dict[str, Any]) -> set[str]:
-    """The unqualified names of the types that a named type of the reader's schema reads: its own and its aliases."""
-    return {unqualified(reader["name"]), *map(unqualified, reader["aliases"])}
 
 
 def source_field(field: dict[str, Any], written: Mapping[str, dict[str, Any]]) -> dict[str, Any] | None:

@@ -25,10 +25,8 @@ from ayder.schemas.avro.names import (
     definitions,
     is_named,
     kind_of,
-    names_read_by,
     resolved,
     source_field,
-    unqualified,
 )
 from ayder.schemas.avro.unions import ReaderUnions
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
@@ -100,7 +98,7 @@ class Resolution:
             return _promoting(kind, written, self._shape_of(reader, writer))
         if not is_named(reader):
             return self._collection(reader, writer, kind)
-        if not self._same and unqualified(writer["name"]) not in names_read_by(reader):
+        if not self._same and not self._unions.reads_name(reader, writer):
             return _refusing(f"{reader['name']} does not read {writer['name']}")
         key = id(reader), id(writer)
         if key not in self._named:

@@ -7,6 +7,7 @@ Source: Avro specification 1.12, "Aliases", "Schema Resolution".
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Any
 
 from ayder.schemas.avro.names import PROMOTIONS, Definitions, is_named, kind_of, resolved, unqualified
@@ -15,12 +16,23 @@ __all__ = ["ReaderUnions"]
 
 
 class ReaderUnions:
-    """The unions of one reader's schema."""
+    """The unions and named types of one reader's schema. Names are indexed once: many unions may contain the same type."""
 
     def __init__(self, readers: Definitions) -> None:
         self._readers = readers
-        self._indexes: dict[int, dict[tuple[str, ...], Any]] = {}
+        self._indexes: dict[int, dict[str | int, tuple[int, Any]]] = {}
         """By the identity of a union, see ``_index``."""
+        self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
+        """The identities of the types that read a kind and name, each with its rank: 0 by its own name, 1 by an alias."""
+        for one in readers.values():
+            for rank, names in enumerate(([one["name"]], one["aliases"])):
+                for name in names:
+                    self._by_name[kind_of(one), "in full", name].setdefault(id(one), rank)
+                    self._by_name[kind_of(one), unqualified(name)].setdefault(id(one), rank)
+
+    def reads_name(self, reader: Any, writer: Any) -> bool:
+        """Whether the name or an alias of a named type is that of a written type of the same kind, ignoring namespaces."""
+        return id(reader) in self._by_name.get((kind_of(writer), unqualified(writer["name"])), ())
 
     def branch_for(self, union: list[Any], writer: Any) -> Any:
         """The branch that reads ``writer``, which ``resolved`` returned and is no union; ``None`` if none does."""
@@ -28,23 +40,19 @@ class ReaderUnions:
         if index is None:
             index = self._indexes[id(union)] = self._index(union)
         kind = kind_of(writer)
-        if is_named(writer):
-            name = writer["name"]
-            return index.get((kind, "in full", name)) or index.get((kind, unqualified(name)))
-        if (kind,) in index:
-            return index[(kind,)]
-        return next((branch for key, branch in index.items() if key[0] in PROMOTIONS.get(kind, ())), None)
+        if not is_named(writer):
+            found = [index[kind]] if kind in index else [index[one] for one in PROMOTIONS.get(kind, ()) if one in index]
+            return min(found)[1] if found else None
+        for key in ((kind, "in full", writer["name"]), (kind, unqualified(writer["name"]))):
+            ranks = self._by_name.get(key, {})
+            if ranked := [(ranks[one], index[one]) for one in ranks.keys() & index.keys() if isinstance(one, int)]:
+                return min(ranked)[1][1]
+        return None
 
-    def _index(self, union: list[Any]) -> dict[tuple[str, ...], Any]:
-        """The branches by what they read: a kind, or a kind and a name."""
-        branches = [resolved(branch, self._readers) for branch in union]
-        named = [branch for branch in branches if is_named(branch)]
-        index: dict[tuple[str, ...], Any] = {}
-        for branch in branches:
-            index.setdefault((kind_of(branch),), branch)
-        for names in ([[one["name"]] for one in named], [one["aliases"] for one in named]):
-            for branch, each in zip(named, names, strict=True):
-                for name in each:
-                    index.setdefault((kind_of(branch), "in full", name), branch)
-                    index.setdefault((kind_of(branch), unqualified(name)), branch)
+    def _index(self, union: list[Any]) -> dict[str | int, tuple[int, Any]]:
+        """The position and type of each branch: a named type by its identity, any other by its kind."""
+        index: dict[str | int, tuple[int, Any]] = {}
+        for position, branch in enumerate(union):
+            one = resolved(branch, self._readers)
+            index.setdefault(id(one) if is_named(one) else kind_of(one), (position, one))
         return index

@@ -25,6 +25,8 @@ __all__ = ["checked_schema"]
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _MAX_FIXED_BYTES: Final = 64 << 10
 _MAX_HEIGHT: Final = 64
+_MAX_NAME_CHARACTERS: Final = 4 << 20
+"""Of all full names together. Every type, alias and reference repeats its namespace, so 64 KiB of text could need 240 MB."""
 _UNFINISHED: Final = object()
 """Stands for a named type whose definition is still being checked: a reference to it is a recursion."""
 
@@ -60,7 +62,8 @@ class _Validator:
 
     def __init__(self) -> None:
         self._named: dict[str, Any] = {}
-        self._nodes = 0
+        self._nodes = self._name_characters = 0
+        self._valid_namespaces = {""}
 
     def bounds(self, schema: Any, path: str, namespace: str, depth: int) -> _Bounds:
         self._count(path)
@@ -108,9 +111,15 @@ class _Validator:
         if self._nodes > MAX_NODES:
             raise SchemaRefused(f"more than {MAX_NODES} types, fields and symbols", path)
 
+    def _count_names(self, names: int, namespace: str, path: str) -> None:
+        self._name_characters += names * len(namespace)
+        if self._name_characters > _MAX_NAME_CHARACTERS:
+            raise SchemaRefused(f"its full names have more than {_MAX_NAME_CHARACTERS} characters: use a shorter namespace", path)
+
     def _reference(self, name: str, path: str, namespace: str) -> _Bounds:
         if name in PRIMITIVES:
             return _Bounds({"null": 0, "float": 4, "double": 8}.get(name, 1), int(name == "null"), 0)
+        self._count_names(1, namespace, path)
         full = referenced(name, namespace, self._named)
         if full not in self._named:
             hint = ": this looks like JSON Schema, and Avro is read" if name == "object" else ""
@@ -151,12 +160,17 @@ class _Validator:
         if not isinstance(schema.get("name"), str) or not isinstance(schema.get("namespace", namespace), str):
             raise SchemaRefused("a named type has a name", path)
         full = full_name(schema, namespace)
-        if not all(_NAME.match(part) for part in full.split(".")) or full in PRIMITIVES:
+        inner, _, own = full.rpartition(".")
+        parts = [own] if inner in self._valid_namespaces and not full.startswith(".") else full.split(".")
+        if not all(map(_NAME.match, parts)) or full in PRIMITIVES:
             raise SchemaRefused(f"{full!r} is not a name", path)
+        self._valid_namespaces.add(inner)
+        aliases = schema.get("aliases")
+        self._count_names(1 + (len(aliases) if isinstance(aliases, list) else 0), inner, path)
         if full in self._named:
             raise SchemaRefused(f"{full} is defined twice", path)
         self._named[full] = _UNFINISHED
-        return full, full.rpartition(".")[0]
+        return full, inner
 
     def _record(self, schema: dict[str, Any], path: str, namespace: str, depth: int) -> _Bounds:
         full, inner = self._name(schema, path, namespace)

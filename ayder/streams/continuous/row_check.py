@@ -39,7 +39,7 @@ class RowCheck:
     broker: Broker
     check: SchemaCheck
 
-    def demand_possible(self, spec: StreamQuery | StreamJoin) -> None:
+    async def demand_possible(self, spec: StreamQuery | StreamJoin) -> None:
         """Raises ``AyderError``: schema_mismatch with ``path`` and ``reason`` when no row could pass; schema_not_found."""
         topic = spec.into.topic
         schema = None if topic is None else self._schema(topic)
@@ -51,7 +51,7 @@ class RowCheck:
             facts = {"topic": topic, "schema": schema.name, "path": "$", "reason": f"rows are plain JSON, it takes {what}"}
             raise _impossible(facts)
         unknown = _unknown_paths(spec)
-        mismatches = [self._mismatch(schema, row) for row in _examples(spec)]
+        mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
         certain = {_path_and_reason(one): one for one in mismatches if one is not None and _is_certain(one, unknown)}
         if None not in mismatches and len(certain) == 1:
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
@@ -74,10 +74,10 @@ class RowCheck:
         found = self.broker.state.catalogue.by_name.get(topic)
         return None if found is None else found.schema
 
-    def _mismatch(self, schema: TopicSchema, row: dict[str, Any]) -> dict[str, Any] | None:
+    async def _mismatch(self, schema: TopicSchema, row: dict[str, Any]) -> dict[str, Any] | None:
         """The facts of the error for a row that does not match; ``None`` if it does."""
         try:
-            self.check.check(schema, _encode(row))
+            await self.check.check_all(schema, [_encode(row)])
         except AyderError as error:
             if error.code is not ErrorCode.SCHEMA_MISMATCH:
                 raise

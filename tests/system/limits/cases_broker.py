@@ -118,12 +118,12 @@ def erase_in_many_partitions(api, topics, everything, keys):
 
 
 # -- administration -------------------------------------------------------------------------------------------------
-@case("POST /admin/sealed/gc", "POST /admin/sealed/release", "POST /admin/compact", max_age_ms=COUNT, max_bytes=COUNT)
+@case("POST /admin/sealed/gc", max_age_ms=COUNT, max_bytes=COUNT)
 def collect_segments(api, max_age_ms, max_bytes):
-    return Request(api.route.split()[1], {"max_age_ms": long_enough(max_age_ms), "max_bytes": long_enough(max_bytes)})
+    return Request("/admin/sealed/gc", {"max_age_ms": long_enough(max_age_ms), "max_bytes": long_enough(max_bytes)})
 
 
-@case("POST /admin/snapshot", "POST /admin/clock/confirm")
+@case("POST /admin/snapshot", "POST /admin/clock/confirm", "POST /admin/sealed/release", "POST /admin/compact")
 def without_parameters(api):
     return Request(api.route.split()[1], {})
 

@@ -16,7 +16,7 @@ KEY = Range(4 * KIB)
 HEADERS = Range(64, 0)
 IDEMPOTENCY_KEY = Range(512, 0)
 STORAGE = OneOf("sealed", "rocket")
-TEN_YEARS_MS = 3650 * 86_400_000
+TEN_YEARS_MS = 10 * 366 * 86_400_000
 
 
 def idempotency(api, length):
@@ -107,10 +107,9 @@ def many_typed_records(api, records, key, headers, partitions, storage, idempote
     return Request(target, body, TYPED | idempotency(api, idempotency_key), verify=stores(count))
 
 
-@case(BATCH, body_limit=PRODUCE_BODY, header_name=OneOf(1, 256, 65_535, 65_536), header_value=OneOf(1, 65_535, 65_536, MIB))
-def typed_record_with_a_long_header(api, header_name, header_value):
-    """The manual limits the number of headers, not their size."""
-    body = compact({"value": "", "headers": {"n" * header_name: "v" * header_value}})
+@case(BATCH, body_limit=PRODUCE_BODY, headers=Range(64), header_name=Range(255, 2), header_value=Range(65_535))
+def typed_record_with_a_long_header(api, headers, header_name, header_value):
+    body = compact({"value": "", "headers": {str(at).ljust(header_name, "n"): "v" * header_value for at in range(headers)}})
     return Request(f"/broker/topics/{api.shared_topic()}/produce-ndjson", body, TYPED, verify=stores(1))
 
 

@@ -132,7 +132,9 @@ def dead_letter_request(api, shape, reason):
         assert api.records_in(dead) == len(held)
 
     if api.route == "POST /broker/transaction":
-        return Request("/broker/transaction", in_transaction(queue, "nack", **fields), expands=True, watch=(queue,), verify=verify)
+        return Request(
+            "/broker/transaction", in_transaction(queue, "nack", **fields), expands=True, watch=(queue,), verify=verify
+        )
     return Request(f"{queue}/nack", fields, watch=(queue,), verify=verify)
 
 

@@ -20,7 +20,9 @@ def registration(api, kind, text, name=8, **fields):
         api.ok("POST", "/broker/query", {"source": {"topic": topic, "decode": {"type": kind, "schema": schema}}})
 
     method, template = api.route.split()
-    return Request(template.format(name=schema), {"type": kind, "schema": text, **fields}, verify=use if method == "PUT" else None)
+    return Request(
+        template.format(name=schema), {"type": kind, "schema": text, **fields}, verify=use if method == "PUT" else None
+    )
 
 
 @case(*REGISTER, body_limit=KV_BODY, name=Range(NAME, 8), size=Range(64 * KIB, 100), character=OneOf("d", "\xe9"))

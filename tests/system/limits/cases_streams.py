@@ -88,7 +88,9 @@ def stream_with_large_output(api, shape, size):
     """Twenty records of ``size`` bytes, of which most shapes make many rows."""
     topic, name, count = api.topic(), api.name(), 20
     text = "v" * (size - 300)
-    api.fill(topic, [{"json": {"k": 1, "n": at, "t": at * 1000, "list": list(range(40)), "o": {"v": text}}} for at in range(count)])
+    api.fill(
+        topic, [{"json": {"k": 1, "n": at, "t": at * 1000, "list": list(range(40)), "o": {"v": text}}} for at in range(count)]
+    )
     source, into = {"topic": topic}, {"topic": api.name()}
     last = [{"op": "last", "field": "o.v"}]
     emit = {"left_fields": ["o"], "right_fields": ["o"]}

@@ -7,6 +7,7 @@ import http.client
 import random
 import re
 import resource
+import time
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
@@ -27,6 +28,8 @@ SETTINGS = {
     "http__default_produce_timeout_ms": 60_000,
 }
 _ELECTION_TIMEOUT_MS = 4000
+_EXIT_S = 3.0
+"""A node that dropped a connection may be on its way out."""
 
 
 class NodeFailed(Exception):
@@ -60,6 +63,8 @@ class Runner:
         except (AssertionError, OSError, http.client.HTTPException) as error:
             self.findings.append(f"{probe}: {type(error).__name__}: {str(error)[:600]}")
             self.api.close()
+            if not isinstance(error, AssertionError):
+                time.sleep(_EXIT_S)
         self.check_nodes(f"after {probe}")
 
     def _send_and_check(self, probe: Probe) -> None:
