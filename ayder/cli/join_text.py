@@ -30,6 +30,7 @@ _JOIN: Final = re.compile(
 _IS_JOIN: Final = re.compile(
     r"(?:select\s.+?\sfrom\s+)?\S+\s+(?:(?:inner|left|right|full)\s+(?:outer\s+)?)?join\s", re.IGNORECASE
 )
+_QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MOST: Final = 100_000
 """Records of a side, and rows."""
@@ -38,8 +39,8 @@ _EXAMPLE: Final = "orders join customers on orders.customer = customers.id selec
 
 
 def is_join(text: str) -> bool:
-    """Whether a query joins two topics."""
-    return _IS_JOIN.match(text.strip()) is not None
+    """Whether a query joins two topics. Words within quotes do not count."""
+    return _IS_JOIN.match(_QUOTED.sub("''", text.strip())) is not None
 
 
 def parse_join(text: str) -> Question:

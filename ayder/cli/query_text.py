@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from decimal import Decimal
+from decimal import Decimal, InvalidOperation
 from typing import Any, Final, NamedTuple
 
 from ayder.cli.values import duration_ms
@@ -37,6 +37,8 @@ _SPANS: Final = {"minute": "1m", "hour": "1h"}
 _CALENDAR: Final = ("day", "week", "month", "all")
 _CLAUSES: Final = ("where", "group", "select", "window", "order", "limit")
 _END: Final = ""
+_MAX_DEPTH: Final = 100
+"""Of parentheses and ``not``: more than a node accepts, and well below the recursion limit."""
 Order = list[tuple[str, bool]]
 """Names of columns, and whether the largest comes first."""
 
@@ -63,7 +65,7 @@ class _Parser:
         self._tokens: list[tuple[str, str]] = [
             (str(found.lastgroup), found[str(found.lastgroup)]) for found in _TOKEN.finditer(text)
         ]
-        self._at = 0
+        self._at = self._depth = 0
         self._measures: list[dict[str, str]] = []
         self._ordering: list[tuple[str | dict[str, str], bool]] = []
         self.limit: int | None = None
@@ -211,12 +213,20 @@ class _Parser:
         return found[0] if len(found) == 1 else {"all": found}
 
     def _condition(self) -> dict[str, Any]:
-        if self._takes("not"):
-            return {"not": self._condition()}
-        if self._takes("("):
+        if self._word not in ("not", "("):
+            return self._comparison()
+        self._depth += 1
+        if self._depth > _MAX_DEPTH:
+            raise ValueError(f"the conditions of the query are nested more than {_MAX_DEPTH} deep")
+        if self._take().lower() == "not":
+            inner = {"not": self._condition()}
+        else:
             inner = self._any_of()
             self._take(")")
-            return inner
+        self._depth -= 1
+        return inner
+
+    def _comparison(self) -> dict[str, Any]:
         field = self._name("a field")
         if self._word in ("exists", "missing"):
             return {"field": field, "op": self._take().lower(), "value": True}
@@ -241,7 +251,10 @@ class _Parser:
         if re.fullmatch(r"-?(0|[1-9]\d*)", word):  # 007 is a text, as in JSON
             return int(self._take())
         if re.fullmatch(r"-?\d*\.\d+(e-?\d+)?|-?\d+e-?\d+", word):
-            return Decimal(self._take())
+            try:
+                return Decimal(self._take())
+            except InvalidOperation:
+                raise ValueError(f"the exponent of {word} is too large") from None
         return self._name("a value")
 
 

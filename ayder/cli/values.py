@@ -22,11 +22,18 @@ _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d(?:\.\d+)?)
 def duration_ms(text: str) -> int:
     """``30s``, ``1h30m``, ``250ms``, ``7d``; a number alone is seconds."""
     if re.fullmatch(r"\d+(\.\d+)?", text):
-        return round(float(text) * 1000)
+        return _whole_ms(float(text) * 1000, text)
     parts = re.findall(r"(\d+(?:\.\d+)?)(ms|[smhdw])", text)
     if not parts or "".join(map("".join, parts)) != text:
         raise ValueError(f"{text!r} is no duration: write 250ms, 30s, 5m, 2h, 7d or 1h30m")
-    return round(sum(float(number) * _MS[unit] for number, unit in parts))
+    return _whole_ms(sum(float(number) * _MS[unit] for number, unit in parts), text)
+
+
+def _whole_ms(milliseconds: float, text: str) -> int:
+    try:
+        return round(milliseconds)
+    except OverflowError:
+        raise ValueError(f"the duration {text!r} is too long") from None
 
 
 def age_ms(text: str) -> int:

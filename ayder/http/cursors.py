@@ -84,6 +84,8 @@ class TopicCursors:
         count = len(self.partitions)
         if not above or turn >= max(count, len(above)) or (len(above) > count and not may_be_ahead):
             raise _broken(name)
+        if (base + max(above)) >> _MOST_BITS:
+            raise _broken(name)
         return TopicPosition(tuple([base + offset for offset in above]), turn)
 
 

@@ -60,10 +60,12 @@ IN_ONE_THREAD = (
     Search("the compiled wheel, quick tests", "tests.system.compiled", 0),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5),
     Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 3, True),
+    Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True),
     Search("hostile requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True),
 )
 WHOLE_NODES = (
     Search("mistakes in whole nodes, all chaos cells", f"{PYTEST} -m soak --ignore={IMAGE}", 0),
+    Search("requests at the documented limits", "tests.system.limits --minutes {minutes} --seed {seed}", 2),
     Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2),
     Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5),
     Search("clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2),

@@ -18,7 +18,7 @@ from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Und
 __all__ = ["JsonReader"]
 
 Path = str | tuple["Path", str | int]
-"""A root, or a path and a name or an index. Only an error needs the text, which would repeat a long key for each item below it."""
+"""A root, or a path and a name or an index. Only errors need the text, which repeats a long key for each item below it."""
 Read = Callable[[Any, Path], Any]
 """JSON value and its path → base value. Raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]

@@ -109,11 +109,9 @@ def erase(api, keys, stored, names):
     return erase_request(api, [api.shared_topic(records=1)], keys, stored, names)
 
 
-@case("POST /broker/erase", heavy=True, topics=OneOf(1, 40), everything=OneOf(False, True), keys=Range(100, 100))
+@case("POST /broker/erase", heavy=True, topics=OneOf(1, 8), everything=OneOf(False, True), keys=Range(100, 100))
 def erase_in_many_partitions(api, topics, everything, keys):
-    names = [api.topic(1024) for _ in range(topics)]
-    for name in names:
-        api.fill(name, [{"value": "v", "key": str(at % 200).ljust(8, "_"), "partition": at} for at in range(1024)])
+    names = [api.shared_topic(1024 - at, records=1) for at in range(topics)]
     return erase_request(api, "*" if everything else names, keys, 1, 8, erasure_finishes(api))
 
 

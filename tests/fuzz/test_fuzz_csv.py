@@ -1,0 +1,60 @@
+"""The CSV reader raises only ``ValueError``, and reads what the standard library writes."""
+
+from __future__ import annotations
+
+import csv
+import io
+import json
+from decimal import Decimal
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ayder.model.csv_text import csv_objects
+from tests.fuzz.damage import joined
+from tests.support.drawn import drawn
+
+PIECES = joined(
+    *(one.encode() for one in ',;\t|"\n\r \0.-a1\u00a0\u2028\x1c\u0663'),
+    *(b"sep=", b"\r\n", b"a,b\n", b"1,250", b"1.250", b"007", b"1e+5", b"TRUE", b"\xef\xbb\xbf", b"\xff\xfe", b"\xff"),
+)
+TEXTS = st.text('ab,;\t|"\r\né😀 ', max_size=5).map(lambda inner: f"x{inner}x")
+"""Cells that are neither numbers nor trimmed."""
+
+
+@drawn(150)
+@given(PIECES, st.sampled_from([None, "point", "comma", "json"]))
+def test_any_input_becomes_json_objects_or_a_value_error(data, decimals):
+    try:
+        rows = list(csv_objects(data, 3, decimals))
+    except ValueError as error:
+        assert str(error)
+        return
+    objects = [json.loads(row) for row in rows]
+    assert len(objects) <= 3
+    assert all(list(one) == list(objects[0]) for one in objects)
+
+
+@drawn(50)
+@given(
+    st.lists(st.tuples(TEXTS, st.integers(), st.decimals(-9999, 9999, places=2)), min_size=1, max_size=4),
+    st.sampled_from(",;\t|"),
+    st.sampled_from([csv.QUOTE_MINIMAL, csv.QUOTE_ALL]),
+    st.sampled_from(["utf-8", "utf-8-sig", "utf-16"]),
+)
+def test_it_reads_what_the_csv_module_writes(rows, delimiter, quoting, encoding):
+    names, file = ("text", "whole", "fraction"), io.StringIO()
+    csv.writer(file, delimiter=delimiter, quoting=quoting).writerows([names, *rows])
+    found = [json.loads(row, parse_float=Decimal) for row in csv_objects(file.getvalue().encode(encoding), 10)]
+    assert found == [dict(zip(names, row, strict=True)) for row in rows]
+
+
+@drawn(40)
+@given(
+    st.lists(st.decimals(-999_999_999, 999_999_999, places=2), min_size=1, max_size=3),
+    st.sampled_from([",.", ".,", "'.", "\u202f,"]),
+)
+def test_grouped_numbers_keep_their_value(numbers, signs):
+    cells = [f"{number:,}".translate(str.maketrans(",.", signs)) for number in numbers]
+    data = "\n".join(["a;n", *(f"x;{cell}" for cell in cells)]).encode()
+    assert [json.loads(row, parse_float=Decimal)["n"] for row in csv_objects(data, 10)] == numbers
