@@ -4,7 +4,7 @@ Owns: the fields of the requests and the rules between them. Must not know: whic
 The rules for one field are in its type; the OpenAPI document is made from these classes.
 
 Invariants: a request that ``read_query`` or ``read_join`` returns breaks no rule of this module; for any other they raise
-``SpecRefused`` with all mistakes, not only the first; an unknown field is a mistake.
+``SpecRefused`` with up to ``MAX_MISTAKES`` mistakes; an unknown field is a mistake.
 Source: docs/streams.md.
 """
 
@@ -21,7 +21,7 @@ from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 from ayder.streams.calendar_periods import PERIODS, zone_named
 from ayder.streams.moments import TimeUnit, moment_of
-from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, typed
+from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
 
 __all__ = [
     "MAX_MISTAKES", "Aggregate", "Condition", "Emit", "JoinRequest", "JoinType", "Measure", "On", "QueryRequest", "Source",
@@ -263,7 +263,7 @@ def join_mistakes(request: JoinRequest) -> list[Mistake]:
 def refuse(mistakes: list[Mistake]) -> None:
     """Raise ``SpecRefused`` if there are any."""
     if mistakes:
-        raise SpecRefused(mistakes)
+        raise SpecRefused(first_mistakes(mistakes))
 
 
 # -- rules between fields ---------------------------------------------------------------------------------------
@@ -276,10 +276,11 @@ def _source(source: Source, path: str) -> Iterator[Mistake]:
         yield Mistake(f"{path}.offset", "belongs to one partition; several have offsets")
     if source.offsets is not None and source.partition is not None:
         yield Mistake(f"{path}.offsets", "belongs to several partitions; one has an offset")
+    chosen = set(source.partitions) if isinstance(source.partitions, list) else None
     for name in source.offsets or ():
         if not name.isascii() or not name.isdigit() or len(name) > 4 or str(int(name)) != name:
             yield Mistake(f"{path}.offsets", f"{name[:20]!r} is not the number of a partition")
-        elif isinstance(source.partitions, list) and int(name) not in source.partitions:
+        elif chosen is not None and int(name) not in chosen:
             yield Mistake(f"{path}.offsets", f"partition {name} is none of those to read")
 
 

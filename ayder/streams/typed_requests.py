@@ -8,7 +8,7 @@ The library that converts stops at the first mistake, so a refused request is go
 from __future__ import annotations
 
 import difflib
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import cache
 from itertools import islice
 from types import UnionType
@@ -19,13 +19,15 @@ from msgspec import Struct
 
 from ayder.schemas.errors import Mistake, SpecRefused
 
-__all__ = ["MAX_ITEMS", "MAX_MISTAKES", "typed"]
+__all__ = ["MAX_ITEMS", "MAX_MISTAKES", "first_mistakes", "typed"]
 
 MAX_MISTAKES: Final = 100
 MAX_ITEMS: Final = 256
 """Items of an array of objects that are looked at."""
 _MAX_OBJECTS: Final = 20
 """One within another: conditions, and what is around them."""
+_MAX_EXAMINED: Final = 400
+"""Objects in arrays that are examined, in all: more than a valid request has. A body of 64 KiB can hold 20,000."""
 _MAX_GUESSES: Final = 10
 """In one refusal: a search for similar names takes a fraction of a millisecond."""
 _MAX_NAME_CHARACTERS: Final = 64
@@ -36,11 +38,17 @@ def typed(body: Any, kind: Any) -> Any:
     try:
         return msgspec.convert(body, kind)
     except msgspec.ValidationError as error:
-        mistakes = list(islice(_Reader(kind).mistakes(body, kind, ""), MAX_MISTAKES + 1)) or [Mistake("", str(error))]
-        if len(mistakes) > MAX_MISTAKES:
-            only_missing = all(one.missing for one in mistakes)
-            mistakes[MAX_MISTAKES:] = [Mistake("", f"and more: at most {MAX_MISTAKES} mistakes are listed", only_missing)]
-        raise SpecRefused(mistakes) from None
+        mistakes = first_mistakes(_Reader(kind).mistakes(body, kind, ""))
+        raise SpecRefused(mistakes or [Mistake("", str(error))]) from None
+
+
+def first_mistakes(mistakes: Iterable[Mistake]) -> list[Mistake]:
+    """Up to ``MAX_MISTAKES``, and a note if there are more."""
+    first = list(islice(mistakes, MAX_MISTAKES + 1))
+    if len(first) > MAX_MISTAKES:
+        only_missing = all(one.missing for one in first)
+        first[MAX_MISTAKES:] = [Mistake("", f"and more: at most {MAX_MISTAKES} mistakes are listed", only_missing)]
+    return first
 
 
 class _Reader:
@@ -48,7 +56,7 @@ class _Reader:
 
     def __init__(self, request: Any) -> None:
         self._request = request
-        self._guesses = 0
+        self._guesses = self._examined = 0
 
     def mistakes(self, value: Any, kind: Any, path: str, objects: int = 0) -> Iterator[Mistake]:
         """The places where a value is not of its type. ``objects``: how many there are around it."""
@@ -61,6 +69,9 @@ class _Reader:
             if len(value) > MAX_ITEMS:
                 yield Mistake(path, f"has {len(value)} items; there may be at most {MAX_ITEMS}")
             for at, each in enumerate(value[:MAX_ITEMS]):
+                self._examined += 1
+                if self._examined > _MAX_EXAMINED:
+                    break
                 yield from self.mistakes(each, items, f"{path}[{at}]", objects)
         else:
             try:
@@ -75,7 +86,7 @@ class _Reader:
         hints = _hints(struct)
         dot = f"{path}." if path else ""
         known = set()
-        for field in msgspec.structs.fields(struct):
+        for field in _fields(struct):
             known.add(field.encode_name)
             if field.encode_name in value:
                 yield from self.mistakes(value[field.encode_name], hints[field.name], dot + field.encode_name, objects)
@@ -98,6 +109,11 @@ class _Reader:
             if similar:
                 return f"; there is {places[similar[0]]}"
         return ""
+
+
+@cache
+def _fields(struct: type[Struct]) -> tuple[msgspec.structs.FieldInfo, ...]:
+    return msgspec.structs.fields(struct)
 
 
 @cache

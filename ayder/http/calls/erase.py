@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from binascii import Error as Base64Error
 from binascii import a2b_base64
+from collections import defaultdict
 from contextlib import suppress
 from typing import Annotated, Final, Literal
 
@@ -27,7 +28,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.erasing import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import topic_of
-from ayder.streams.continuous.outputs import keys_of_rows, outputs_of
+from ayder.streams.continuous.outputs import keys_of_rows, output_topics
 
 __all__ = ["ROUTES", "EraseBody"]
 
@@ -119,12 +120,16 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
 
 def _with_fed_topics(context: Context, topic_ids: list[int]) -> list[int]:
     """The same topics, those that take their dead letters, and those that continuous queries write from them."""
-    state, found = context.broker.state, list(dict.fromkeys(topic_ids))
+    state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
+    feeds = defaultdict[int, list[str]](list)
+    letters = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
+    for topic_id, name in (*letters, *output_topics(state)):
+        feeds[topic_id].append(name)
     for topic_id in found:  # it grows
-        letters = [queue.settings.dead_letter for queue in state.queues.by_id.values() if queue.topic_id == topic_id]
-        for name in (*letters, *outputs_of(state, topic_id)):
+        for name in feeds[topic_id]:
             fed = state.catalogue.by_name.get(name)
-            if fed is not None and fed.topic_id not in found:
+            if fed is not None and fed.topic_id not in seen:
+                seen.add(fed.topic_id)
                 found.append(fed.topic_id)
     return found
 

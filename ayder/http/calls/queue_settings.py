@@ -29,6 +29,7 @@ from ayder.http.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets, QueueSettings
 from ayder.model.records import check_name
+from ayder.schemas.errors import Undecodable, demand_few_parts
 from ayder.streams.expressions import predicate
 from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_mistakes, refuse
 
@@ -173,8 +174,9 @@ def _chosen(conditions: list[Condition]) -> Callable[[Letter], bool]:
 def _as_object(letter: Letter) -> dict[str, Any]:
     """What the conditions of a filter see of a dead letter."""
     try:
+        demand_few_parts(letter.value)
         value = msgspec.json.decode(letter.value)
-    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+    except (Undecodable, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         value = letter.value.decode("utf-8", "replace")
     return {
         "key": letter.key.decode("utf-8", "replace"),

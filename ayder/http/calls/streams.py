@@ -233,12 +233,15 @@ def _shown(key: bytes, value: bytes) -> bytes:
 def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``GET /streams``: the queries whose inputs the token may read and whose outputs it may write."""
 
-    def read() -> Response:
-        found = sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name)
-        shown = [{"stream": one.name, "state": one.state, "lag": _lag(context, one)} for one in found if _may(request, one)]
+    async def read() -> Response:
+        shown = []
+        for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
+            if _may(request, one):
+                shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
+            await trio.lowlevel.checkpoint()  # a query over 1,024 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
 
-    return read_as_asked(context, Query(request.query), read)
+    return read_as_asked(context, Query(request.query), lambda: Work(read))
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:

@@ -6,6 +6,7 @@ Owns: what a definition means on this node. Must not know: steps, leadership, HT
 from __future__ import annotations
 
 from decimal import Decimal
+from functools import lru_cache
 from typing import Final
 
 import attrs
@@ -29,10 +30,13 @@ from ayder.streams.spec import Source
 __all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of"]
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+_CACHED_SPECS: Final = 128
+"""Twice the maximum number of queries: listings and erasures read all definitions, and a large one takes milliseconds."""
 _SOURCE_SHIFT: Final = 48
 """Bits of a partition's uid in ``Input.place``."""
 
 
+@lru_cache(_CACHED_SPECS)
 def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
     """A definition as it is in the log. Raises ``SpecRefused``: one of another release may have fields that this one lacks."""
     return read_stream({"rules": FIRST, **_decode(text)})

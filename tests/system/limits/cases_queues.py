@@ -139,13 +139,13 @@ def dead_letter_request(api, shape, reason):
 
 
 @case(f"POST {QUEUE}/nack", "POST /broker/transaction", body_limit=PRODUCE_BODY,
-      shape=OneOf("small", "full headers and key", "several large"))  # fmt: skip
+      shape=OneOf("full headers and key"))  # fmt: skip
 def dead_letters(api, shape):
     return dead_letter_request(api, shape, 1024)
 
 
 @case(f"POST {QUEUE}/nack", "POST /broker/transaction", body_limit=PRODUCE_BODY, heavy=True,
-      shape=OneOf("many", "largest", "many with long keys"), reason=OneOf(1024, 0))  # fmt: skip
+      shape=OneOf("many", "several large", "largest", "many with long keys"), reason=OneOf(1024, 0))  # fmt: skip
 def many_dead_letters(api, shape, reason):
     """Every dead letter gets the reason as a header."""
     return dead_letter_request(api, shape, reason)

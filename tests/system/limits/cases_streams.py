@@ -71,7 +71,7 @@ def create_stream(api, name, output, idle_ms, partitions):
     return Request(f"/streams/{stream}", body, verify=drains(api, stream, partitions))
 
 
-@case(STREAM, streams=Range(64))
+@case(STREAM, heavy=True, streams=Range(64))
 def many_streams(api, streams):
     """The last query has a new output topic, which a refusal must not create."""
     body = {"source": {"topic": api.shared_topic()}, "into": {"topic": api.shared_topic(2)}, "idle_ms": 0}

@@ -1,0 +1,54 @@
+"""Query definitions at the size limit cost little to refuse, and a refused continuous query changes nothing."""
+
+from __future__ import annotations
+
+import pytest
+
+from ayder.http.calls import streams
+from ayder.schemas.errors import SpecRefused
+from ayder.streams import typed_requests
+from ayder.streams.continuous.plan import decode_spec
+from ayder.streams.spec import read_query
+from tests.support.in_process import running
+
+
+def test_at_most_100_mistakes_between_fields_are_listed():
+    source = {"topic": "t", "partitions": [0], "offsets": {str(at): 0 for at in range(1, 5000)}}
+    with pytest.raises(SpecRefused) as caught:
+        read_query({"source": source})
+    assert len(caught.value.mistakes) == 101
+    assert caught.value.mistakes[-1].message.startswith("and more")
+
+
+def test_the_search_for_mistakes_stops_after_more_objects_than_a_valid_request_has(monkeypatch):
+    examined, examine = [], typed_requests._Reader._in_struct
+    monkeypatch.setattr(typed_requests._Reader, "_in_struct", lambda *arguments: examined.append(1) or examine(*arguments))
+    with pytest.raises(SpecRefused, match=r"filter\[80\]"):
+        read_query({"source": {"topic": "t"}, "filter": [{"any": [{}] * 256}] * 80 + [{"x": 1}]})
+    assert len(examined) < 500
+
+
+def test_a_stored_definition_is_decoded_once():
+    text = b'{"source":{"topic":"t"},"into":{"topic":"o"}}'
+    assert decode_spec(text) is decode_spec(text)
+
+
+@pytest.mark.parametrize(("name", "status"), [("first", 409), ("second", 400)], ids=["another definition", "too many"])
+async def test_a_refused_continuous_query_does_not_create_its_output_topic(monkeypatch, name, status):
+    monkeypatch.setattr(streams, "MAX_STREAMS", 1)
+    async with running() as client:
+        await client.produce("t", b"{}")
+        await client.call("PUT", "/streams/first", {"source": {"topic": "t"}, "into": {"topic": "out"}}, ok=200)
+        await client.call("PUT", f"/streams/{name}", {"source": {"topic": "t"}, "into": {"topic": "other"}}, ok=status)
+        await client.get("/broker/topics/other", ok=404)
+
+
+async def test_a_redrive_filter_sees_json_with_too_many_values_as_text():
+    queue = "/broker/queue/t/g"
+    async with running() as client:
+        await client.produce("t", b'{"a":1,"b":[' + b"{}," * 30_000 + b"{}]}")
+        await client.call("PUT", queue, {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
+        (message,) = (await client.post(f"{queue}/receive"))["messages"]
+        await client.post(f"{queue}/nack", {"receipts": [message["receipt"]]})
+        as_text = {"filter": {"field": "value", "op": "prefix", "value": '{"a":1'}}
+        assert (await client.post(f"{queue}/redrive", as_text))["redriven"] == 1
