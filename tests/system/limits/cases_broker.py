@@ -6,7 +6,7 @@ import base64
 
 from tests.system.cluster.local import wait_for
 from tests.system.limits.api import TIMEOUT_S
-from tests.system.limits.generator import CONTROL_BODY, INT64, NAME, OneOf, Range, Request, case, compact
+from tests.system.limits.generator import CONTROL_BODY, INT64, MAX_TOPICS, NAME, OneOf, Range, Request, case, compact
 
 PARTITIONS = Range(1024, minimum=1)
 COUNT = Range(INT64, 0, minimum=0)
@@ -24,6 +24,25 @@ def create_topic(api, name, partitions, ttl_ms, max_bytes, storage):
     retention = {"ttl_ms": ttl_ms, "max_bytes": max_bytes}
     body = {"name": api.name(name), "partitions": partitions, "retention": retention, "storage": storage}
     return Request("/broker/topics", body)
+
+
+@case("POST /broker/topics", "POST /broker/topics/{topic}/produce", "PUT /broker/queue/{topic}/{group}", "PUT /streams/{name}",
+      heavy=True, topics=Range(MAX_TOPICS, MAX_TOPICS))  # fmt: skip
+def last_topic(api, topics):
+    """Every endpoint that creates topics, when its topic would be number ``topics``."""
+    source, name = api.shared_topic(), api.name()
+    others = [one["topic"] for one in api.get("/broker/topics?limit=1000")["topics"] if one["topic"] != source]
+    api.delete_streams()
+    for topic in others[topics - 2 :]:
+        api.ok("DELETE", f"/broker/topics/{topic}")
+    for _ in range(len(others), topics - 2):
+        api.topic()
+    return {
+        "POST /broker/topics": Request("/broker/topics", compact({"name": name})),
+        "POST /broker/topics/{topic}/produce": Request(f"/broker/topics/{name}/produce", b"v"),
+        "PUT /broker/queue/{topic}/{group}": Request(f"/broker/queue/{source}/{name}", compact({"dead_letter": name})),
+        "PUT /streams/{name}": Request(f"/streams/{name}", compact({"source": {"topic": source}, "into": {"topic": name}})),
+    }[api.route]
 
 
 @case("PUT /broker/topics/{topic}", partitions=PARTITIONS, storage=OneOf("sealed", "rocket"))

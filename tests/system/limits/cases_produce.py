@@ -82,6 +82,11 @@ def lines_that_are_converted(api, size, storage, form):
     return Request(f"/broker/topics/{api.shared_topic(storage=storage)}/produce-ndjson", body, expands=form == "utf-16")
 
 
+@case(PRODUCE, body_limit=PRODUCE_BODY, delay_ms=Range(366 * 86_400_000, minimum=0))
+def delayed_record(api, delay_ms):
+    return Request(f"/broker/topics/{api.shared_topic()}/produce?deliver_after_ms={delay_ms}", b"v")
+
+
 def typed_record(key, headers, **fields):
     return {"value": "v", "key": "k" * key, "headers": {f"h{at}": "" for at in range(headers)}, **fields}
 
@@ -111,6 +116,17 @@ def many_typed_records(api, records, key, headers, partitions, storage, idempote
 def typed_record_with_a_long_header(api, headers, header_name, header_value):
     body = compact({"value": "", "headers": {str(at).ljust(header_name, "n"): "v" * header_value for at in range(headers)}})
     return Request(f"/broker/topics/{api.shared_topic()}/produce-ndjson", body, TYPED, verify=stores(1))
+
+
+@case(BATCH, TRANSACTION, body_limit=PRODUCE_BODY, levels=Range(900, 5))
+def nested_json(api, levels):
+    """The levels of the request around the value count too."""
+    topic = api.shared_topic()
+    if api.route == BATCH:
+        body = b'{"json":%b}' % (b"[" * (levels - 1) + b"]" * (levels - 1))
+        return Request(f"/broker/topics/{topic}/produce-ndjson", body, TYPED)
+    value = b"[" * (levels - 4) + b"]" * (levels - 4)
+    return Request("/broker/transaction", b'{"operations":[{"produce":{"topic":"%b","json":%b}}]}' % (topic.encode(), value))
 
 
 def csv_request(api, rows, columns, name, cell, storage="sealed"):

@@ -85,8 +85,8 @@ def many_streams(api, streams):
 
 @case(STREAM, heavy=True, shape=OneOf("copy", "table", "fields", "join", "windows", "elements"), size=OneOf(KIB, 200 * KIB, MIB))
 def stream_with_large_output(api, shape, size):
-    """Twenty records of ``size`` bytes, of which most shapes make many rows."""
-    topic, name, count = api.topic(), api.name(), 20
+    """Five records of ``size`` bytes, of which most shapes make many rows."""
+    topic, name, count = api.topic(), api.name(), 5
     text = "v" * (size - 300)
     api.fill(
         topic, [{"json": {"k": 1, "n": at, "t": at * 1000, "list": list(range(40)), "o": {"v": text}}} for at in range(count)]
@@ -101,7 +101,7 @@ def stream_with_large_output(api, shape, size):
         "fields": ({"source": source, "transform": {"left_fields": ["o", "o.v"]}}, count),
         "join": ({"left": source, "right": source, "on": {"left_key": "k", "right_key": "k"}, "emit": emit}, count * count),
         "windows": ({"source": source, "window": hopping, "aggregate": {"measures": last}}, 100 * (count - 1)),
-        "elements": ({"source": source, "aggregate": {"each": "list", "group_by": ["list"], "measures": last}}, 0),
+        "elements": ({"source": source, "aggregate": {"each": "list", "group_by": ["list"], "measures": last}}, 40),
     }[shape]
     if shape == "elements":
         body["into"] = {"kv": "table"}

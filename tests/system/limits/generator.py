@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import enum
 import gzip
+import itertools
 import json
 import random
 import zlib
@@ -19,6 +20,9 @@ import attrs
 KIB, MIB = 1 << 10, 1 << 20
 CONTROL_BODY, KV_BODY, PRODUCE_BODY = 64 * KIB, MIB, 8 * MIB
 NAME = 128
+MAX_TOPICS = 200
+"""``topics.max_topics`` of the nodes. The default of 10,000 would take minutes to reach."""
+_MAX_COMBINATIONS = 24
 INT64 = (1 << 63) - 1
 
 
@@ -144,7 +148,7 @@ def compact(value: Any) -> bytes:
 
 
 def edge_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
-    """One parameter at a time at each of its edges, then all of them at their maximum."""
+    """One parameter at a time at each of its edges, then all at their maximum, and if thorough in every variant."""
     usual = {name: one.usual for name, one in case.parameters.items()}
     yield Probe(case, usual)
     for name, one in case.parameters.items():
@@ -153,6 +157,11 @@ def edge_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
     largest = {name: one.maximum for name, one in case.parameters.items() if isinstance(one, Range)}
     if len(largest) > 1:
         yield Probe(case, usual | largest)
+    variants = {name: one.values for name, one in case.parameters.items() if isinstance(one, OneOf)}
+    combinations = list(itertools.product(*variants.values()))
+    if thorough and variants and len(case.parameters) > 1 and len(combinations) <= _MAX_COMBINATIONS:
+        for values in combinations:
+            yield Probe(case, largest | dict(zip(variants, values, strict=True)))
 
 
 def body_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:

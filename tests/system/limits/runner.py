@@ -15,7 +15,7 @@ from pathlib import Path
 from tests.system.cluster.local import Cluster, wait_for
 from tests.system.limits import cases_broker, cases_produce, cases_queues, cases_schemas, cases_streams  # noqa: F401 - CASES
 from tests.system.limits.api import TIMEOUT_S, Api
-from tests.system.limits.generator import MIB, Case, Expect, Probe, body_probes, edge_probes
+from tests.system.limits.generator import MAX_TOPICS, MIB, Case, Expect, Probe, body_probes, edge_probes
 
 MEMORY_CAP = 768 * MIB
 """``RLIMIT_DATA`` of each node: heap and thread stacks, but not the KV store's file mapping."""
@@ -24,6 +24,7 @@ SETTINGS = {
     "storage__segment_bytes": 64 * MIB,
     "storage__segment_blocks": 100_000,
     "logging__level": "info",
+    "topics__max_topics": MAX_TOPICS,
     # A slow machine must not turn a response into a timeout.
     "http__default_produce_timeout_ms": 60_000,
 }
