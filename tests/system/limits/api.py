@@ -17,8 +17,9 @@ from tests.system.limits.generator import MIB, compact
 
 TIMEOUT_S = 120.0
 TYPED = {"Content-Type": "application/vnd.ayder.records+ndjson"}
-_LISTINGS = ("/broker/topics?sizes=1&limit=1000", "/broker/groups?limit=1000", "/kv/none", "/schemas?limit=1000", "/streams")
-_CLOCKS = frozenset({"log_time_ms", "oldest_ms", "ends_in_ms"})
+_LISTINGS = ("/broker/topics?sizes=1&limit=1000", "/broker/groups?limit=1000", "/kv", "/schemas?limit=1000", "/streams")
+_VOLATILE = frozenset({"log_time_ms", "oldest_ms", "ends_in_ms", "revision"})
+"""Continuous queries raise the KV store's revision in the background, when they save their state."""
 
 
 class Api:
@@ -73,8 +74,8 @@ class Api:
         return self.ok("GET", target)
 
     def visible_state(self, more: Iterable[str]) -> dict[str, Any]:
-        """What clients can see of the cluster, without the fields that change with time."""
-        return {target: _without_clocks(self.send("GET", target).json) for target in (*_LISTINGS, *more)}
+        """What clients can see of the cluster, without the fields that change by themselves."""
+        return {target: _without_volatile(self.send("GET", target).json) for target in (*_LISTINGS, *more)}
 
     # -- fixtures ---------------------------------------------------------------------------------------------------
     def name(self, length: int = 8) -> str:
@@ -130,7 +131,7 @@ def all_headers(body: bytes, headers: Mapping[str, str]) -> dict[str, str]:
     return {"Host": "localhost", "Authorization": "Bearer dev", "Content-Length": str(len(body)), **headers}
 
 
-def _without_clocks(value: Any) -> Any:
+def _without_volatile(value: Any) -> Any:
     if isinstance(value, dict):
-        return {name: _without_clocks(one) for name, one in value.items() if name not in _CLOCKS}
-    return [_without_clocks(one) for one in value] if isinstance(value, list) else value
+        return {name: _without_volatile(one) for name, one in value.items() if name not in _VOLATILE}
+    return [_without_volatile(one) for one in value] if isinstance(value, list) else value

@@ -120,7 +120,7 @@ def erase_request(api, topics, keys, stored, names, verify=None):
         "topics": topics,
         "stored": [{"namespace": "e", "key": encoded(at, names - 1 if at == 0 else 8)} for at in range(stored)],
     }
-    return Request("/broker/erase?encoding=b64", body, verify=verify)
+    return Request("/broker/erase?encoding=b64", body, watch=("/kv/e",), verify=verify)
 
 
 @case("POST /broker/erase", keys=Range(100, minimum=1), stored=Range(100), names=Range(511, 8))

@@ -82,7 +82,7 @@ def lines_that_are_converted(api, size, storage, form):
     return Request(f"/broker/topics/{api.shared_topic(storage=storage)}/produce-ndjson", body, expands=form == "utf-16")
 
 
-@case(PRODUCE, body_limit=PRODUCE_BODY, delay_ms=Range(366 * 86_400_000, minimum=0))
+@case(PRODUCE, body_limit=PRODUCE_BODY, delay_ms=Range(TEN_YEARS_MS, minimum=0))
 def delayed_record(api, delay_ms):
     return Request(f"/broker/topics/{api.shared_topic()}/produce?deliver_after_ms={delay_ms}", b"v")
 
@@ -160,12 +160,14 @@ def csv_that_expands(api, rows, columns, name, cell, storage):
 def kv_put(api, size, names, namespace, ttl_ms, key):
     ttl_ms = ttl_ms and max(ttl_ms, 86_400_000)  # an expiry would change the revision during a later probe
     target = f"/kv/{'n' * namespace}/{quote(bytes([0xFF]) * (names - namespace))}?ttl_ms={ttl_ms}"
-    return Request(target, api.chance.randbytes(size), idempotency(api, key))
+    return Request(target, api.chance.randbytes(size), idempotency(api, key), watch=(f"/kv/{'n' * namespace}",))
 
 
 @case("DELETE /kv/{ns}/{key*}", names=Range(511, 200), namespace=Range(NAME, 8), key=IDEMPOTENCY_KEY)
 def kv_delete(api, names, namespace, key):
-    return Request(f"/kv/{'n' * namespace}/{quote(bytes([0xFF]) * (names - namespace))}", b"", idempotency(api, key))
+    target = f"/kv/{'n' * namespace}/{quote(bytes([0xFF]) * (names - namespace))}"
+    api.send("PUT", target, b"v")
+    return Request(target, b"", idempotency(api, key), watch=(f"/kv/{'n' * namespace}",))
 
 
 # -- transactions ---------------------------------------------------------------------------------------------------
@@ -179,7 +181,7 @@ def transaction_fields(api, key, headers, value, names, ttl_ms, group, idempoten
         {"put": {"namespace": "n", "key": "k" * (names - 1), "value_b64": encoded, "ttl_ms": ttl_ms and max(ttl_ms, 86_400_000)}},
         {"commit": {"topic": topic, "group": api.name(group), "partition": 0, "offset": 0}},
     ]
-    return Request("/broker/transaction", {"operations": operations}, idempotency(api, idempotency_key))
+    return Request("/broker/transaction", {"operations": operations}, idempotency(api, idempotency_key), watch=("/kv/n",))
 
 
 @case(TRANSACTION, body_limit=PRODUCE_BODY, operations=Range(RECORDS, minimum=1))
@@ -200,7 +202,7 @@ def transaction_of_many_operations(api, operations, idempotency_key, kind, size)
         "commit": lambda at: {"topic": topic, "group": f"{group}{at // 1024}", "partition": at % 1024, "offset": 0},
     }[kind]
     body = {"operations": [{kind: make(at)} for at in range(operations)]}
-    return Request("/broker/transaction", body, idempotency(api, idempotency_key))
+    return Request("/broker/transaction", body, idempotency(api, idempotency_key), watch=("/kv/many",))
 
 
 @case(TRANSACTION, body_limit=PRODUCE_BODY, heavy=True, cursors=OneOf(1, 9, 500, 5000), group=OneOf(8, NAME),
@@ -217,4 +219,4 @@ def transaction_of_cursors(api, cursors, group, idempotency_key):
 def transaction_with_a_large_version(api, expected):
     """The condition fails for every version but 0, and that is a refusal too."""
     body = {"operations": [{"put": {"namespace": "n", "key": api.name(), "value": "", "cas": expected}}]}
-    return Request("/broker/transaction", body, beyond=expected != 0)
+    return Request("/broker/transaction", body, beyond=expected != 0, watch=("/kv/n",))
