@@ -13,6 +13,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.saved_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
@@ -26,10 +27,12 @@ from ayder.streams.json_rows import Pieces, encode_or_null, group_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
 from ayder.streams.omissions import Omissions
 from ayder.streams.rules import NEWEST
-from ayder.streams.spec import QueryRequest
+from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
 
 __all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
+_MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES
+"""Leaves room for the error in the estimate that ``max_bytes`` is compared with."""
 WINDOWS_AT_ONCE: Final = 100
 """Groups of closed windows that are taken out in one step."""
 _GROUP_BYTES: Final = 100
@@ -192,7 +195,10 @@ class QueryMachine:
         self.without_number[field].add_value(*self._place, field, value)
 
     def render_groups(self) -> Iterator[None]:
-        """Fill ``aggregates``: closed windows by end, then the rest by first record. Yields where the caller may pause."""
+        """Fill ``aggregates``: closed windows by end, then the rest by first record. Yields where the caller may pause.
+
+        Raises ``AyderError`` (payload_too_large): a record is never split, and one large value can be part of a thousand groups.
+        """
         while self._take_closed():
             yield
         names = measure_names(self._request.aggregate.measures)
@@ -205,6 +211,11 @@ class QueryMachine:
                 if isinstance(one, Percentile):
                     yield
             self.aggregates.add(group_row(keys, names, group, results))
+            if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
+                raise AyderError(
+                    ErrorCode.PAYLOAD_TOO_LARGE,
+                    f"the groups take more than {_MAX_RENDERED_BYTES} bytes: use fewer windows, elements or measures of large values",
+                )
             yield
 
     def forget(self) -> Iterator[None]:

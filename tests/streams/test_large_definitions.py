@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import json
+
 import pytest
 
 from ayder.http.calls import streams
@@ -52,3 +54,13 @@ async def test_a_redrive_filter_sees_json_with_too_many_values_as_text():
         await client.post(f"{queue}/nack", {"receipts": [message["receipt"]]})
         as_text = {"filter": {"field": "value", "op": "prefix", "value": '{"a":1'}}
         assert (await client.post(f"{queue}/redrive", as_text))["redriven"] == 1
+
+
+@pytest.mark.parametrize(("method", "target", "status"), [("POST", "/broker/query", 413), ("PUT", "/streams/s?dry_run=1", 400)])
+async def test_one_large_value_in_a_thousand_groups_does_not_exhaust_memory(memory_peak, method, target, status):
+    aggregate = {"each": "list", "group_by": ["list"], "measures": [{"op": "last", "field": "v"}]}
+    body = {"source": {"topic": "t"}, "aggregate": aggregate} | ({"into": {"topic": "out"}} if method == "PUT" else {})
+    async with running() as client:
+        await client.produce("t", json.dumps({"list": list(range(1000)), "v": "v" * 300_000}).encode())
+        with memory_peak(100 << 20):
+            await client.call(method, target, body, ok=status)

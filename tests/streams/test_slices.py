@@ -248,7 +248,7 @@ def test_a_refusal_is_short_and_found_quickly() -> None:
         assert mistakes[-1].message == f"and more: at most {MAX_MISTAKES} mistakes are listed"
     with pytest.raises(SpecRefused) as refused:
         read_query({"source": SOURCE, "filter": [{"field": "a"}] * 200})
-    assert len(refused.value.mistakes) == 200, "rules between fields are few enough to be listed whole"
+    assert len(refused.value.mistakes) == MAX_MISTAKES + 1, "the limit holds for rules between fields too"
 
 
 def test_conditions_on_a_long_array_look_at_its_items_once(monkeypatch: pytest.MonkeyPatch) -> None:

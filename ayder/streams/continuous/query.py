@@ -57,6 +57,11 @@ _OPEN_GROUP_BYTES: Final = 700
 """Memory of an open group beside its encoded state, which is counted twice: once for the accumulators."""
 
 
+def _check_memory(state_bytes: int, groups: int) -> None:
+    if state_bytes * 2 + groups * _OPEN_GROUP_BYTES > MEMORY_BYTES:
+        raise StepTooLarge(f"{groups} open groups need more than {MEMORY_BYTES} bytes of memory")
+
+
 class ContinuousQuery:
     """Holds the open groups and the step that is being computed. See ``ContinuousMachine``."""
 
@@ -214,26 +219,30 @@ class ContinuousQuery:
                 effects.table[self._table_keys[number]] = None
             self._forget(number, effects)
         grouping.absorbed.clear()
+        # One large value can be part of a thousand groups, so sizes are checked while the step is built.
+        row_bytes = saved_bytes = 0
         for _ in range(min(len(self._closed), self.max_changes)):
             group = self._closed.popleft()
             grouping.changed.pop(group.number, None)
-            self._show(group, effects, final=True)
+            row_bytes += self._show(group, effects, final=True)
             self._table_keys.pop(group.number, None)
             self._forget(group.number, effects)
+            if row_bytes > MEMORY_BYTES:
+                break
         for group in grouping.changed.values():
+            saved_bytes += self._save(group, effects)
+            _check_memory(saved_bytes, grouping.groups)
             self._show(group, effects, final=not self._windowed)
-            self._save(group, effects)
         grouping.changed.clear()
         if self._windowed:
             self._take_closed()  # so that ``has_effects`` is true until all closed windows were put out
-        if self._state_bytes * 2 + grouping.groups * _OPEN_GROUP_BYTES > MEMORY_BYTES:
-            raise StepTooLarge(f"{grouping.groups} open groups need more than {MEMORY_BYTES} bytes of memory")
+        _check_memory(self._state_bytes, grouping.groups)
         return effects
 
-    def _show(self, group: Group, effects: Effects, *, final: bool) -> None:
-        """Put the row of a group into the table, and if it is ``final`` into the topic."""
+    def _show(self, group: Group, effects: Effects, *, final: bool) -> int:
+        """Put the row of a group into the table, and if it is ``final`` into the topic. Returns its size."""
         if not self._to_table and not (final and self._to_topic):
-            return
+            return 0
         row = group_row(self._group_names, self._measure_names, group)
         if final and self._to_topic:
             effects.rows.append(OutRow(key_of(self._key_parts(group)).encode(), row))
@@ -244,6 +253,7 @@ class ContinuousQuery:
                 effects.table[before] = None
             effects.table[key] = row
             self._table_keys[group.number] = key
+        return len(row)
 
     def _key_parts(self, group: Group) -> list[str]:
         texts = (stored_text_of(value, self._rules) for value in group.values)
@@ -261,14 +271,15 @@ class ContinuousQuery:
             text = f"{text}@{group.start_ms}" if text else str(group.start_ms)
         return within(text.encode())
 
-    def _save(self, group: Group, effects: Effects) -> None:
-        """Put the state of a group into the step."""
+    def _save(self, group: Group, effects: Effects) -> int:
+        """Put the state of a group into the step. Returns its size."""
         state = pack(group.dump())
         if len(state) > _MAX_GROUP_BYTES:
             raise StepTooLarge(f"a group needs {len(state)} bytes; at most {_MAX_GROUP_BYTES} are kept of one")
         effects.state[group.number] = state
         self._state_bytes += len(state) - self._state_sizes.get(group.number, 0)
         self._state_sizes[group.number] = len(state)
+        return len(state)
 
     def _forget(self, number: int, effects: Effects) -> None:
         """Delete the state of a group that is no longer open."""

@@ -109,6 +109,19 @@ def stream_with_large_output(api, shape, size):
     return Request(f"/streams/{name}", {"into": into, "idle_ms": 0} | body, verify=verify)
 
 
+@case("POST /broker/query", STREAM, heavy=True, elements=OneOf(700, 10), measures=OneOf(1, 8))
+def one_value_in_many_groups(api, elements, measures):
+    """A single record of 100 KiB, of which ``last`` keeps a copy for each element and measure."""
+    topic, name = api.topic(), api.name()
+    api.fill(topic, [{"json": {"list": list(range(elements)), "v": "v" * 100 * KIB}}])
+    last = [{"op": "last", "field": "v", "as": f"m{at}"} for at in range(measures)]
+    body = {"source": {"topic": topic}, "aggregate": {"each": "list", "group_by": ["list"], "measures": last}}
+    if api.route != STREAM:
+        return Request("/broker/query", body, expands=elements > 10)
+    verify = drains(api, name, elements, may_fail=elements > 10)
+    return Request(f"/streams/{name}", body | {"into": {"topic": api.name()}}, verify=verify)
+
+
 @case("POST /streams/{name}/pause", "POST /streams/{name}/resume", "DELETE /streams/{name}", name=Range(NAME, 8))
 def control_stream(api, name):
     stream = api.name(min(name, NAME))
