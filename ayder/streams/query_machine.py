@@ -214,7 +214,7 @@ class QueryMachine:
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE,
-                    f"the groups take more than {_MAX_RENDERED_BYTES} bytes: use fewer windows, elements or measures of large values",
+                    f"the groups take more than {_MAX_RENDERED_BYTES} bytes: use fewer windows, elements or measures",
                 )
             yield
 
