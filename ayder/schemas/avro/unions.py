@@ -45,7 +45,7 @@ class ReaderUnions:
             return min(found)[1] if found else None
         for key in ((kind, "in full", writer["name"]), (kind, unqualified(writer["name"]))):
             ranks = self._by_name.get(key, {})
-            if ranked := [(ranks[one], index[one]) for one in ranks.keys() & index.keys() if isinstance(one, int)]:
+            if ranked := [(ranks[one], index[one]) for one in ranks.keys() & index.keys()]:
                 return min(ranked)[1][1]
         return None
 
