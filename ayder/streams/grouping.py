@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import heapq
 import math
+import weakref
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
@@ -226,11 +227,17 @@ class Grouping:
         return group
 
 
+def _weak(grouping: Grouping) -> Grouping:
+    """A reference cycle would keep the groups of an ended query until a full garbage collection, which ignores their size."""
+    proxy: Grouping = weakref.proxy(grouping)
+    return proxy
+
+
 class _Unwindowed:
     """No windows: each key has one group, which is never closed."""
 
     def __init__(self, grouping: Grouping) -> None:
-        self._grouping = grouping
+        self._grouping = _weak(grouping)
         self._groups: dict[Key, Group] = {}
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:
@@ -256,7 +263,7 @@ class _Aligned:
     """Windows that do not depend on the records: a table of groups for each."""
 
     def __init__(self, grouping: Grouping, window: Window) -> None:
-        self._grouping = grouping
+        self._grouping = _weak(grouping)
         self._size_ms = window.size_ms or 0
         self._assign = assigner(window)
         self._is_tumbling = window.type == "tumbling"
@@ -318,7 +325,7 @@ class _Sessions:
     """
 
     def __init__(self, grouping: Grouping, gap_ms: int) -> None:
-        self._grouping = grouping
+        self._grouping = _weak(grouping)
         self._gap_ms = gap_ms
         self._by_key: dict[Key, Group | list[Group]] = {}
         """Sessions by start; they never overlap. A single one is not in a list, which the garbage collector would visit."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import weakref
 
 import pytest
 
@@ -10,7 +11,8 @@ from ayder.http.calls import streams
 from ayder.schemas.errors import SpecRefused
 from ayder.streams import typed_requests
 from ayder.streams.continuous.plan import decode_spec
-from ayder.streams.spec import read_query
+from ayder.streams.grouping import Grouping
+from ayder.streams.spec import Aggregate, Window, read_query
 from tests.support.in_process import running
 
 
@@ -64,3 +66,12 @@ async def test_one_large_value_in_a_thousand_groups_does_not_exhaust_memory(memo
         await client.produce("t", json.dumps({"list": list(range(1000)), "v": "v" * 300_000}).encode())
         with memory_peak(100 << 20):
             await client.call(method, target, body, ok=status)
+
+
+@pytest.mark.parametrize("window", [None, Window(size_ms=10), Window("session", gap_ms=10)], ids=["none", "tumbling", "session"])
+def test_groups_are_freed_without_the_garbage_collector(window):
+    grouping = Grouping(Aggregate(group_by=["a"]), window)
+    grouping.feed({"a": 1}, 0, None)
+    reference = weakref.ref(grouping)
+    del grouping
+    assert reference() is None
