@@ -22,13 +22,14 @@ def main() -> int:
     parser.add_argument("--minutes", type=float, default=10.0)
     parser.add_argument("--seed", type=int, default=random.randrange(1_000_000))
     parser.add_argument("--only", default="", help="run only the cases with this text in their name")
+    parser.add_argument("--skip-edges", action="store_true", help="send only random combinations")
     options = parser.parse_args()
     cases = [case for case in CASES if options.only in case.name]
     deadline = time.monotonic() + options.minutes * 60
     print(f"seed {options.seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="ayder-limits-") as directory, three_nodes(Path(directory), options.seed) as runner:
         try:
-            for case in cases:
+            for case in [] if options.skip_edges else cases:
                 runner.run_edges(case, thorough=True)
             while time.monotonic() < deadline:
                 runner.run(random_probe(runner.api.chance.choice(cases), runner.api.chance))

@@ -177,6 +177,6 @@ def random_probe(case: Case, chance: random.Random) -> Probe:
     values = {name: one.draw(chance) for name, one in case.parameters.items()}
     if values and chance.random() < 0.25:
         name = chance.choice(list(values))
-        values[name] = chance.choice(case.parameters[name].edges(thorough=True))
+        values[name] = chance.choice([values[name], *case.parameters[name].edges(thorough=True)])
     pad_to = chance.choice([0, 0, 0, case.body_limit - 1, case.body_limit])
     return Probe(case, values, pad_to, chance.choice(["", "", "gzip", "deflate"]))
