@@ -427,3 +427,11 @@ async def test_what_is_acknowledged_with_a_receive_is_so_even_if_that_is_refused
         reply = await client.post(f"{QUEUE}/receive", {"ack": [held[0]["receipt"], held[0]["receipt"]]})
         assert (reply["acked"], len(reply["refused"])) == (1, 1)
         assert (await client.get("/broker/groups/g"))["partitions"][0]["committed_offset"] == 0
+
+
+async def test_an_idle_queue_does_not_keep_its_last_block() -> None:
+    async with running() as client:
+        await client.produce("t", b"0", b"1")
+        await receive(client)
+        (line,) = client.node.queues._lines.values()
+        assert (line.steps._open, line.steps._block) == (None, None)

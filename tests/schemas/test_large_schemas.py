@@ -91,7 +91,7 @@ async def test_a_large_schema_is_registered_compared_and_used_without_blocking(m
         await client.post("/broker/query", query)
 
 
-@pytest.mark.parametrize("endpoint", ["produce-ndjson"])
+@pytest.mark.parametrize("endpoint", ["produce-ndjson", "produce"])
 async def test_a_small_value_of_a_wide_protobuf_message_is_checked_in_a_thread(endpoint):
     text = PROTO + "message M{repeated M a=5000;" + "".join(f"optional int32 f_{at}={at};" for at in range(1, 1990)) + "}"
     async with running() as client:

@@ -8,7 +8,7 @@ workers take or acknowledge consecutive records one by one, they share a step (`
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from ayder.broker.broker import Broker
@@ -74,9 +74,10 @@ class _Row:
 class _Steps:
     """One command. Implements ``ResultWaiter`` for all whose steps are in it."""
 
-    __slots__ = ("acks", "body", "count", "deadline_ns", "done", "leases", "open_rows", "takers")
+    __slots__ = ("acks", "body", "count", "deadline_ns", "done", "finished", "leases", "open_rows", "takers")
 
-    def __init__(self, queue_id: int, deadline_ns: int) -> None:
+    def __init__(self, queue_id: int, deadline_ns: int, finished: Callable[[_Steps], None]) -> None:
+        self.finished = finished
         self.body = bytearray(QUEUE_HEAD.pack(queue_id))
         self.deadline_ns = deadline_ns
         self.done = False
@@ -93,6 +94,7 @@ class _Steps:
     def applied(self, result: Any, log_index: int) -> None:
         """See ``ResultWaiter``."""
         assert isinstance(result, StepsTaken), result
+        self.finished(self)
         outcomes = result.outcomes
         for row in self.acks:
             refused = outcomes[row.number]
@@ -109,6 +111,7 @@ class _Steps:
 
     def failed(self, error: AyderError) -> None:
         """See ``ResultWaiter``."""
+        self.finished(self)
         for row in self.acks + self.leases:
             for single in row.takers:
                 single.failed(error)
@@ -176,10 +179,16 @@ class OpenSteps:
             block.requests += 1
             broker.proposals.grew(block, len(more))
             return True
-        self._open = _Steps(self._queue_id, broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000)
+        deadline_ns = broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000
+        self._open = _Steps(self._queue_id, deadline_ns, self._release)
         self._open.body += more
         self._block = broker.submit_open(QUEUE_STEPS, self._open.body, self._open)
         return False
+
+    def _release(self, command: _Steps) -> None:
+        """Drop a finished command, or an idle or deleted queue would keep its last block and the records that it delivered."""
+        if command is self._open:
+            self.close()
 
     def close(self) -> None:
         """What is added from now on comes after other commands in the log."""
