@@ -104,7 +104,7 @@ async def test_messages_are_delivered_in_the_name_of_the_sender(
         (Hello(CLUSTER, A, C), "node-c was called, this is node-b"),
         (Hello(CLUSTER, "node-x", B), "node-x is not a member"),
         (Hello(CLUSTER, B, B), "own name"),
-        (Hello(CLUSTER, A, B, 4, 5), "protocol versions 4 to 5"),
+        (Hello(CLUSTER, A, B, 98, 99), "protocol versions 98 to 99"),
     ],
 )
 async def test_who_is_not_welcome_is_told_why(

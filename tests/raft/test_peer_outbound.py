@@ -159,7 +159,7 @@ async def test_a_handshake_that_hangs_is_given_up(
         (encode_hello(Hello(bytes(16), B, A)), "cluster 0000"),
         (encode_hello(Hello(CLUSTER, C, A)), "node-b was called, node-c answered"),
         (encode_hello(Hello(CLUSTER, B, C)), "node-c was called, this is node-a"),
-        (encode_hello(Hello(CLUSTER, B, A, 4, 9)), "protocol versions 4 to 9"),
+        (encode_hello(Hello(CLUSTER, B, A, 98, 99)), "protocol versions 98 to 99"),
         (encode_hello(Hello(CLUSTER, B, A)) + PING, "before the handshake"),
         (encode_hello(Hello(CLUSTER, B, A)) + b"?", "spoke before"),
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "are allowed"),

@@ -99,7 +99,7 @@ class House:
             loops.append(self.cleaner._collect_loop())
         if world.knobs.erasures:
             self.eraser = Eraser(
-                broker, self.cleaner, CommandLevels(broker, lambda _: ()), self._erased_elsewhere, new_salt=lambda: SALT,
+                broker, self.cleaner, CommandLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
                 directory=disk.directory,
             )  # fmt: skip
             self.eraser.done_listeners.append(lambda: world.erasing_clients.done(node))

@@ -10,7 +10,7 @@ from tests.system.sim.growing import run
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
 
-SEEDS = (0, 1, 2, 3, 5, 7)
+SEEDS = (0, 3, 5, 7, 9, 10)
 MORE = range(100, 200)
 
 
