@@ -214,7 +214,7 @@ class KeyClients:
         try:
             found = node.house.kv.get(SPACE, call.key)
         except AyderError as error:
-            if error.code is ErrorCode.STORAGE_DAMAGED and node.disk.keys_rotten:
+            if error.code is ErrorCode.KEYS_DAMAGED and node.disk.keys_rotten:
                 self.failed(call, error)
                 return
             assert error.code is ErrorCode.KEY_NOT_FOUND, ("K-1: a read failed", node, call, error)

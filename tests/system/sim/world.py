@@ -320,6 +320,7 @@ class World:
         if not recovered:
             raise AssertionError("R-17: no recovery", core, [self.nodes[name] for name in self.names])
         led, elections = self.current_leader(), len(self.winners)
+        rotten = {name: self.nodes[name].life for name in core if self.nodes[name].disk.keys_rotten}
         end = self.now + 7 * timeout
         self.run_until(end - EXPIRY_MS)
         leading = self.nodes[self.current_leader() or self.names[0]]
@@ -327,6 +328,8 @@ class World:
         self.run_until(end)
         if house is not None and leading.house is house and self.current_leader() == leading.name and leading.driver_ready:
             self.oracle.expired_in_time(leading, then_ms)
+        if any(self.nodes[name].life != life for name, life in rotten.items()):
+            return  # a node of the core found its damaged keys and restarted, so the majority was not up all the time
         # Who is outside the core comes and goes, and may win whenever it is back. Once one of the core leads there is peace.
         leaders = [led, *self.winners[elections:]]
         settled = next((at for at, name in enumerate(leaders) if name in core), len(leaders))
