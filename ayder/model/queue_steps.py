@@ -31,6 +31,7 @@ __all__ = [
     "STEP_BYTES",
     "Step",
     "StepKind",
+    "coalesced",
     "decode_steps",
     "encode_step",
     "lengthen_step",
@@ -158,6 +159,18 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
         last = offset
     ranges.append((held_by >> LEASE_BITS, first, last - first + 1, held_by & _LEASE_MASK))
     return ranges
+
+
+def coalesced(ranges: Sequence[tuple[int, int, int, int]]) -> list[tuple[int, int, int, int]]:
+    """The same records by partition and offset, with adjacent ranges of one lease joined. Duplicates are kept."""
+    joined: list[tuple[int, int, int, int]] = []
+    for one in sorted(ranges):
+        partition, first, count, lease = one
+        if joined and (last := joined[-1])[1] + last[2] == first and last[0] == partition and last[3] == lease:
+            joined[-1] = (partition, last[1], last[2] + count, lease)
+        else:
+            joined.append(one)
+    return joined
 
 
 def _is_foreign(receipt: str) -> bool:

@@ -82,10 +82,14 @@ def by_attempts(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterat
     for whole in ranges:
         partition, first, count, lease = whole
         ledger = queue.ledgers.get(partition_uid(queue.topic_id, partition))
-        if not buries or ledger is None or not ledger.held(first, count, lease):
+        if not buries or ledger is None or not lease:
             yield whole, False  # the state machine says of each what is wrong
             continue
-        spent = [attempts >= most for attempts in ledger.attempts_of(first, count)]
+        spent = [False] * count  # also for records that the lease no longer holds
+        for number, start, end in ledger.pieces(first, count):
+            chunk = ledger.chunks[number]
+            for at in range(start, end):
+                spent[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= most
         begin = 0
         for at in range(1, count + 1):
             if at == count or spent[at] != spent[begin]:

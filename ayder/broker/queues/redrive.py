@@ -26,7 +26,8 @@ __all__ = ["Redriven", "redrive"]
 
 _MOST_LOOKED_AT: Final = 100_000
 """Dead letters that one call looks at."""
-_BATCH: Final = Wanted(limit=1000, max_bytes=4 << 20, lease_ms=60_000)
+_BATCH: Final = Wanted(limit=250, max_bytes=4 << 20, lease_ms=60_000)
+"""A batch is processed without yielding to the event loop, and each record may have dozens of headers."""
 _GIVE_BACK_S: Final = 5.0
 _MAX_RELEASED_PER_ENTRY: Final = 2_000
 _SUFFIX: Final = ".redrive"
@@ -62,7 +63,8 @@ async def redrive(
                 wanted = list[Letter]()
                 for letter in letters(leased.page, leased.lease):
                     found.looked_at += 1
-                    is_own = (letter.origin.get(TOPIC), letter.origin.get(GROUP)) == (topic.name, queue.group)
+                    origin = letter.origin
+                    is_own = (origin.get(TOPIC), origin.get(GROUP)) == (topic.name, queue.group)
                     if is_own and len(wanted) + found.redriven < most and chosen(letter):
                         wanted.append(letter)
                     else:

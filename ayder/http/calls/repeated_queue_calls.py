@@ -103,7 +103,7 @@ class RepeatedAck(_RepeatedCall):
             return False
         started_ns = time.monotonic_ns()
         try:
-            ranges = ranges_of(self._decode(body).receipts)
+            ranges = ranges_of(self._decode(body).receipts, self._queue)
             if len(ranges) == 1 and ranges[0][2] == 1:
                 partition, offset, _, lease = ranges[0]
                 line.steps.acknowledge_one(partition, offset, lease, _OneAcked(self, client, ranges, started_ns))
@@ -167,7 +167,7 @@ class RepeatedReceive(_RepeatedCall):
             return False
         started_ns = time.monotonic_ns()
         try:
-            ranges = ranges_of(receipts) if body and (receipts := self._decode(body).ack) else None
+            ranges = ranges_of(receipts, self._queue) if body and (receipts := self._decode(body).ack) else None
             is_taken = self._wanted.limit == 1 and self._take_one(line, ranges, client, started_ns)
             if not is_taken:
                 acked = None if ranges is None else Acked(ranges)

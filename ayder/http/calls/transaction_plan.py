@@ -289,7 +289,7 @@ class Plan:
         topic = self._topic("consume", body.topic)
         queue = existing(self.context, topic, check_name("group", body.group))
         self._receipts += len(body.receipts)
-        ranges = ranges_of(list(dict.fromkeys(body.receipts)))
+        ranges = ranges_of(list(dict.fromkeys(body.receipts)), queue)
         self._receipt_ranges += len(ranges)
         if kind is StepKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
             self.reasons[len(self.operations)] = reason
