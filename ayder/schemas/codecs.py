@@ -10,7 +10,7 @@ Source: docs/streams.md (``decode``).
 from __future__ import annotations
 
 import importlib.metadata
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, TypeVar
 
@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from ayder.model.saved_json import readable
-from ayder.schemas.confluent import without_header
+from ayder.schemas.confluent import HEADER_BYTES, schema_id_of, without_header
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, JsonCodec, ReadOptions
 from ayder.schemas.errors import Mistake, SchemaRefused, SpecRefused, Undecodable
 from ayder.schemas.protoc import ProtoCompiler
@@ -28,13 +28,14 @@ from ayder.schemas.registry_codecs import (
     avro_codec,
     codec_of,
     demand_no_writer_schema,
+    is_slow,
     protobuf_codec,
     written_with,
 )
 from ayder.schemas.schema_text import plain_schema_text
 from ayder.schemas.subjects import Registered
 
-__all__ = ["build_codec", "compiled", "made_from"]
+__all__ = ["SlowCodec", "build_codec", "compiled", "made_from"]
 
 _ENTRY_POINTS: Final = "ayder.codecs"
 _SHORT_SCHEMA_CHARACTERS: Final = 4_096
@@ -60,7 +61,10 @@ async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None,
         where = f"{path}.schema_text" if decode.schema_text is not None else path
         raise SpecRefused([Mistake(f"{where} {error.path}".rstrip(), error.reason)]) from None
     is_json = decode.type in ("avro", "proto") and decode.encoding == "json" and decode.framing == "none"
-    return _Bounded(codec, is_saved_json=is_json and not options.released)
+    is_saved_json, is_protobuf_json = is_json and not options.released, decode.type == "proto" and decode.encoding == "json"
+    if is_protobuf_json or isinstance(codec, CodecBySchemaId):
+        return SlowCodec(codec, is_saved_json=is_saved_json, header_decides=not is_protobuf_json)
+    return _Bounded(codec, is_saved_json=is_saved_json)
 
 
 async def _codec_with_schema(decode: Decode, path: str, schemas: Schemas | None, options: ReadOptions) -> Codec:
@@ -85,16 +89,16 @@ async def made_from(make: Callable[[], Made], *schema_texts: str | None) -> Made
     """Call ``make``, in a worker thread if its schemas are long: that may take tens of milliseconds. Raises what it raises."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
-    return await trio.to_thread.run_sync(make, limiter=_schema_worker())
+    return await _in_worker(make)
 
 
-def _schema_worker() -> trio.CapacityLimiter:
-    """One thread at a time: more would not be faster, and the event loop would compete with each for the GIL."""
+async def _in_worker(work: Callable[[], Made]) -> Made:
+    """Call ``work`` in a thread, one at a time: more would not be faster, and each competes with the event loop for the GIL."""
     try:
-        return _worker.get()
+        limiter = _worker.get()
     except LookupError:
         _worker.set(limiter := trio.CapacityLimiter(1))
-        return limiter
+    return await trio.to_thread.run_sync(work, limiter=limiter)
 
 
 def _needs_schema_ids(decode: Decode) -> bool:
@@ -120,18 +124,21 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
         if decode.framing == "none" or decode.writer_schema_text is not None:
             return given
         if kind == "proto":
-            return _by_writers_message(found.content.compiled, decode, schemas, options, given)
-        return CodecBySchemaId(schemas, lambda writer: written_with(writer, decode, encoding, text, kind, options), None)
-    if decode.type == "proto" and decode.schema_text is not None:
+            return _by_writers_message(found.content.compiled, text, decode, schemas, options, given)
+        return CodecBySchemaId(schemas, lambda writer: written_with(writer, decode, encoding, text, kind, options), None, text)
+    reader = decode.schema_text
+    if decode.type == "proto" and reader is not None:
         given = await _protobuf(decode, options)
-        return _by_writers_message(await compiled(decode.schema_text), decode, schemas, options, given)
-    unknown = None if decode.schema_text is None else await made_from(partial(_avro, decode, options), decode.schema_text)
+        return _by_writers_message(await compiled(reader), reader, decode, schemas, options, given)
+    unknown = None if reader is None else await made_from(partial(_avro, decode, options), reader)
     return CodecBySchemaId(
-        schemas, lambda writer: written_with(writer, decode, encoding, decode.schema_text, decode.type, options), unknown
+        schemas, lambda writer: written_with(writer, decode, encoding, reader, decode.type, options), unknown, reader
     )
 
 
-def _by_writers_message(descriptor_set: bytes, decode: Decode, schemas: Schemas, options: ReadOptions, given: Codec) -> Codec:
+def _by_writers_message(
+    descriptor_set: bytes, text: str, decode: Decode, schemas: Schemas, options: ReadOptions, given: Codec
+) -> Codec:
     """A codec of framed Protobuf values that finds the name of their message in the schema they were written with.
 
     ``given`` decodes by the reader's schema alone: all values if the request names a message, else those whose id names no
@@ -145,7 +152,7 @@ def _by_writers_message(descriptor_set: bytes, decode: Decode, schemas: Schemas,
             return given
         return protobuf_codec(descriptor_set, decode, decode.encoding or "binary", None, options, writer=writer.content.compiled)
 
-    return CodecBySchemaId(schemas, make, given)
+    return CodecBySchemaId(schemas, make, given, text)
 
 
 def _version(version: int | None) -> str:
@@ -191,6 +198,57 @@ class _Bounded:
             return readable(value, quoted=True) if self._is_saved_json else value
         except ValueError:
             return value
+
+
+class SlowCodec(_Bounded):
+    """A codec for which some values are too slow for the event loop: await ``prepare`` before ``decode`` for those.
+
+    It belongs to one task, because codecs are not thread-safe.
+    """
+
+    def __init__(self, codec: Codec, *, is_saved_json: bool, header_decides: bool) -> None:
+        """``header_decides``: only building the codec of a schema id is slow, not decoding."""
+        super().__init__(codec, is_saved_json=is_saved_json)
+        self._header_decides = header_decides
+        self._quick_headers: set[bytes] = set()
+        self._codec = codec
+        self._prepared: bytes | None = None
+        self._result: object = None
+        """The decoded form of ``_prepared``, or the ``Undecodable`` that it raised."""
+
+    def first_slow(self, values: Sequence[bytes]) -> int | None:
+        """The index of the first value that needs ``prepare``, if any."""
+        headers = {value[:HEADER_BYTES] for value in values} if self._header_decides else set()
+        if headers and headers <= self._quick_headers:
+            return None
+        found = next((index for index, value in enumerate(values) if self._is_slow(value)), None)
+        if found is None:
+            self._quick_headers = headers
+        return found
+
+    def _is_slow(self, value: bytes) -> bool:
+        return is_slow(self._codec, value) and value is not self._prepared
+
+    async def prepare(self, value: bytes) -> None:
+        """Do the slow part of ``decode`` in a worker thread, for the value that ``first_slow`` found."""
+        codec = self._codec
+        if isinstance(codec, CodecBySchemaId) and (found := codec.unbuilt(schema_id_of(value))) is not None:
+            await made_from(partial(codec.build, found), found.content.text, codec.reader_text)
+        if self._is_slow(value):  # its codec exists now, so the thread does not read the registry
+            try:
+                self._result = await _in_worker(partial(super().decode, value))
+            except Undecodable as error:
+                self._result = error
+            self._prepared = value
+
+    def decode(self, value: bytes, /) -> object:
+        """See ``Codec``."""
+        if value is not self._prepared:
+            return _Bounded.decode(self, value)
+        result, self._prepared, self._result = self._result, None, None
+        if isinstance(result, Undecodable):
+            raise result
+        return result
 
 
 def _avro(decode: Decode, options: ReadOptions) -> Codec:

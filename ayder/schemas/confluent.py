@@ -14,9 +14,10 @@ from typing import Final
 
 from ayder.schemas.errors import Undecodable
 
-__all__ = ["schema_id_of", "split_message_indexes", "without_header"]
+__all__ = ["HEADER_BYTES", "schema_id_of", "split_message_indexes", "without_header"]
 
 _HEADER: Final = struct.Struct(">BI")
+HEADER_BYTES: Final = _HEADER.size
 _MAX_INDEXES: Final = 16
 _MAX_VARINT_BITS: Final = 35
 

@@ -31,6 +31,8 @@ _MAX_JSON_MESSAGES: Final = 101
 _MAX_PARSED_BYTES: Final = 64 << 20
 """Memory that the library may need for the messages of one payload."""
 _FIELD_BYTES: Final = 8
+_MAX_INLINE_FIELDS: Final = 50_000
+"""Objects in a JSON payload times fields of the widest message: the library goes through all fields for each object."""
 _MAX_JSON_VALUES: Final = 5_000
 _SMALL_JSON_BYTES: Final = 10_000
 """A JSON payload up to this size has not too many values."""
@@ -70,8 +72,10 @@ class ProtobufCodec:
         self._pool = pool
         self._file = pool.FindFileByName(files[-1].name)
         self._writer_file = files[-1] if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
+        max_fields = widest(files[-1].message_type)
+        self._max_inline_objects = _MAX_INLINE_FIELDS // max_fields
         # Two bytes of payload can be an empty message, for which the library allocates all fields.
-        self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // (_FIELD_BYTES * widest(files[-1].message_type))
+        self._max_payload_bytes = 2 * _MAX_PARSED_BYTES // (_FIELD_BYTES * max_fields)
         self._framed = framing == "confluent"
         self._json = encoding == "json"
         self._ignore_unknown_fields = options.unknown_fields
@@ -109,6 +113,10 @@ class ProtobufCodec:
             return self._present_outermost[value.DESCRIPTOR.full_name](value)
         except _REFUSALS as error:
             raise Undecodable(str(error) if self._json else binary_fault(payload, error, is_framed=self._framed)) from error
+
+    def is_slow(self, payload: bytes) -> bool:
+        """Whether ``decode`` may take too long for the event loop."""
+        return self._json and payload.count(b"{") > self._max_inline_objects
 
     def _parse_json(self, payload: bytes, value: message.Message) -> None:
         if not payload.lstrip().startswith(b"{"):

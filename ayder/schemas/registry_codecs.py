@@ -22,8 +22,8 @@ from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.subjects import Registered, SchemaContent
 
 __all__ = [
-    "CodecBySchemaId", "Schemas", "avro_codec", "codec_of", "demand_no_writer_schema", "protobuf_codec", "reasons_between",
-    "written_with",
+    "CodecBySchemaId", "Schemas", "avro_codec", "codec_of", "demand_no_writer_schema", "is_slow", "protobuf_codec",
+    "reasons_between", "written_with",
 ]  # fmt: skip
 
 _MAX_SCHEMA_IDS: Final = 64
@@ -128,33 +128,63 @@ def written_with(
     return avro_codec(reader_text, decode, encoding, options, writer_text=writer.content.text)
 
 
+def is_slow(codec: Codec | None, value: bytes) -> bool:
+    """Whether decoding this value may take too long for the event loop. The work of most codecs is bounded by its size."""
+    return isinstance(codec, (ProtobufCodec, CodecBySchemaId)) and codec.is_slow(value)
+
+
 class CodecBySchemaId:
     """Decodes each value with the codec of the schema id it has."""
 
-    def __init__(self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None) -> None:
-        """``unknown``: decodes values whose id is not registered."""
+    def __init__(
+        self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None, reader_text: str | None = None
+    ) -> None:
+        """``unknown``: decodes values whose id is not registered. ``reader_text``: the other schema that ``make`` reads."""
         self._schemas = schemas
         self._make = make
         self._unknown = unknown
+        self.reader_text = reader_text
         self._codecs: dict[int, Codec] = {}
+        self._refusals: dict[int, str] = {}
+        """Why a registered schema has no codec. Finding that out takes as long as building one."""
 
     def decode(self, value: bytes, /) -> object:
         """See ``Codec``."""
         number = schema_id_of(value)
         return (self._codecs.get(number) or self._new(number)).decode(value)
 
+    def is_slow(self, value: bytes) -> bool:
+        """Whether the codec of this value has yet to be built, or is slow for it."""
+        try:
+            number = schema_id_of(value)
+        except Undecodable:
+            return False
+        return self.unbuilt(number) is not None or is_slow(self._codecs.get(number), value)
+
+    def unbuilt(self, number: int) -> Registered | None:
+        """The schema with this id, if its codec has yet to be built. An id that is not registered gets ``unknown`` here."""
+        if number in self._codecs or number in self._refusals or len(self._codecs) >= _MAX_SCHEMA_IDS:
+            return None
+        found = self._schemas.with_id(number)
+        if found is None and self._unknown is not None:
+            self._codecs[number] = self._unknown
+        return found
+
+    def build(self, found: Registered) -> None:
+        """Build the codec of an ``unbuilt`` schema. It does not read the registry, so it may run in a thread."""
+        try:
+            self._codecs[found.id] = self._make(found)
+        except SchemaRefused as refused:
+            self._refusals[found.id] = f"schema {found.id}: {refused}"
+
     def _new(self, number: int) -> Codec:
         if len(self._codecs) >= _MAX_SCHEMA_IDS:
             raise Undecodable(f"more than {_MAX_SCHEMA_IDS} schema ids")
-        found = self._schemas.with_id(number)
-        try:
-            codec = self._unknown if found is None else self._make(found)
-        except SchemaRefused as refused:
-            raise Undecodable(f"schema {number}: {refused}") from None
-        if codec is None:
-            raise Undecodable(f"no schema has the id {number}")
-        self._codecs[number] = codec
-        return codec
+        if (found := self.unbuilt(number)) is not None:
+            self.build(found)
+        if number not in self._codecs:
+            raise Undecodable(self._refusals.get(number, f"no schema has the id {number}"))
+        return self._codecs[number]
 
 
 def reasons_between(new: SchemaContent, old: SchemaContent, rule: Compatibility) -> list[str]:

@@ -28,7 +28,7 @@ from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Fra
 from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import with_path
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.registry_codecs import codec_of
+from ayder.schemas.registry_codecs import codec_of, is_slow
 from ayder.schemas.subjects import Registered
 
 __all__ = ["SMALL_BYTES", "SchemaCheck"]
@@ -36,8 +36,6 @@ __all__ = ["SMALL_BYTES", "SchemaCheck"]
 SMALL_BYTES: Final = 16 << 10
 """A value up to this size is checked on the event loop, larger ones in a worker thread."""
 
-_MAX_INLINE_WORK: Final = 1 << 21
-"""JSON objects in a value times characters of its schema. Protobuf's parser goes through all fields of a type for each object."""
 _SLICE_S: Final = 0.001
 _MAX_REASON_CHARACTERS: Final = 500
 _MAX_CHECKERS: Final = 256
@@ -49,14 +47,12 @@ class _Checker:
 
     registered: Registered
     build: Callable[[], Codec]
-    max_inline_objects: int
     codec: Codec | None = None
     workers_codec: Codec | None = None
     """A codec counts while it decodes, so threads do not share one."""
 
     def is_cheap(self, value: bytes) -> bool:
-        size = len(value)
-        return size <= SMALL_BYTES and (size <= self.max_inline_objects or value.count(b"{") <= self.max_inline_objects)
+        return len(value) <= SMALL_BYTES and not is_slow(self.codec, value)
 
     def check(self, value: bytes) -> None:
         if self.codec is None:
@@ -130,11 +126,11 @@ class SchemaCheck:
         if len(value) > MAX_VALUE_BYTES:
             raise Undecodable(f"{len(value)} bytes; with a schema a value has at most {MAX_VALUE_BYTES}")
         async with self._worker_lock:
+            if checker.codec is None and len(value) <= SMALL_BYTES:
+                checker.codec = await made_from(checker.build, checker.registered.content.text)
             if not checker.is_cheap(value):
                 await trio.to_thread.run_sync(checker.check_in_worker, value)
                 return
-            if checker.codec is None:
-                checker.codec = await made_from(checker.build, checker.registered.content.text)
         checker.check(value)
 
     def _checker_for(self, schema: TopicSchema, value: bytes) -> _Checker:
@@ -190,5 +186,4 @@ def _new_checker(found: Registered, schema: TopicSchema) -> _Checker:
     encoding: Encoding = "binary" if schema.encoding == "binary" else "json"
     framing: Framing = "confluent" if schema.framing == "confluent" else "none"
     decode = Decode(type=found.content.type, apply_defaults=encoding == "json", framing=framing)
-    max_objects = SMALL_BYTES if encoding == "binary" else _MAX_INLINE_WORK // max(len(found.content.text), 1 << 10)
-    return _Checker(found, partial(codec_of, found, decode, encoding), max_objects)
+    return _Checker(found, partial(codec_of, found, decode, encoding))

@@ -11,14 +11,17 @@ Invariant: at most ``MAX_RUNNING`` run and ``MAX_WAITING`` wait.
 from __future__ import annotations
 
 import time
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.streams.machine import Machine
+from ayder.schemas.codecs import SlowCodec
+from ayder.schemas.decoding import Codec
+from ayder.streams.machine import Batch, Machine
 from ayder.streams.merge import Merge
 
 __all__ = ["MAX_RUNNING", "MAX_WAITING", "Turns", "drain", "execute", "node_turns"]
@@ -79,22 +82,32 @@ def _overloaded() -> AyderError:
     return AyderError(ErrorCode.OVERLOADED, f"{MAX_RUNNING} queries and joins run and {MAX_WAITING} wait, or waited too long")
 
 
-async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float) -> None:
-    """Feed the machine until the records end, or it stops, or the deadline (``trio.current_time``) passes."""
-    done = False
-    while not done:
+async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float, codecs: Sequence[Codec] = ()) -> None:
+    """Feed the machine until the records end, or it stops, or the deadline (``trio.current_time``) passes.
+
+    ``codecs``: those of the machine, by source. Values that are slow to decode are decoded in a thread, between two slices.
+    """
+    slow_codecs = {source: codec for source, codec in enumerate(codecs) if isinstance(codec, SlowCodec)}
+    while True:
         if merge.needs_data:
             await merge.fill()
         async with turns.turn() as until:
-            done = _feed_until(machine, merge, until)
-        if not done and trio.current_time() >= deadline:
+            ended = _feed_until(machine, merge, until, slow_codecs)
+        if isinstance(ended, Batch):  # the deadline is checked after it was fed, so that every call makes progress
+            await slow_codecs[ended.source].prepare(ended.values[0])
+        elif ended:
+            return
+        elif trio.current_time() >= deadline:
             machine.stopped_by = "max_ms"
             return
 
 
-def _feed_until(machine: Machine, merge: Merge, until: float) -> bool:
-    """Feed the machine for one slice. True at the end of all records, or when it has stopped."""
-    clock = time.perf_counter
+def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mapping[int, SlowCodec]) -> bool | Batch:
+    """Feed the machine for one slice. True at the end of all records, or when it has stopped.
+
+    Returns the next batch if the slice cannot begin because the first value has to be prepared.
+    """
+    clock, has_fed = time.perf_counter, False
 
     def is_over() -> bool:
         return clock() >= until
@@ -103,7 +116,15 @@ def _feed_until(machine: Machine, merge: Merge, until: float) -> bool:
         batch = merge.take(is_over)
         if batch is None:
             return True
+        if slow_codecs and (codec := slow_codecs.get(batch.source)) is not None:
+            quick = codec.first_slow(batch.values)
+            if quick == 0:
+                merge.consumed(0)
+                return False if has_fed else batch
+            if quick is not None:
+                batch = attrs.evolve(batch, values=batch.values[:quick])
         merge.consumed(machine.feed(batch))
+        has_fed = True
         if machine.stopped_by is not None:
             return True
         if is_over():

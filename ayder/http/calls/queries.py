@@ -180,7 +180,7 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
     turns, deadline = node_turns(), trio.current_time() + spec.max_ms / 1000
     async with turns.admitted(deadline):
         try:
-            await execute(run, Merge(opened.cursors), turns, deadline)
+            await execute(run, Merge(opened.cursors), turns, deadline, [run.decoder.codec])
             await drain(run.render_groups(), turns)
             groups = run.groups
         finally:
@@ -214,7 +214,7 @@ async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened
     cursors = [cursor for side in sides for cursor in side.cursors]
     async with turns.admitted(deadline):
         try:
-            await execute(run, Merge(cursors), turns, deadline)
+            await execute(run, Merge(cursors), turns, deadline, [decoder.codec for decoder in run.decoders])
             await drain(run.emit(), turns)
             starts = {(side, number): offset for side, opened in enumerate(sides) for number, offset in opened.starts.items()}
             ends = {(cursor.source, cursor.partition): cursor.next_offset for cursor in cursors}

@@ -108,7 +108,7 @@ class ContinuousJoin:
         self.in_early_1970 = 0
         kind, window, emit = spec.join.type, spec.window, spec.emit
         self._once = spec.once
-        self._decoders = (left.decode, right.decode)
+        self.codecs: Sequence[Codec] = (left, right)
         rules = self._rules = spec.rules
         self._keys = (join_key(spec.on.left, rules), join_key(spec.on.right, rules))
         self._times = (
@@ -160,7 +160,8 @@ class ContinuousJoin:
     def feed(self, batch: Batch) -> int:
         """See ``ContinuousMachine``."""
         side, counters = batch.source, self.counters
-        decode, find_key, event_time, project = self._decoders[side], self._keys[side], self._times[side], self._projections[side]
+        decode = self.codecs[side].decode
+        find_key, event_time, project = self._keys[side], self._times[side], self._projections[side]
         taken, is_over = 0, batch.is_over
         for index, value in enumerate(batch.values):
             if taken and is_over():

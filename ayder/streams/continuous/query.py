@@ -51,6 +51,8 @@ from ayder.streams.state_codec import pack, unpack
 __all__ = ["ContinuousQuery"]
 
 _MAX_GROUP_BYTES: Final = 1 << 20
+_MAX_STEP_GROUP_BYTES: Final = 4 << 20
+"""A step ends when long values in its groups have grown by this much, or the rows of its closed windows are this large."""
 _NULL: Final = "null"
 """A text that reads like no value."""
 _OPEN_GROUP_BYTES: Final = 700
@@ -73,7 +75,7 @@ class ContinuousQuery:
         self.max_changes = MAX_STEP_CHANGES
         self.in_early_1970 = 0
         window = spec.window
-        self._decode = codec.decode
+        self.codecs: Sequence[Codec] = (codec,)
         self._is_json = spec.source.decode.is_plain_json
         self._accepts = predicate(spec.conditions, spec.rules, None if window is None else window.time_zone)
         fields = spec.transform.left_fields
@@ -95,6 +97,10 @@ class ContinuousQuery:
         """Of a query without groups."""
         self._closed: deque[Group] = deque()
         """Groups of closed windows, to be put out."""
+        self._has_backlog = False
+        """Whether the last step left closed groups because of their size. They go before further records."""
+        self._shown_bytes_before = 0
+        """``Grouping.shown_bytes`` when this step began."""
         self._state_sizes: dict[int, int] = {}
         """Number → bytes of the encoded state of each open group."""
         self._state_bytes = 0
@@ -120,7 +126,7 @@ class ContinuousQuery:
 
     def feed(self, batch: Batch) -> int:
         """See ``ContinuousMachine``."""
-        decode, accepts, counters, grouping = self._decode, self._accepts, self.counters, self._grouping
+        decode, accepts, counters, grouping = self.codecs[0].decode, self._accepts, self.counters, self._grouping
         taken, is_over, elements = 0, batch.is_over, self._elements
         for index, value in enumerate(batch.values):
             if taken and is_over():
@@ -155,6 +161,8 @@ class ContinuousQuery:
     def _is_full(self) -> bool:
         if self._grouping is None:
             return self._rows.is_full(self.max_changes)
+        if self._has_backlog or self._grouping.shown_bytes - self._shown_bytes_before >= _MAX_STEP_GROUP_BYTES:
+            return True
         return len(self._grouping.changed) >= self.max_changes or len(self._closed) >= self.max_changes
 
     def _put_out(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
@@ -221,7 +229,12 @@ class ContinuousQuery:
         grouping.absorbed.clear()
         # One large value can be part of a thousand groups, so sizes are checked while the step is built.
         row_bytes = saved_bytes = 0
+        self._has_backlog, self._shown_bytes_before = False, grouping.shown_bytes
         for _ in range(min(len(self._closed), self.max_changes)):
+            # Leaving a changed group for later would not make the step smaller, as its state would have to be saved.
+            if row_bytes >= _MAX_STEP_GROUP_BYTES and self._closed[0].number not in grouping.changed:
+                self._has_backlog = True
+                break
             group = self._closed.popleft()
             grouping.changed.pop(group.number, None)
             row_bytes += self._show(group, effects, final=True)
@@ -236,7 +249,8 @@ class ContinuousQuery:
         grouping.changed.clear()
         if self._windowed:
             self._take_closed()  # so that ``has_effects`` is true until all closed windows were put out
-        _check_memory(self._state_bytes, grouping.groups)
+        closed_bytes = sum(self._state_sizes.get(group.number, 0) for group in self._closed) if self._has_backlog else 0
+        _check_memory(self._state_bytes - closed_bytes, grouping.groups)
         return effects
 
     def _show(self, group: Group, effects: Effects, *, final: bool) -> int:
@@ -309,5 +323,6 @@ class ContinuousQuery:
         self._watermark.load(watermark)
         if self._grouping is not None:
             self._grouping.restore_counts(counts)
+            self._shown_bytes_before = self._grouping.shown_bytes
         if self._windowed:
             self._take_closed()

@@ -102,7 +102,7 @@ async def read_round(
         reader = PartitionReader(fetcher, one.partition, end, with_keys=machine.takes_keys)
         cursors.append(Cursor(one.source, one.number, reader, one.next_offset, max(end, one.next_offset), budget))
     machine.stopped_by = None
-    await execute(machine, Merge(cursors), node_turns(), trio.current_time() + seconds)
+    await execute(machine, Merge(cursors), node_turns(), trio.current_time() + seconds, machine.codecs)
     at_end = [True] * (max(one.source for one in inputs) + 1)
     now = now_ms()
     for one, cursor in zip(inputs, cursors, strict=True):
@@ -292,8 +292,10 @@ class StreamRunner:
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
         """Put what the machine computed through the log, and wait until it is applied."""
         effects = parts.machine.take()
-        guarded = self._commands(parts, effects)
         facts = pack(parts.machine.facts())
+        await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
+        guarded = self._commands(parts, effects)
+        await trio.lowlevel.checkpoint()
         step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, facts, len(guarded))
         while True:
             if parts.output is not None:

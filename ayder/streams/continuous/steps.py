@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 
+from ayder.schemas.decoding import Codec
 from ayder.streams.machine import Batch
 from ayder.streams.rules import FIRST, Rules
 
@@ -116,6 +117,8 @@ class ContinuousMachine(Protocol):
 
     stopped_by: str | None
     counters: Counters
+    codecs: Sequence[Codec]
+    """By source."""
     max_changes: int
     """Maximum number of rows, and of state changes, in a step. The runner lowers it while steps exceed the log entry size."""
     takes_keys: bool
