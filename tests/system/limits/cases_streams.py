@@ -47,8 +47,11 @@ def join(api, keys, fields, rows, size_ms):
     return Request("/broker/join", {"left": source, "right": source, "on": on, "emit": emit, "window": {"size_ms": size_ms}})
 
 
-def drains(api, name, rows, *, may_fail=False):
-    """A check that the query writes ``rows`` rows. ``may_fail``: it may stop instead, as it does when its state is too large."""
+def drains(api, name, rows, *, may_fail=False, steps=1):
+    """A check that the query writes ``rows`` rows. ``may_fail``: it may stop instead, as it does when its state is too large.
+
+    ``steps``: how often it may write them. Groups without a window are written by every step that changes them.
+    """
 
     def finished():
         status = api.get(f"/streams/{name}")
@@ -59,7 +62,8 @@ def drains(api, name, rows, *, may_fail=False):
             status = wait_for(finished, lambda: f"the query is stuck: {api.get(f'/streams/{name}')}", TIMEOUT_S)
         finally:
             api.ok("DELETE", f"/streams/{name}")
-        assert may_fail if status["state"] == "failed" else status["rows_out"] == rows, (status["reason"], status["rows_out"])
+        is_complete = status["rows_out"] in [rows * times for times in range(1, steps + 1)]
+        assert may_fail if status["state"] == "failed" else is_complete, (status["reason"], status["rows_out"])
 
     return verify
 
@@ -105,7 +109,8 @@ def stream_with_large_output(api, shape, size):
     }[shape]
     if shape == "elements":
         body["into"] = {"kv": "table"}
-    verify = drains(api, name, rows, may_fail=size > KIB and shape not in ("copy", "table"))
+    steps = count if shape == "elements" else 1
+    verify = drains(api, name, rows, may_fail=size > KIB and shape not in ("copy", "table"), steps=steps)
     return Request(f"/streams/{name}", {"into": into, "idle_ms": 0} | body, verify=verify)
 
 
