@@ -147,6 +147,8 @@ class RocketTopics:
         """Append runs, see ``RocketTopic.append``. Raises ``AyderError`` as ``append_value``, and idempotency_key_reused."""
         if self._broker.shutting_down:
             raise _stopping()
+        if producer and self.key_limits.is_reached(topic.idempotency_window_entries):
+            self._reclaim()  # the periodic sweep frees keys more slowly than they can arrive
         taken = live.append(runs, producer, self._clock_ms(), self._broker.applied_index + 1)
         if not taken.duplicate:
             self._count(topic, sum(count for _, _, count in taken.parts), sum(len(run) for _, run in runs))

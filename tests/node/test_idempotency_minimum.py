@@ -1,19 +1,23 @@
 """Every kind of write remembers its idempotency key for two minutes. The default window is scaled down to 8 keys."""
 
 import inspect
+from contextlib import suppress
 
 import pytest
+import trio
 
 from ayder.broker import idempotency
 from ayder.broker.idempotency import MINIMUM_S, configured_policy
+from ayder.broker.state.topics import partition_for_key
 from ayder.client import Client as PythonClient
 from ayder.config.loading import load_config
 from ayder.kv.commands import namespace_prefix
 from ayder.kv.idempotency import held_keys
+from ayder.node.verify import verify
 from tests.support.backups import download, restored
 from tests.support.clocks import Clocks
 from tests.support.in_process import running
-from tests.support.lives import SETTINGS, living
+from tests.support.lives import SETTINGS, living, remove_lmdb
 from tests.support.retries import as_retried
 from tests.support.three_nodes import name_of, three_nodes, until
 
@@ -178,3 +182,106 @@ async def test_a_node_that_installed_a_snapshot_answers_retries_as_the_leader(tm
         await until(lambda: cluster.clients[absent].node.driver.ready)
         retried = {kind: (await write(cluster.clients[absent], kind, 0)).json() for kind in DURABLE}
         assert retried == expected
+
+
+@pytest.mark.parametrize("kind", ["record", "lines", "transaction"])
+@pytest.mark.usefixtures("policy")
+async def test_a_key_that_expired_while_the_log_was_idle_does_not_bypass_the_schema(kind, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    is_transaction = kind == "transaction"
+
+    async def send(key, value, ok):
+        body = {"operations": [{"produce": {"topic": "t", "partition": 0, "value": value}}]} if is_transaction else value.encode()
+        await client.call(*WRITES[kind][:2], body, headers={b"idempotency-key": b"%d" % key}, ok=ok)
+
+    async with running(**WINDOW, topics__idempotency_window_ms=200_000) as client:
+        await client.call("PUT", "/schemas/number", {"type": "avro", "schema": '"long"'}, ok=200)
+        await client.post("/broker/topics", {"name": "t", "schema": {"name": "number"}})
+        for key in range(ENTRIES if is_transaction else ENTRIES + 1):
+            await send(key, "1", 200)
+        clocks.pass_ms(200_001 if is_transaction else MINIMUM_S * 1000 + 1)
+        await send(0, "true", 422)
+
+
+@pytest.mark.parametrize("storage", ["sealed", "rocket"])
+@pytest.mark.usefixtures("policy")
+async def test_a_key_that_expired_while_the_log_was_idle_does_not_choose_among_the_old_partitions(storage, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+
+    async def send(key):
+        response = await client.call("POST", "/broker/topics/t/produce?key=a", b"v", headers={b"idempotency-key": key}, ok=200)
+        return response.json()["partition"]
+
+    async with running(**WINDOW) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1, "storage": storage})
+        for key in range(ENTRIES + 1):
+            await send(b"%d" % key)
+        await client.call("PUT", "/broker/topics/t", {"partitions": 5}, ok=200)
+        assert await send(b"0") == 0
+        clocks.pass_ms(MINIMUM_S * 1000 + 1)
+        assert await send(b"0") == partition_for_key(b"a", 5) != 0
+
+
+async def test_a_rocket_topic_frees_forgotten_keys_before_it_refuses_a_new_one(policy, monkeypatch):
+    clocks, policy["memory_bytes"] = Clocks().use(monkeypatch), ENTRIES * idempotency.KEY_BYTES
+    async with running(**WINDOW, topics__retention_check_ms=3_600_000) as client:
+        await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
+        await burst(client, "rocket", 2 * ENTRIES)
+        await write(client, "rocket", "new", ok=429)
+        clocks.pass_ms(MINIMUM_S * 1000 + 1)
+        await write(client, "rocket", "new")
+
+
+async def test_ack_leader_reports_the_refusal_and_true_offsets_after_it(policy):
+    policy["memory_bytes"] = ENTRIES * idempotency.KEY_BYTES
+    responses = []
+
+    async def send(headers):
+        responses.append(await client.call("POST", "/broker/topics/t/produce?partition=0&ack=leader", b"v", headers=headers))
+
+    async with running(**WINDOW) as client:
+        await burst(client, "record", 2 * ENTRIES)
+        async with trio.open_nursery() as nursery:
+            for number in range(10):
+                nursery.start_soon(send, {b"idempotency-key": b"%d" % number} if number % 2 else {})
+    assert sorted(response.status for response in responses) == [200] * 5 + [429] * 5
+    assert sorted(one.json()["offset"] for one in responses if one.status == 200) == list(range(2 * ENTRIES, 2 * ENTRIES + 5))
+
+
+@pytest.mark.usefixtures("policy")
+async def test_keys_outlive_an_erasure_and_a_rebuild_of_the_kv_store(tmp_path, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    settings = {**WINDOW, "storage__segment_blocks": 50}
+    about_ann = ("POST", "/broker/topics/t/produce?partition=0&key=ann", b"private")
+    headers = {b"idempotency-key": b"once"}
+
+    async def forget_a_burst(namespace):
+        for key in range(2 * ENTRIES):
+            await client.call("PUT", f"/kv/{namespace}/k", b"v", headers={b"idempotency-key": b"%d" % key}, ok=200)
+        clocks.pass_ms(MINIMUM_S * 1000 + 1)
+        await until(lambda: held_keys(client.node.kv.store, namespace_prefix(namespace)) == ENTRIES)
+
+    async with living(tmp_path, **settings) as client:
+        await forget_a_burst("before")
+        first = (await client.call(*about_ann, headers=headers, ok=200)).json()
+        expected = {kind: await burst(client, kind) for kind in DURABLE}
+        await client.post("/broker/erase", {"keys": ["ann"], "topics": ["t"], "stored": [{"namespace": "app", "key": "k"}]})
+        await until(lambda: not any(b"private" in content for content in log_files(tmp_path)))
+    assert verify(str(tmp_path)).damages == []
+    remove_lmdb(tmp_path)
+    async with living(tmp_path, **settings) as client:
+        assert (await client.call(*about_ann, headers=headers, ok=200)).json() == as_retried(first)
+        assert {kind: (await write(client, kind, 0)).json() for kind in DURABLE} == expected
+        await forget_a_burst("after")
+        await until(lambda: held_keys(client.node.kv.store, namespace_prefix("app")) == ENTRIES)
+        await until(lambda: not client.node.idempotency._watched)
+        state_hash = client.node.kv.store.state_hash
+    remove_lmdb(tmp_path)
+    async with living(tmp_path, **settings) as client:
+        assert client.node.kv.store.state_hash == state_hash
+
+
+def log_files(directory):
+    for path in (directory / "log").iterdir():
+        with suppress(FileNotFoundError):  # the node is rewriting its segments
+            yield path.read_bytes()

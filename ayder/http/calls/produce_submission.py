@@ -44,7 +44,7 @@ def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempo
     """How many partitions a request chooses from, by its first record: a retry from as many as its first attempt."""
     if not (topic.growths and idempotency_key):
         return len(topic.partitions)
-    return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.state.log_time_ms)
+    return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.now_ms())
 
 
 def demand_no_epoch(head: ProduceHead) -> None:
@@ -92,7 +92,7 @@ class Submission(ABC):
         if not key:
             return False
         window = topic.partitions[self.first_partition(topic)].window
-        return window.find(key, self._context.broker.state.log_time_ms) is not None
+        return window.find(key, self._context.broker.now_ms()) is not None
 
     @property
     def must_wait(self) -> bool:

@@ -178,9 +178,8 @@ async def _check_values(context: Context, plan: Plan) -> None:
 
 def _is_known(context: Context, use: Use) -> bool:
     """Whether this is a repetition: then the first use stands, whatever schema the topic has by now."""
-    store = context.kv.store
     try:
-        return first_outcome(store, use, store.log_time_ms) is not None
+        return first_outcome(context.kv.store, use, context.broker.now_ms()) is not None
     except KvDamaged:
         return False
 
