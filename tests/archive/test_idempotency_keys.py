@@ -1,0 +1,66 @@
+"""A restore from the archive replays feature level 2 with the same results, even after its entries were masked by an erasure."""
+
+import pytest
+
+pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
+
+from ayder.broker import eraser, idempotency
+from ayder.kv.commands import namespace_prefix
+from ayder.kv.idempotency import held_keys
+from ayder.node.verify import verify
+from tests.archive.test_restore import archived, archiving, restored
+from tests.broker.test_erase import holding
+from tests.support.clocks import Clocks
+from tests.support.lives import living
+from tests.support.retries import as_retried
+from tests.support.three_nodes import until
+
+ENTRIES = 8
+SETTINGS = {"topics__idempotency_window_entries": ENTRIES, "storage__segment_blocks": 1000}
+PUT = {"put": {"namespace": "app", "key": "ann", "value": "private"}}
+WRITES = (
+    ("POST", "/broker/topics/t/produce?partition=0&key=ann", b"private"),
+    ("PUT", "/kv/app/ann", b"private"),
+    ("POST", "/broker/transaction", {"operations": [PUT]}),
+)
+
+
+async def send(client, write, key, ok=200):
+    return (await client.call(*write, headers={b"idempotency-key": f"{write[1]}{key}".encode()}, ok=ok)).json()
+
+
+async def test_a_restore_remembers_and_refuses_the_same_keys(tmp_path, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    policy = idempotency.SetIdempotencyPolicy(ENTRIES, 120_000, ENTRIES * idempotency.KEY_BYTES)
+    monkeypatch.setattr(idempotency, "configured_policy", lambda _: policy)
+    monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 0)
+    monkeypatch.setattr(idempotency, "_CHECK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
+
+    def held():
+        return held_keys(client.node.kv.store, namespace_prefix("app"))
+
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        await client.produce("t", b"before the full copy")
+        await archived(client)
+        for key in range(ENTRIES + 2):
+            await send(client, WRITES[1], f"early {key}")
+        clocks.pass_ms(120_001)
+        await until(lambda: held() == ENTRIES)
+        expected = [as_retried(await send(client, write, 0)) for write in WRITES]
+        for key in range(1, 2 * ENTRIES):
+            await send(client, WRITES[0], key)
+        await send(client, WRITES[0], "refused", ok=429)
+        for key in range(1, ENTRIES + 1):
+            for write in WRITES[1:]:
+                await send(client, write, key)
+        clocks.pass_ms(1)
+        await client.post("/broker/erase", {"keys": ["ann"], "topics": "*", "stored": [{"namespace": "app", "key": "ann"}]})
+        await archived(client)
+        ends = client.node.broker.state.end_offsets()
+    directory = restored(tmp_path / "archive", tmp_path / "b")
+    assert (verify(str(directory)).damages, holding(directory, b"private")) == ([], [])
+    async with living(directory, **SETTINGS) as client:
+        assert (client.node.broker.state.end_offsets(), held()) == (ends, ENTRIES + 1)
+        assert [await send(client, write, 0) for write in WRITES] == expected
+        await send(client, WRITES[0], "refused", ok=429)
