@@ -41,7 +41,8 @@ class SimLmdb(MemoryKv):
         if self._full():
             raise StorageFull("full")
         super().write(batch)
-        self._since.append(batch)
+        # A copy, as LMDB makes one: the state machine changes a batch that it thaws.
+        self._since.append(KvBatch(dict(batch.items), list(batch.expiries), list(batch.ended), list(batch.history), batch.facts))
 
     def sync(self) -> None:
         """See ``KvBackend.sync``."""

@@ -191,8 +191,8 @@ class Oracle:
         if node.core is None or node.core.role is not Role.LEADER:
             return
         ahead_ms = stamp_ms - self._world.now
-        if self._first_ahead_ms is None:
-            self._first_ahead_ms = ahead_ms
+        if self._first_ahead_ms is None or (not node.core.last_time_ms and ahead_ms > self._first_ahead_ms):
+            self._first_ahead_ms = ahead_ms  # until an entry has a time, each leader starts from its wall clock
         allowed_ms = self._first_ahead_ms + 2 + self._world.corrections  # each correction moves it by a millisecond
         assert ahead_ms <= allowed_ms, ("TTL-5: log time runs ahead", node, stamp_ms, ahead_ms, self._first_ahead_ms)
 
