@@ -40,7 +40,7 @@ class RestorePoint:
 def find_restore_point(histories: Histories, until_ms: int | None, name: str | None) -> RestorePoint:
     """The state at the timestamp ``until_ms``, or the newest one, optionally in a named history. Raises ``NotRestorable``."""
     if not histories.all:
-        raise NotRestorable("the archive has no whole copy")
+        raise NotRestorable("no archive with a whole copy was found at this URL. Check that it equals the cluster's archive.url")
     candidates = [one for one in histories.all if name in (None, str(one.name))]
     if not candidates:
         raise _refusal(f"the archive has no history {name!r}", histories)

@@ -271,7 +271,8 @@ class ClusterConfig:
     forward: bool = setting(False, "a follower calls the leader for its client instead of redirecting it")
     max_frame_bytes: int = size(
         16 * MIB,
-        "maximum size of a log entry that this node creates as leader, plus 64 KiB; nodes may differ, and all accept any entry",
+        "maximum size of a log entry that this node creates as leader, plus 64 KiB; nodes may differ, and all accept any entry. "
+        "It must exceed `raft.max_block_bytes` and the largest body or value by 1 MiB",
         at_least=MIB,
         at_most=512 * MIB,
     )

@@ -169,7 +169,7 @@ class NodeClocks:
         told = [clocks for name, clocks in self._told() if name == leader_id]
         if told and told[0] is not self._followed:
             self._followed = told[0]
-            self._log_clock.follow(told[0].log_time_ms + _age_ms(told[0]))
+            self._log_clock.follow(told[0].log_time_ms + (0 if self._log_clock.paused else _age_ms(told[0])))
 
     def _peer_clocks(self, voters: Collection[NodeId]) -> list[int]:
         """What the wall clocks of the other voters say now, as far as they told theirs lately."""

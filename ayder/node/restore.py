@@ -31,13 +31,17 @@ from ayder.storage.meta import MetaState
 from ayder.storage.snapshots.archive import Archive, BackupManifest
 from ayder.storage.snapshots.restore import restore_archive
 
-__all__ = ["EXPIRY_NOTICE", "WrongIdentity", "identity_for", "restore"]
+__all__ = ["EXPIRY_NOTICE", "MEMBER_NOTICE", "WrongIdentity", "identity_for", "restore"]
 
 EXPIRY_NOTICE: Final = (
     "retention and TTLs continue from where the restored data ends; to read it before anything expires, start every node with "
     "--set storage.pause_expiry=true"
 )
 """Not for a restored member, whose log time is that of the running cluster."""
+MEMBER_NOTICE: Final = (
+    "this node rejoins its running cluster and votes once the leader has brought it up to date; if a majority of that cluster is "
+    "lost, restore again with --new-cluster"
+)
 
 
 class WrongIdentity(Exception):
@@ -58,8 +62,7 @@ def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int) -
             raise CorruptLog(f"{path} is a backup of damaged data: " + "; ".join(findings.damages[:3]))
         identity = identity_for(archive.manifest, config, new_cluster, incarnation)
         restore_archive(archive, config.storage.data_dir, identity, without_membership if new_cluster else bytes)
-    if not identity.damaged:
-        findings.facts.append(EXPIRY_NOTICE)
+    findings.facts.append(MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE)
     return findings
 
 

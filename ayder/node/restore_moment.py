@@ -36,7 +36,7 @@ from ayder.model.commands import PutStream, decode_block
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
-from ayder.node.restore import EXPIRY_NOTICE, identity_for
+from ayder.node.restore import EXPIRY_NOTICE, MEMBER_NOTICE, identity_for
 from ayder.node.verify import Findings, verify_files
 from ayder.storage.backends import log_store_backend
 from ayder.storage.directory_lock import LOCK_FILE
@@ -147,7 +147,9 @@ def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
     rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
     if count := len(wanted.erased.erasures):
         rest.findings.facts.insert(1, f"left out what is being erased from the archive: {count} erasures")
-    if wanted.point.log_time_ms is not None and not identity.damaged:
+    if identity.damaged:
+        rest.findings.facts.append(MEMBER_NOTICE)
+    elif wanted.point.log_time_ms is not None:
         rest.findings.facts.append(EXPIRY_NOTICE)
     return rest.findings
 

@@ -147,3 +147,12 @@ async def test_paused_expiry_keeps_everything_and_resumes_where_it_stopped(tmp_p
         assert await warnings(client) == ""
         clocks.pass_ms(HOUR_MS)
         assert await observed(client) == EXPIRED
+
+
+async def test_a_paused_follower_does_not_count_the_age_of_the_leaders_report(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise every change of leader would advance log time."""
+    monkeypatch.setattr("ayder.node.clocks._age_ms", lambda _clocks: 700)
+    async with three_nodes(storage__pause_expiry=True) as cluster:
+        follower = cluster.followers[0].node
+        await until(lambda: follower.clocks._followed is not None)
+        assert follower.driver.clock_ms() == follower.clocks._followed.log_time_ms

@@ -40,7 +40,8 @@ def locked_for_reading(directory: str) -> Iterator[None]:
     Raises ``DirectoryInUse``, ``CorruptLog`` if it is not a complete data directory, ``OSError``.
     """
     if not os.path.isdir(os.path.join(directory, LOG)):
-        raise CorruptLog(f"{directory} is not the data directory of a node: there is no {LOG} in it")
+        hint = f"If it is an archive, name it as file://{os.path.abspath(directory)}"
+        raise CorruptLog(f"{directory} is not the data directory of a node: there is no {LOG} in it. {hint}")
     with ExitStack() as held:
         try:
             lock = held.enter_context(open(os.path.join(directory, LOCK_FILE), "rb"))
