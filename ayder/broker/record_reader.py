@@ -84,6 +84,20 @@ class Page:
         """Whether more is there to read now."""
         return self.next_offset < self.high_watermark
 
+    def first(self, limit: int, max_bytes: int) -> Page:
+        """The first records of this page that fit into ``limit`` and ``max_bytes``, at least one."""
+        page = attrs.evolve(self, next_offset=self.start_offset, slices=[])
+        stop = min(self.next_offset, self.start_offset + limit)
+        for whole in self.slices:
+            piece, max_bytes = _cut(whole.cached, page.next_offset, stop, max_bytes, first_of_page=not page.slices)
+            if piece is None:
+                break
+            page.slices.append(piece)
+            page.next_offset = piece.cached.base_offset + piece.last
+            if page.next_offset == stop or piece.last < whole.last or max_bytes <= 0:
+                break
+        return page
+
 
 class Fetcher:
     """Reads pages for all consumers of a node; at most two reads from disk run at a time."""

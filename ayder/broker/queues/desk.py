@@ -17,10 +17,10 @@ from ayder.broker.broker import Broker
 from ayder.broker.levels import CommandLevels
 from ayder.broker.queues.handout import Handout, Settlement, Wanted, nothing
 from ayder.broker.queues.last_attempts import GivenBack, LastLetters, Range, bury_exhausted, by_attempts, give_back, last_letters
-from ayder.broker.queues.line import Line
+from ayder.broker.queues.line import Cold, Line
 from ayder.broker.queues.open_steps import Taker
 from ayder.broker.queues.reading_ahead import ReadingAhead
-from ayder.broker.record_reader import Fetcher
+from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
 from ayder.model.commands import QUEUES_LEVEL, ClaimPartitions, PutQueue, QueueSettings
@@ -32,11 +32,12 @@ __all__ = ["USUAL_SETTINGS", "QueueDesk"]
 USUAL_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Of a queue that nobody has set up. With no wait a record that always fails would keep its workers, and the log, busy."""
 _LOOK_S: Final = 1.0
-"""So long a worker that does not wait looks through records that are not for it."""
+"""Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
 _LEASE_COMMIT_S: Final = 1.0
 """Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
 _FEW_RECORDS: Final = 100
-"""For a worker that asks for no more, what the reader reads ahead is enough."""
+_SHORT_READ_BYTES: Final = 256 << 10
+"""A page of few records is tried with this size first: reading ``max_bytes`` ahead would evict other partitions from the cache."""
 
 
 class QueueDesk:
@@ -115,7 +116,8 @@ class QueueDesk:
         while True:
             line = self.line(queue, topic)
             if line.should_read:
-                await self._warm(line, wanted)
+                async with line.reading:
+                    await self._warm(line)
             if line.exhausted:
                 await bury_exhausted(self._broker, self._fetcher, line)
             if queue.settings.order == BY_PARTITION:
@@ -144,34 +146,60 @@ class QueueDesk:
         """Choose records; wait once if there are none."""
         look_until = max(deadline, trio.current_time() + _LOOK_S)
         while True:
-            await trio.lowlevel.checkpoint_if_cancelled()  # lease nothing to a worker that has gone or lost its token
-            now_ms = self._broker.driver.clock_ms()
             grown = self._broker.topic_grown(line.topic.topic_id)
-            handout = line.hand_out(wanted, now_ms)
+            handout = await self._choose(line, wanted)
             if handout.count or line.exhausted or line.closed or self._broker.shutting_down:
                 return handout
-            if line.cold is not None:
-                await self._warm(line, wanted)
-                continue
-            if line.looked_through and trio.current_time() < look_until:
+            if (line.cold is not None or line.looked_through) and trio.current_time() < look_until:
                 await trio.lowlevel.checkpoint()
                 continue
             if trio.current_time() >= deadline:
                 return handout
+            now_ms = self._broker.driver.clock_ms()
             due_ms = line.due_ms(now_ms)
             soonest = deadline if due_ms is None else min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
             with trio.move_on_at(soonest):
                 await grown.wait()
             return handout
 
-    async def _warm(self, line: Line, wanted: Wanted) -> None:
-        """Read records from the disk: once, for all workers that need them, even if this one gives up."""
-        max_bytes = wanted.max_bytes if wanted.limit > _FEW_RECORDS else 1
+    async def _choose(self, line: Line, wanted: Wanted) -> Handout:
+        """Choose records, reading one page from disk if there are none in memory.
+
+        The page is chosen, read and used under one lock, so no other worker can replace it. The queue therefore advances with
+        every read, whatever the caches hold.
+        """
+        handout = await self._hand_out(line, wanted)
+        if handout.count or line.cold is None:
+            return handout
         async with line.reading:
-            cold, line.cold = line.cold, None
-            if cold is not None and self._fetcher.from_memory(cold.partition, cold.offset, cold.count, max_bytes) is None:
+            handout = await self._hand_out(line, wanted)  # the previous holder may have read or taken these records
+            if handout.count or line.cold is None:
+                return handout
+            await self._warm(line)
+            return await self._hand_out(line, wanted)
+
+    async def _hand_out(self, line: Line, wanted: Wanted) -> Handout:
+        await trio.lowlevel.checkpoint_if_cancelled()  # lease nothing to a worker that has gone or lost its token
+        return nothing() if line.exhausted else line.hand_out(wanted, self._broker.driver.clock_ms())
+
+    async def _warm(self, line: Line) -> None:
+        """Read ``line.cold`` into ``line.warm``, even if this worker gives up. The caller holds ``line.reading``."""
+        cold = line.cold
+        if cold is None:
+            return
+        try:
+            if self._fetcher.from_memory(cold.partition, cold.offset, cold.count, cold.max_bytes) is None:
                 with trio.CancelScope(shield=True):
-                    line.warm = await self._fetcher.fetch(cold.partition, cold.offset, cold.count, max_bytes)
+                    line.warm = await self._read(cold)
+        finally:
+            line.cold = None  # only now, because workers that arrive during the read report the same page
+
+    async def _read(self, cold: Cold) -> Page:
+        if cold.count <= _FEW_RECORDS and cold.max_bytes > _SHORT_READ_BYTES:
+            page = await self._fetcher.fetch(cold.partition, cold.offset, cold.count, _SHORT_READ_BYTES)
+            if page.count == cold.count or not page.truncated:
+                return page
+        return await self._fetcher.fetch(cold.partition, cold.offset, cold.count, cold.max_bytes)
 
     async def applied(self, handout: Handout) -> None:
         """Wait until the log has the leases. Raises ``AyderError``."""

@@ -42,11 +42,11 @@ _NO_PARTITION = 0xFFFF
 
 
 class Cold(Exception):
-    """Records must be read from the disk first."""
+    """The page with these bounds must be read from disk first."""
 
-    def __init__(self, partition: Partition, offset: int, count: int) -> None:
-        super().__init__(partition, offset, count)
-        self.partition, self.offset, self.count = partition, offset, count
+    def __init__(self, partition: Partition, offset: int, count: int, max_bytes: int) -> None:
+        super().__init__(partition, offset, count, max_bytes)
+        self.partition, self.offset, self.count, self.max_bytes = partition, offset, count, max_bytes
 
 
 class Line:
@@ -65,9 +65,9 @@ class Line:
         self.looked_through = 0
         """Records that the last call read and did not give out."""
         self.cold: Cold | None = None
-        """The next records of a partition that must be read from the disk; others go on meanwhile."""
+        """The page to read from disk next. After a call that gave out nothing, it is the one that this call needs, if any."""
         self.warm: Page | None = None
-        """Records that were read from the disk for the next call."""
+        """The page that was read for ``cold``. It is kept here because the caches may be too small to hold it."""
         self.exhausted: list[tuple[int, int, int]] = []
         """Records whose last attempt ended without an answer, as (partition, first offset, count)."""
         self._broker = broker
@@ -124,6 +124,7 @@ class Line:
         """
         handout = Handout(self._settled)
         self.looked_through = 0
+        earlier, self.cold = self.cold, None
         if self.closed:
             return handout
         if self._stale:
@@ -140,6 +141,7 @@ class Line:
             try:
                 bytes_left = self._from_partition(handout, number, wanted, bytes_left, now_ms)
             except Cold as cold:
+                bytes_left = cold.max_bytes  # the partition may have added records before it reached this page
                 if cold.partition.uid in self._ahead.wanted:
                     being_read = cold
                 else:
@@ -148,8 +150,7 @@ class Line:
                 if not handout.steps:
                     raise
                 break
-        if not handout.count:
-            self.cold = self.cold or being_read
+        self.cold = (earlier or self.cold) if handout.count else (self.cold or being_read)
         if not handout.steps or self._submit(handout, before if handout.count else None):
             self._next = (self._next + 1) % len(partitions)  # those who ask meanwhile share a partition, which is quick
         return handout
@@ -240,7 +241,7 @@ class Line:
         if warm is not None and warm.uid == partition.uid:
             self.warm = None
             if warm.start_offset == offset:
-                return part_of(warm, offset, min(most, warm.count))
+                return warm.first(most, max_bytes)
         run = self._run
         if run is not None and self._run_of == partition.uid and run.base_offset <= offset <= run.end_offset - most:
             first = offset - run.base_offset
@@ -249,12 +250,10 @@ class Line:
                 return Page(partition.uid, offset, offset + most, partition.log_start_offset, partition.next_offset, slices)
         if most == 1:
             page = self._fetcher.one_from_memory(partition, offset)
-            if page is None:
-                raise Cold(partition, offset, most)
-            return page
-        page = self._fetcher.from_memory(partition, offset, most, max_bytes)
+        else:
+            page = self._fetcher.from_memory(partition, offset, most, max_bytes)
         if page is None:
-            raise Cold(partition, offset, most)
+            raise Cold(partition, offset, most, max_bytes)
         return page
 
     def _look_ahead(self, shelf: Shelf, partition: Partition, cached: CachedRun) -> None:
