@@ -7,8 +7,8 @@ Each request uses a connection of its own, to the address in the configuration, 
 client's token, which the leader checks again. A header marks forwarded requests; they are not forwarded again, so there are no
 loops. ``HEAD`` is sent as ``GET``, because the length of the answer is that of its body.
 
-Invariants: at most ``MAX_CALLS`` at a time, ``MAX_ANSWER_BYTES`` of response each, none longer than its deadline; an error before
-the connection is open says that nothing happened, after that the outcome of a write is unknown.
+Invariants: at most ``MAX_CALLS`` at a time, ``MAX_ANSWER_BYTES`` of each streamed response, none longer than its deadline; an
+error before the connection is open says that nothing happened, after that the outcome of a write is unknown.
 Source: docs/http/cluster.md; RFC 9110 sections 7.6.1 and 7.6.3.
 """
 
@@ -34,6 +34,7 @@ __all__ = ["MAX_ANSWER_BYTES", "MAX_CALLS", "Forwarder", "time_limit_s"]
 
 MAX_CALLS: Final = 256
 MAX_ANSWER_BYTES: Final = 64 << 20
+"""Maximum size of a streamed response. One with a Content-Length is already bounded by the limits of its endpoint."""
 _FORWARDED_BY: Final = b"ayder-forwarded-by"
 _READ_BYTES: Final = 64 << 10
 _GRACE_S: Final = 1.0
@@ -169,20 +170,21 @@ def _trust(config: Config) -> ssl.SSLContext:
 
 async def _answer(stream: trio.abc.Stream, connection: h11.Connection) -> Response:
     response = Response(0)
-    body, size = [], 0
+    body, size, is_streamed = [], 0, True
     while True:
         event = connection.next_event()
         if event is h11.NEED_DATA:
             connection.receive_data(bytes(await stream.receive_some(_READ_BYTES)))
         elif isinstance(event, h11.Response):
             response.status = event.status_code
+            is_streamed = b"content-length" not in dict(event.headers)
             response.content_type = dict(event.headers).get(b"content-type", b"")
             left_out = _NOT_RETURNED | _named_in(b",".join(value for name, value in event.headers if name == b"connection"))
             response.headers = tuple((name, value) for name, value in event.headers if name not in left_out)
         elif isinstance(event, h11.Data):
             body.append(bytes(event.data))
             size += len(body[-1])
-            if size > MAX_ANSWER_BYTES:
+            if is_streamed and size > MAX_ANSWER_BYTES:
                 raise _TooLarge(f"an answer of more than {MAX_ANSWER_BYTES} bytes")
         elif isinstance(event, h11.EndOfMessage):
             response.body = b"".join(body)
@@ -195,6 +197,8 @@ def _failure(request: Request, leader_url: str, error: Exception, *, sent: bool)
     why = str(error) or type(error).__name__
     if isinstance(error.__cause__, ssl.SSLCertVerificationError):
         why = f"this node does not trust its certificate: {error.__cause__.verify_message}"
+    if sent and isinstance(error, trio.TooSlowError):
+        why = "the request timed out; a larger timeout_ms allows more time"
     if sent and request.method not in ("GET", "HEAD"):
         return AyderError(ErrorCode.COMMIT_TIMEOUT, f"the leader was called and did not answer ({why}); it may have happened")
     return AyderError(ErrorCode.NO_QUORUM, f"the leader could not be asked ({why})", leader_url=leader_url)

@@ -88,7 +88,7 @@ async def stop_in_the_middle(stream: trio.SocketStream) -> None:
 
 async def say_too_much(stream: trio.SocketStream) -> None:
     await stream.receive_some(65536)
-    await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 100\r\n\r\n" + b"x" * 100)
+    await stream.send_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n64\r\n" + b"x" * 100 + b"\r\n0\r\n\r\n")
     await stream.aclose()
 
 
@@ -97,6 +97,17 @@ async def test_a_leader_that_answers_badly_leaves_a_write_unknown(serve: object,
     monkeypatch.setattr(forwarding, "MAX_ANSWER_BYTES", 50)
     assert (await failing("POST", serve)).code is ErrorCode.COMMIT_TIMEOUT
     assert (await failing("GET", serve)).code is ErrorCode.NO_QUORUM
+
+
+async def test_the_size_limit_does_not_apply_to_pages_and_receives(monkeypatch: pytest.MonkeyPatch) -> None:
+    """JSON escapes can make a page six times as large as its ``max_bytes``."""
+    monkeypatch.setattr(forwarding, "MAX_ANSWER_BYTES", 1000)
+    async with three_nodes(cluster__forward=True) as cluster:
+        follower = cluster.followers[0]
+        await follower.call("POST", PRODUCE, bytes(500), ok=200)
+        page = await follower.get("/broker/topics/t/0/records")
+        received = await follower.post("/broker/queue/t/g/receive")
+        assert page["messages"][0]["value"] == received["messages"][0]["value"] == "\0" * 500
 
 
 async def say_that_another_leads(stream: trio.SocketStream) -> None:
@@ -136,7 +147,7 @@ async def test_a_leader_that_says_nothing_is_waited_for_as_long_as_the_caller_wa
         patch.setattr(forwarding, "_connected", connected)
         with pytest.raises(AyderError) as raised:
             await calls.call(request(query=b"timeout_ms=3000&wait_ms=500"), "http://leader")
-    assert raised.value.code is ErrorCode.COMMIT_TIMEOUT
+    assert raised.value.code is ErrorCode.COMMIT_TIMEOUT and "timeout_ms" in str(raised.value)
     assert trio.current_time() - begun == pytest.approx(4.5)
 
 
