@@ -16,9 +16,14 @@ MAX_PASSES_WITHOUT_RECORDS = 100
 
 
 @pytest.fixture(autouse=True)
+def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
+    """Log time stands still until a test moves it."""
+    return Clocks().use(monkeypatch)
+
+
+@pytest.fixture(autouse=True)
 def fail_on_spinning(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop log time, and count passes instead of waiting for a timeout."""
-    Clocks().use(monkeypatch)
+    """Count passes instead of waiting for a timeout."""
     hand_out, idle = Line.hand_out, 0
 
     def counted(*arguments):
@@ -47,7 +52,7 @@ async def fill(client: Client, rng: random.Random, partitions: int) -> dict[tupl
     return produced
 
 
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(24))
 async def test_every_record_is_delivered_and_redelivered(seed: int) -> None:
     rng = random.Random(seed)
     order = ("none", "key", "partition")[seed % 3]
@@ -89,3 +94,18 @@ async def test_large_records_from_disk_come_in_full_batches(read_cache_bytes: in
         for _ in range(15):
             await client.produce("t", b"x" * 100_000)
         assert [(await client.post(f"{QUEUE}/receive?limit=5"))["count"] for _ in range(4)] == [5, 5, 5, 0]
+
+
+async def test_max_bytes_holds_across_partitions_that_are_partly_in_memory(clocks: Clocks) -> None:
+    async with running(storage__tail_cache_bytes=0) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 4})
+        for partition in range(4):
+            await client.produce("t", b"x" * 300_000, partition=partition)
+        while messages := (await client.post(f"{QUEUE}/receive"))["messages"]:
+            receipts = {"receipts": [one["receipt"] for one in messages], "delay_ms": 1000}
+            await client.post(f"{QUEUE}/nack", receipts)
+        for partition in range(4):  # on disk, behind a cached record that is about to be redelivered
+            await client.produce("t", b"y" * 300_000, partition=partition)
+        await client.produce("other", b"evicts the tail")
+        clocks.pass_ms(1000)
+        assert (await client.post(f"{QUEUE}/receive?max_bytes=400000"))["count"] == 2

@@ -37,7 +37,7 @@ _LEASE_COMMIT_S: Final = 1.0
 """Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
 _FEW_RECORDS: Final = 100
 _SHORT_READ_BYTES: Final = 256 << 10
-"""A page of few records is tried with this size first: reading ``max_bytes`` ahead would evict other partitions from the cache."""
+"""A page of few records is tried with this size first: reading ``max_bytes`` ahead would evict other partitions."""
 
 
 class QueueDesk:
