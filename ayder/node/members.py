@@ -263,5 +263,7 @@ def damage_reasons(consensus: Consensus) -> list[str]:
     if consensus.hears_leader:
         return ["this node repairs bytes that its disk lost"]
     missing = ", ".join(consensus.repair.unheard_founders)
-    founding = f", or at the first start these nodes, all with empty disks: {missing}" if consensus.is_blank and missing else ""
+    has_begun = any(report.term or report.last_index for report in consensus.memory.reports.values())
+    may_be_first_start = consensus.is_blank and missing and not has_begun
+    founding = f", or, if this is the first start of the cluster, an answer from {missing}" if may_be_first_start else ""
     return [f"this node's disk is new or lost bytes: it needs a leader that has a majority without this node{founding}"]

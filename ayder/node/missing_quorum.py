@@ -9,7 +9,10 @@ from ayder.raft.consensus import Consensus
 
 __all__ = ["missing_quorum"]
 
-_NEW_CLUSTER = "start a new cluster from the surviving data or from a backup (`ayder docs operations/restore`)"
+_NEW_CLUSTER = (
+    "start a new cluster from the surviving data or from a backup with `ayder restore --new-cluster` "
+    "(see `ayder docs operations/restore`)"
+)
 
 
 def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[str]:
