@@ -14,6 +14,7 @@ configuration precedes one in the log, and that one precedes an answer; a node a
 
 from __future__ import annotations
 
+import contextlib
 import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
@@ -23,8 +24,8 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.model.clocks import next_wake
-from ayder.model.entries import LogIndex, NodeId
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.entries import EntryKind, LogIndex, NodeId
+from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.node.members import OwnPlace, client_urls, located, may_call, older_copy, peer_addresses
 from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.membership import MemberAddress, Membership
@@ -32,12 +33,15 @@ from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Mes
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerTls
+from ayder.raft.raft_log import RaftLog
 from ayder.storage.capabilities import has_segment_files
+from ayder.storage.interface import LogStore
 
 __all__ = ["MemberDirectory"]
 
 _QUERY_INTERVAL_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 10.0
+_MAX_SKIPPED_NOOPS: Final = 16
 logger = logging.getLogger("ayder.node")
 
 
@@ -65,6 +69,8 @@ class MemberDirectory:
         """Whether there are addresses of nodes that are removed by a change that is not committed yet."""
         self.network = None if place is None else self.new_network(place)
         """``None`` while this node is alone."""
+        if place is not None:
+            _mark_stored_entries(broker.driver.consensus.log, broker.store)
         self.renew()
         broker.removal = self.removal
 
@@ -144,7 +150,13 @@ class MemberDirectory:
         facts = self.network.facts().peers if self.network is not None else {}
         refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(facts.items()) if one.refusal]
         connected = [name for name, one in facts.items() if one.connected and one.connected_to_us]
-        return refusals or missing_quorum(self._broker.driver.consensus, connected)
+        consensus = self._broker.driver.consensus
+        if unrelated := ", ".join(sorted(consensus.rollback.unrelated.intersection(connected))):
+            refusals.append(
+                f"the logs of this node and of {unrelated} belong to different histories, so they do not vote for each other: "
+                "`ayder docs operations/lost-disk`"
+            )
+        return refusals or missing_quorum(consensus, connected)
 
     def removal(self) -> AyderError | None:
         """What a node answers that was removed; ``None``: it was not, as far as it knows.
@@ -260,6 +272,19 @@ class MemberDirectory:
         assert self.network is not None
         consensus = self._broker.driver.consensus
         return not {consensus.node_id, *self.network.peers}.issuperset(consensus.membership.members)
+
+
+def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
+    """Mark the oldest stored entry, the first of the last term, and the newest (``raft/history.py``). Reads the disk."""
+    before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
+    for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:
+        # A missing mark must not prevent the start. The store records damage that it finds.
+        with contextlib.suppress(LookupError, CorruptLog, OSError):
+            for index in range(first, min(first + _MAX_SKIPPED_NOOPS, log.last_index) + 1):
+                entry = store.read_entries(index, index, 1)[0]
+                if entry.kind is not EntryKind.NOOP:
+                    log.history.add(entry)
+                    break
 
 
 def _joined(known: Membership, told: Membership) -> Membership:

@@ -247,6 +247,13 @@ def older_copy(consensus: Consensus) -> str:
 def damage_reasons(consensus: Consensus) -> list[str]:
     """Why a node has no vote though it is a member; empty for one that lost nothing."""
     check = consensus.rollback
+    if check.has_other_history:
+        unrelated = (
+            f"{check.contradiction}, for example because the cluster was founded again on empty disks or restored from different "
+            "sources. This node keeps its data and takes no part (reads with consistency=local work here). Decide which history "
+            "to keep: `ayder docs operations/lost-disk`"
+        )
+        return [unrelated]
     if check.contradiction:
         lost = (
             f"{check.contradiction}: the cluster lost entries that it had acknowledged. This node keeps its copy and takes no "

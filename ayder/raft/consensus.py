@@ -24,6 +24,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Term
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.founding import FoundingNode
+from ayder.raft.history import mark_of
 from ayder.raft.leader import Leader, ReadReady
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import (
@@ -48,6 +49,8 @@ from ayder.raft.quorum import VoteResult
 from ayder.raft.raft_log import LogView
 
 __all__ = ["Consensus", "LogView", "ReadReady", "Ready", "Role"]
+
+_FromLeader = AppendEntries | Heartbeat | InstallSnapshot
 
 
 class Consensus(FoundingNode):
@@ -194,6 +197,8 @@ class Consensus(FoundingNode):
                 self._adopt_term(beginning.term)  # else another member has begun before, and asked for a vote in that term
             return
         self.rollback.spoke(message.sender)
+        if isinstance(message, RequestVote) and message.sender in self.rollback.unrelated:
+            return  # if it won, it would exclude the nodes that share this history, even if they are the majority
         if isinstance(message, RequestVote) and message.pre_vote:
             self._on_pre_vote(message)
             return
@@ -214,8 +219,12 @@ class Consensus(FoundingNode):
 
     def _dispatch(self, message: Message) -> None:
         """Handle a message of the current term. The most frequent kinds come first."""
-        if self.rollback.contradiction and isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
+        check = self.rollback
+        if (check.contradiction or message.sender in check.unrelated) and isinstance(message, _FromLeader):
             self._follow(message.sender)  # without an answer: this node does not count
+            if not check.contradiction:
+                check.led_by_other_history(message.sender)
+                self._keep_log()
             return
         match message:
             case AppendReply():
@@ -240,7 +249,7 @@ class Consensus(FoundingNode):
     def objection(self, message: Message) -> str | None:
         """Why no correct member can have sent this message, ``None`` if one can. The driver refuses and logs such a message."""
         leads = self.leadership is not None
-        if leads and message.term == self.current_term and isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
+        if leads and message.term == self.current_term and isinstance(message, _FromLeader):
             return f"it says that it leads term {message.term}, and so does this node"
         if isinstance(message, AppendReply) and leads and message.accepted and message.index > self.last_index:
             return f"it says that it holds entry {message.index}, this leader has {self.last_index}"
@@ -255,12 +264,13 @@ class Consensus(FoundingNode):
         """Whether the data of this snapshot are needed; if not, ``step`` answers without them."""
         meta = message.snapshot.meta
         fresh = message.term >= self.current_term and meta.index > self.commit_index
-        return fresh and not self.rollback.contradiction and not self.log.matches(meta.index, meta.term)
+        keeps_log = self.rollback.contradiction or message.sender in self.rollback.unrelated
+        return fresh and not keeps_log and not self.log.matches(meta.index, meta.term)
 
     def _answer_stale(self, message: Message) -> None:
         if isinstance(message, RequestVote):
             self._answer(message.sender, VoteReply(self.current_term, self.node_id, message.term, granted=False))
-        elif isinstance(message, AppendEntries | Heartbeat | InstallSnapshot):
+        elif isinstance(message, _FromLeader):
             self._answer(message.sender, self._heartbeat_reply(0))
 
     def _on_timeout_now(self, _message: TimeoutNow) -> None:
@@ -279,9 +289,10 @@ class Consensus(FoundingNode):
             contradiction = self.log.forked_before(prev_index, message.entries)
         if contradiction is not None:
             self.rollback.contradicted(message.sender, contradiction, is_committed=contradiction <= self.commit_index)
-            # Nothing will replace this log here, so all of it is to be read and saved, with what is being written just now.
-            self.log.commit_to(self.log.persisted_index)
-            self.remember()
+        elif prev_index < self.last_index and self.log.history.excludes([mark_of(entry) for entry in message.entries]):
+            self.rollback.led_by_other_history(message.sender)
+        if self.rollback.contradiction:
+            self._keep_log()
             return
         self._settled_index = self._settled_index or max(prev_index, message.commit_index)
         if prev_index >= self.commit_index and not self.log.matches(prev_index, message.prev_term):
@@ -293,6 +304,11 @@ class Consensus(FoundingNode):
             self._truncated(truncated)
         self._appended(fresh)
         self._verified(message.sender, last, message.commit_index)
+
+    def _keep_log(self) -> None:
+        """Nothing will replace this log here, so all of it is to be read and saved, with what is being written just now."""
+        self.log.commit_to(self.log.persisted_index)
+        self.remember()
 
     def _verified(self, leader_id: NodeId, index: LogIndex, commit_index: LogIndex) -> None:
         """This log equals the leader's up to ``index``: acknowledge that when it is synced (guarantee R-8), commit no further."""

@@ -19,7 +19,7 @@ from ayder.raft.membership import Membership
 from ayder.storage.start_record import HighWater
 
 __all__ = [
-    "AppendEntries", "AppendReply", "Barrier", "FoundingQuery", "FoundingReply", "Heartbeat", "HeartbeatReply",
+    "AppendEntries", "AppendReply", "Barrier", "EntryMark", "FoundingQuery", "FoundingReply", "Heartbeat", "HeartbeatReply",
     "InstallSnapshot", "MembersQuery", "MembersReply", "Message", "Outbound", "PeerReport", "RequestVote", "Snapshot",
     "SnapshotChunk", "SnapshotMeta", "SnapshotRequest", "TimeoutNow", "VoteReply",
 ]  # fmt: skip
@@ -189,6 +189,15 @@ class MembersReply:
 
 
 @attrs.frozen(slots=True)
+class EntryMark:
+    """The position and log time of an entry, by which histories are told apart (``history.py``)."""
+
+    index: LogIndex
+    term: Term
+    log_time_ms: int
+
+
+@attrs.frozen(slots=True)
 class PeerReport:
     """What a node is, and what it remembers of the receiver (``rollback.py``). The first message of each connection, then sent
     now and then. The term is the one on the sender's disk; it changes nothing at the receiver."""
@@ -220,6 +229,8 @@ class PeerReport:
     """The sender's log time at that moment. A follower sets its own by that of its leader."""
     erased_index: LogIndex = 0
     """The newest erasure of which the sender's files have nothing left."""
+    marks: tuple[EntryMark, ...] = ()
+    """A few entries of the sender's log. Empty before protocol version 4."""
 
 
 @attrs.frozen(slots=True)

@@ -37,6 +37,7 @@ class ReportingNode(NodeState):
             self.log.durable_term, self.node_id, self.repair.incarnation, check.starts, check.run_id,
             min(self.log.commit_index, self.log.persisted_index), self.last_index, self.last_term,
             known.run_id, known.before, asks=check.wants_answer(peer), damaged=self.damaged, copied=self.is_copy,
+            marks=self.log.history.marks,
         )  # fmt: skip
 
     def reports_to_voters(self) -> list[Outbound]:
@@ -85,6 +86,9 @@ class ReportingNode(NodeState):
         """Take note of a peer, and answer it if it asks. Returns whether it tells that this log is an older copy."""
         self._remember_followers()  # what the process before this one confirmed
         self.memory.reported(message)
+        self.rollback.unrelated.discard(message.sender)
+        if self.log.history.excludes(message.marks):
+            self.rollback.unrelated.add(message.sender)
         if message.asks:
             answer = Outbound(message.sender, self.report_to(message.sender))
             unwritten = self.memory.is_due or (self.in_flight is not None and self.in_flight.remembered is not None)

@@ -17,6 +17,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from ayder.model.entries import HardState, LogEntry, LogIndex, Term
+from ayder.raft.history import HistoryMarks
 from ayder.raft.messages import SnapshotMeta
 from ayder.storage.start_record import StartRecord
 
@@ -77,6 +78,7 @@ class RaftLog:
         self._recent_bytes = 0
         self._newest_time = (snapshot.index, snapshot.log_time_ms) if snapshot else (0, 0)
         """Index and log time of the last entry whose log time is known."""
+        self.history = HistoryMarks()
         self.least_end: tuple[Term, LogIndex] = (0, 0)
         """Term and index of an entry that every leader must have, though this log may lack it."""
         if start is not None and self.matches(start.committed_index, start.committed_term):
@@ -177,6 +179,7 @@ class RaftLog:
             self._recent[entry.index] = entry
             self._recent_bytes += len(entry.payload)
             self.last_index, self.last_term = entry.index, entry.term
+            self.history.appended(entry)
         if entries:
             self._newest_time = (entries[-1].index, entries[-1].log_time_ms)
 
@@ -209,6 +212,7 @@ class RaftLog:
         if self._newest_time[0] >= first_gone:
             left = self._recent.get(last)
             self._newest_time = (0, 0) if left is None else (last, left.log_time_ms)
+        self.history.truncated(first_gone)
         self.last_index, self.last_term = last, term
         self.persisted_index = min(self.persisted_index, last)
         self._handed_out = min(self._handed_out, last)
@@ -219,6 +223,7 @@ class RaftLog:
         assert meta.index > self.commit_index, (meta, self.commit_index)
         self.persisted_index = min(self.persisted_index, self.commit_index)
         self._in_flight_last = self.persisted_index
+        self.history.truncated(0)
         self._recent.clear()
         self._recent_bytes = 0
         self._snapshot_end = (meta.index, meta.term)

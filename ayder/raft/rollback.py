@@ -48,6 +48,10 @@ class RollbackCheck:
         """What told that this is an older copy; empty for all others."""
         self.contradiction = ""
         """Why this node takes no part: the leader's log has another version of a committed entry."""
+        self.has_other_history = False
+        """Whether the contradiction is that the leader's log belongs to another history (``history.py``)."""
+        self.unrelated: set[NodeId] = set()
+        """The peers whose last report showed a log of another history. This node neither votes for them nor follows them."""
         self.refused_by: frozenset[NodeId] = frozenset()
         """The peers that have a connection with another process of the same name."""
 
@@ -84,6 +88,7 @@ class RollbackCheck:
     def knows_nothing(self, peer: NodeId) -> None:
         """This peer runs a release that remembers nothing."""
         self._answered.add(peer)
+        self.unrelated.discard(peer)
 
     def cannot_reach(self, peer: NodeId) -> None:
         """An attempt to connect to this peer failed."""
@@ -126,3 +131,8 @@ class RollbackCheck:
         """
         why = "where it was committed" if is_committed else "of the same term"
         self.contradiction = f"the log of {leader_id} has another entry {index} than this node, {why}"
+
+    def led_by_other_history(self, leader_id: NodeId) -> None:
+        """The leader's log belongs to another history. This log is not changed any more."""
+        self.has_other_history = True
+        self.contradiction = f"the log of the leader, {leader_id}, belongs to another history than this node's"

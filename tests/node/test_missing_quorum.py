@@ -9,6 +9,7 @@ import attrs
 import pytest
 
 from ayder.model.entries import NodeId
+from ayder.node.members import damage_reasons
 from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.consensus import Consensus
 from ayder.storage.start_record import StartRecord
@@ -50,6 +51,14 @@ def test_the_reason_given_by_the_first_node(states: str, expected: str | None) -
         own.memory.reported(peer.report_to("a"))
     reasons = missing_quorum(own, [peer.node_id for peer in peers])
     assert reasons == [] if expected is None else expected in reasons[0]
+
+
+def test_an_empty_node_mentions_the_first_start_only_until_a_peer_has_a_log() -> None:
+    own = core("a", "empty")
+    assert "first start of the cluster, an answer from b, c" in damage_reasons(own)[0]
+    own.memory.reported(core("b", "running").report_to("a"))
+    assert "first start" not in damage_reasons(own)[0]
+    assert "`ayder restore --new-cluster`" in missing_quorum(own, ["b"])[0]
 
 
 async def test_the_survivor_of_two_wiped_disks_says_that_waiting_will_not_help(tmp_path: Path) -> None:

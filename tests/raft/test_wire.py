@@ -19,6 +19,7 @@ from ayder.raft.messages import (
     AppendEntries,
     AppendReply,
     Barrier,
+    EntryMark,
     FoundingQuery,
     FoundingReply,
     Heartbeat,
@@ -47,7 +48,7 @@ from ayder.raft.peers.handshake import (
     encode_hello,
     encode_refusal,
 )
-from ayder.raft.peers.wire import MAX_FRAME_BYTES, PING, FrameReader, encode, first_version
+from ayder.raft.peers.wire import MAX_FRAME_BYTES, PING, FrameReader, encode, first_version, for_version
 from ayder.storage.start_record import HighWater
 
 GOLDEN = Path(__file__).parent / "golden"
@@ -81,6 +82,8 @@ def values_of(kind: object) -> st.SearchStrategy[object]:
         return st.binary(max_size=60)
     if kind is Membership:
         return memberships()
+    if typing.get_origin(kind) is tuple:
+        return st.lists(values_of(typing.get_args(kind)[0]), max_size=2).map(tuple)
     if typing.get_args(kind):
         return st.one_of(*[values_of(one) for one in typing.get_args(kind)])
     if kind is type(None):
@@ -220,7 +223,8 @@ def test_a_changed_byte_under_a_valid_checksum_means_exactly_these_bytes(message
         ("checksum", bytes([*wire_bytes(TimeoutNow(1, "a"))[:-1], 9])),
         ("version", struct.pack("<II", 2, crc32c(b"\2\0\0\0\x17\2")) + b"\x17\2"),
         ("type 31", b"".join(frame(31, b""))),
-        ("unknown flags", b"".join(frame(30, bytes(120) + b"\x08"))),
+        ("unknown flags", b"".join(frame(30, bytes(120) + b"\x10"))),
+        ("has none", b"".join(frame(30, bytes(120) + b"\x08\0"))),
         ("type 1 ", encode_hello(Hello(CLUSTER, "a", "b"))),
         ("unknown flags", b"".join(frame(16, struct.pack("<QQQB", 1, 2, 3, 4)))),
         ("unknown flags", b"".join(frame(18, struct.pack("<QQQQIB", 1, 2, 3, 4, 0, 2)))),
@@ -403,15 +407,26 @@ GOLDEN_FRAMES: dict[str, bytes] = {
 }
 
 
+MARKED = attrs.evolve(read(GOLDEN_FRAMES["peer-report"])[0], marks=(EntryMark(2, 1, 1_600_000_000_000), EntryMark(40, 7, -1)))
+GOLDEN_FRAMES["peer-report-marks"] = wire_bytes(MARKED)
+
+
+def test_marks_are_sent_from_version_4_on() -> None:
+    assert wire_bytes(for_version(MARKED, 3)) == GOLDEN_FRAMES["peer-report"]
+    assert for_version(MARKED, 4) == MARKED
+
+
 def test_each_version_is_what_it_was() -> None:
     """A file has what its version added."""
     kept: dict[str, str] = {}
-    for version in set(range(OLDEST_VERSION, NEWEST_VERSION + 1)) - {4}:  # 4 adds no frame: it announces feature level 2
+    for version in range(OLDEST_VERSION, NEWEST_VERSION + 1):
         text = (GOLDEN / f"peer-protocol-v{version}.txt").read_text(encoding="ascii")
         added = dict(line.split() for line in text.splitlines())
         kept |= added
         said = [message for name in added if GOLDEN_FRAMES[name][8] >= 16 for message in read(GOLDEN_FRAMES[name])]
-        assert {first_version(message) for message in said} == {version}
+        for message in said:
+            assert first_version(message) <= version and for_version(message, version) == message
+            assert first_version(message) == version or for_version(message, version - 1) != message
     assert {name: data.hex() for name, data in GOLDEN_FRAMES.items()} == kept
 
 
@@ -424,7 +439,7 @@ def test_the_documentation_lists_every_type_and_its_example_is_true() -> None:
     page = (Path(__file__).parents[2] / "docs" / "peer-protocol.md").read_text(encoding="utf-8")
     listed = {int(number): name for number, name in re.findall(r"^\| (\d+) \| ([A-Z]\w+) \|", page, re.MULTILINE)}
     spoken = {data[8]: "".join(word.capitalize() for word in name.split("-")) for name, data in GOLDEN_FRAMES.items()}
-    spoken |= {18: "AppendEntries", 22: "InstallSnapshot"}
+    spoken |= {18: "AppendEntries", 22: "InstallSnapshot", 30: "PeerReport"}
     assert listed == spoken
     (example,) = re.findall(r"^  ([0-9a-f]{8} [0-9a-f]{8} [0-9a-f ]+)$", page, re.MULTILINE)
     assert bytes.fromhex(example) == GOLDEN_FRAMES["heartbeat"]

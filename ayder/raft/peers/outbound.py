@@ -48,7 +48,7 @@ from ayder.raft.peers.link import (
     write,
 )
 from ayder.raft.peers.tls import CLOSE_S
-from ayder.raft.peers.wire import PING, encode, first_version
+from ayder.raft.peers.wire import PING, encode, first_version, for_version
 
 __all__ = ["OutboundPeer"]
 
@@ -174,7 +174,7 @@ class OutboundPeer:
         self._task.cancel()
 
     def _encode(self, message: Message) -> list[bytes]:
-        pieces = encode(message)
+        pieces = encode(for_version(message, self._version))
         size = sum(map(len, pieces))
         if size > self._limits.max_frame_bytes:
             raise ValueError(f"{type(message).__name__} of {size} bytes, {self._limits.max_frame_bytes} fit a frame")

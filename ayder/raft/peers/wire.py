@@ -14,6 +14,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable
 
+import attrs
+
 from ayder.model.entries import EntryKind, LogEntry, NodeId
 from ayder.model.errors import CorruptLog
 from ayder.raft.membership import Membership
@@ -21,6 +23,7 @@ from ayder.raft.messages import (
     AppendEntries,
     AppendReply,
     Barrier,
+    EntryMark,
     FoundingQuery,
     FoundingReply,
     Heartbeat,
@@ -41,7 +44,7 @@ from ayder.raft.messages import (
 from ayder.raft.peers.frames import FRAME_HEADER_BYTES, Body, Frames, FrameType, ProtocolError, frame
 from ayder.storage.start_record import HighWater
 
-__all__ = ["MAX_FRAME_BYTES", "PING", "FrameReader", "ProtocolError", "encode", "first_version"]
+__all__ = ["MAX_FRAME_BYTES", "PING", "FrameReader", "ProtocolError", "encode", "first_version", "for_version"]
 
 MAX_FRAME_BYTES = 16 << 20
 """Maximum size of a frame, except for one that carries a single log entry.
@@ -70,11 +73,13 @@ _FOUNDING_QUERY = struct.Struct("<QQ")
 _FOUNDING_REPLY = struct.Struct("<QQB")
 _MEMBERS_REPLY = struct.Struct("<QQ")
 _PEER_REPORT = struct.Struct("<QQQQQQQqqQQQQQQB")
+_MARK_COUNT = struct.Struct("<B")
+_MARK = struct.Struct("<QQq")
 _SNAPSHOT = struct.Struct("<QQQqI")
 _SNAPSHOT_REQUEST = struct.Struct("<QQQQQ")
 _SNAPSHOT_CHUNK = struct.Struct("<QQQQI")
 
-_FIRST, _SECOND, _THIRD = 1, 2, 4
+_FIRST, _SECOND, _THIRD, _FOURTH = 1, 2, 4, 8
 """The bits of a message's flags, in the order of the table in docs/peer-protocol.md."""
 _KINDS = {int(kind): kind for kind in EntryKind}
 
@@ -272,22 +277,35 @@ def _decode_members_reply(sender: NodeId, view: memoryview) -> MembersReply:
 
 
 def _encode_peer_report(message: PeerReport) -> list[bytes]:
-    before = message.remembered
+    before, marks = message.remembered, message.marks
+    flags = _flags(message.asks, message.damaged, message.copied) | (_FOURTH if marks else 0)
     body = _PEER_REPORT.pack(
         message.term, message.incarnation, message.starts, message.run_id, message.confirmed_index, message.last_index,
         message.last_term, message.wall_clock_ms, message.log_time_ms, message.receiver_run_id, before.incarnation, before.starts,
-        before.term, before.confirmed_index, message.erased_index, _flags(message.asks, message.damaged, message.copied),
+        before.term, before.confirmed_index, message.erased_index, flags,
     )  # fmt: skip
+    if marks:
+        body += _MARK_COUNT.pack(len(marks)) + b"".join(_MARK.pack(one.index, one.term, one.log_time_ms) for one in marks)
     return frame(FrameType.PEER_REPORT, body)
 
 
+def _decode_marks(body: Body) -> tuple[EntryMark, ...]:
+    (count,) = body.unpack(_MARK_COUNT)
+    if not count:
+        raise ProtocolError("a report announces marks and has none")
+    return tuple(EntryMark(*body.unpack(_MARK)) for _ in range(count))
+
+
 def _decode_peer_report(sender: NodeId, view: memoryview) -> PeerReport:
+    body = Body(view)
     term, incarnation, starts, run_id, confirmed, last_index, last_term, wall_ms, log_ms, known, *before, erased, flags = _unpack(
-        _PEER_REPORT, view, known_flags=_FIRST | _SECOND | _THIRD
+        _PEER_REPORT, body.take(_PEER_REPORT.size), known_flags=_FIRST | _SECOND | _THIRD | _FOURTH
     )
+    marks = _decode_marks(body) if flags & _FOURTH else ()
+    body.end()
     return PeerReport(
         term, sender, incarnation, starts, run_id, confirmed, last_index, last_term, known, HighWater(*before),
-        bool(flags & _FIRST), bool(flags & _SECOND), bool(flags & _THIRD), wall_ms, log_ms, erased,
+        bool(flags & _FIRST), bool(flags & _SECOND), bool(flags & _THIRD), wall_ms, log_ms, erased, marks,
     )  # fmt: skip
 
 
@@ -351,11 +369,19 @@ _ENCODERS: dict[type, Callable[..., list[bytes]]] = {
 
 
 _FIRST_VERSIONS: dict[type, int] = {MembersQuery: 2, MembersReply: 2, PeerReport: 3}
+_FIRST_WITH_MARKS = 4
 
 
 def first_version(message: Message) -> int:
     """The version of the protocol that added this kind of message; it must not be sent to a peer that speaks an earlier one."""
     return _FIRST_VERSIONS.get(type(message), 1)
+
+
+def for_version(message: Message, version: int) -> Message:
+    """The message without the fields that were added after this protocol version."""
+    if version < _FIRST_WITH_MARKS and isinstance(message, PeerReport):
+        return attrs.evolve(message, marks=())
+    return message
 
 
 def encode(message: Message) -> list[bytes]:

@@ -1,0 +1,63 @@
+"""Detects that two logs belong to different histories, although their indexes and terms match.
+
+Raft assumes that one index and term identify one entry. That fails when a cluster is founded twice under one name, or when its
+founders are restored from different sources, because each history counts its terms from the same number.
+
+Within one history, all entries of a term come from one leader process, whose log time never decreases. So two entries of the same
+term cannot share a history if the one with the lower index has the later log time, or if they have the same index and different
+log times. This holds for uncommitted entries too, and does not depend on any clock being right. Source: ADR 0030.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+
+from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
+from ayder.raft.messages import EntryMark
+
+__all__ = ["MAX_MARKS", "HistoryMarks", "mark_of"]
+
+MAX_MARKS = 8
+
+
+def mark_of(entry: LogEntry) -> EntryMark:
+    """The position and log time of an entry."""
+    return EntryMark(entry.index, entry.term, entry.log_time_ms)
+
+
+class HistoryMarks:
+    """A few entries of this node's log, to compare with those of its peers: the oldest one, and the first of recent terms."""
+
+    def __init__(self) -> None:
+        self.marks: tuple[EntryMark, ...] = ()
+        """In log order."""
+        self._marked_term: Term = 0
+
+    def add(self, entry: LogEntry) -> None:
+        """Mark an entry of this log. Beyond ``MAX_MARKS``, the second oldest mark is dropped."""
+        marks = sorted({*self.marks, mark_of(entry)}, key=lambda mark: mark.index)
+        self._keep(marks[:1] + marks[1:][1 - MAX_MARKS :])
+
+    def appended(self, entry: LogEntry) -> None:
+        """Mark the first entry of each term, except for no-ops: they repeat the log time of the entry before them."""
+        if entry.term != self._marked_term and entry.kind is not EntryKind.NOOP:
+            self.add(entry)
+
+    def truncated(self, first_gone: LogIndex) -> None:
+        """Forget the entries from ``first_gone`` on."""
+        self._keep(mark for mark in self.marks if mark.index < first_gone)
+
+    def _keep(self, marks: Iterable[EntryMark]) -> None:
+        self.marks = tuple(marks)
+        self._marked_term = self.marks[-1].term if self.marks else 0
+
+    def excludes(self, others: Collection[EntryMark]) -> bool:
+        """Whether one of these entries cannot be in the same history as this log."""
+        return any(_are_incompatible(own, other) for own in self.marks for other in others)
+
+
+def _are_incompatible(one: EntryMark, other: EntryMark) -> bool:
+    if one.term != other.term or one.log_time_ms == other.log_time_ms:
+        return False
+    earlier, later = (one, other) if one.log_time_ms < other.log_time_ms else (other, one)
+    return earlier.index >= later.index

@@ -1,0 +1,39 @@
+"""A cluster that was founded twice under one name. Nodes run in this process, on real files."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.in_process import Client
+from tests.support.three_nodes import NAMES, name_of, three_nodes, until
+
+
+async def values(client: Client) -> list[str]:
+    page = await client.get("/broker/topics/t/0/records?consistency=local")
+    return [message["value"] for message in page["messages"]]
+
+
+async def test_a_disk_of_the_first_founding_keeps_its_records_and_takes_no_part(tmp_path: Path) -> None:
+    async with three_nodes(tmp_path) as cluster:
+        await cluster.leader.post("/broker/topics/t/produce?partition=0", b"old")
+        await cluster.settle()
+        for name in NAMES:
+            await cluster.stop(name)
+            (tmp_path / name).rename(tmp_path / f"{name}.old")
+        for name in NAMES:
+            await cluster.start(name)
+        leader = await cluster.settle()
+        await leader.post("/broker/topics/t/produce?partition=0", b"new")
+
+        name = name_of(cluster.followers[0])
+        await cluster.stop(name)
+        (tmp_path / name).rename(tmp_path / f"{name}.new")
+        (tmp_path / f"{name}.old").rename(tmp_path / name)
+        await cluster.start(name)
+        stale = cluster.clients[name]
+        # If an election took a second term, the terms already tell the two histories apart.
+        await until(lambda: "takes no part" in " ".join(stale.node.starting_reasons))
+        await leader.post("/broker/topics/t/produce?partition=0", b"later")
+        await until(lambda: stale.node.broker.applied_index == stale.node.driver.consensus.last_index)
+        assert await values(stale) == ["old"]
+        assert await values(leader) == ["new", "later"]
