@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.in_process import Client
 from tests.support.three_nodes import NAMES, name_of, three_nodes, until
 
@@ -16,7 +18,7 @@ async def values(client: Client) -> list[str]:
 async def test_a_disk_of_the_first_founding_keeps_its_records_and_takes_no_part(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         await cluster.leader.post("/broker/topics/t/produce?partition=0", b"old")
-        await cluster.settle()
+        old_term = (await cluster.settle()).node.driver.consensus.last_term
         for name in NAMES:
             await cluster.stop(name)
             (tmp_path / name).rename(tmp_path / f"{name}.old")
@@ -24,6 +26,8 @@ async def test_a_disk_of_the_first_founding_keeps_its_records_and_takes_no_part(
             await cluster.start(name)
         leader = await cluster.settle()
         await leader.post("/broker/topics/t/produce?partition=0", b"new")
+        if not old_term == leader.node.driver.consensus.last_term == 1:
+            pytest.skip("a first election needed a second term, so the terms may already tell the histories apart")
 
         name = name_of(cluster.followers[0])
         await cluster.stop(name)
@@ -31,8 +35,7 @@ async def test_a_disk_of_the_first_founding_keeps_its_records_and_takes_no_part(
         (tmp_path / f"{name}.old").rename(tmp_path / name)
         await cluster.start(name)
         stale = cluster.clients[name]
-        # If an election took a second term, the terms already tell the two histories apart.
-        await until(lambda: "takes no part" in " ".join(stale.node.starting_reasons))
+        await until(lambda: "belongs to another history" in " ".join(stale.node.starting_reasons))
         await leader.post("/broker/topics/t/produce?partition=0", b"later")
         await until(lambda: stale.node.broker.applied_index == stale.node.driver.consensus.last_index)
         assert await values(stale) == ["old"]
