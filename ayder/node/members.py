@@ -247,6 +247,13 @@ def older_copy(consensus: Consensus) -> str:
 def damage_reasons(consensus: Consensus) -> list[str]:
     """Why a node has no vote though it is a member; empty for one that lost nothing."""
     check = consensus.rollback
+    if check.has_other_history:
+        unrelated = (
+            f"{check.contradiction}, for example because the cluster was founded again on empty disks or restored from different "
+            "sources. This node keeps its data and takes no part (reads with consistency=local work here). Decide which history "
+            "to keep: `ayder docs operations/lost-disk`"
+        )
+        return [unrelated]
     if check.contradiction:
         lost = (
             f"{check.contradiction}: the cluster lost entries that it had acknowledged. This node keeps its copy and takes no "
@@ -263,5 +270,7 @@ def damage_reasons(consensus: Consensus) -> list[str]:
     if consensus.hears_leader:
         return ["this node repairs bytes that its disk lost"]
     missing = ", ".join(consensus.repair.unheard_founders)
-    founding = f", or at the first start these nodes, all with empty disks: {missing}" if consensus.is_blank and missing else ""
+    has_begun = any(report.term or report.last_index for report in consensus.memory.reports.values())
+    may_be_first_start = consensus.is_blank and missing and not has_begun
+    founding = f", or, if this is the first start of the cluster, an answer from {missing}" if may_be_first_start else ""
     return [f"this node's disk is new or lost bytes: it needs a leader that has a majority without this node{founding}"]
