@@ -50,11 +50,6 @@ class TopicPage:
         """Records in the page."""
         return sum([part.count for part in self.parts])
 
-    def as_one(self) -> Page:
-        """All records as one page, for those who only look at its slices."""
-        slices = [piece for part in self.parts for piece in part.slices]
-        return Page(0, 0, self.count, 0, self.count, slices)
-
     @property
     def is_empty(self) -> bool:
         """Whether there is nothing to tell a reader who waits."""

@@ -19,6 +19,7 @@ from ayder.config.settings import Config
 from ayder.http.awaiting import response_of
 from ayder.http.cursors import TopicCursors
 from ayder.http.durability import DurabilityClaims
+from ayder.http.long_work import LoopBudget
 from ayder.http.messages import Answer, Response, Work
 from ayder.http.params import Query
 
@@ -127,6 +128,7 @@ class Context:
     watchers: Watchers
     stream_places: StreamPlaces
     node: NodeFacts
+    page_budget: LoopBudget = attrs.field(factory=LoopBudget)
 
 
 def demand_ready(context: Context) -> None:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from functools import partial
 from typing import Final, TypeVar
 
 import trio
@@ -20,7 +19,7 @@ from ayder.http.messages import ReservedMemory
 from ayder.model.errors import AyderError
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["Threads", "parse_if_quick", "parse_in_thread", "run_first_steps", "run_long", "run_steps"]
+__all__ = ["LoopBudget", "Threads", "parse_if_quick", "parse_in_thread", "run_first_steps", "run_steps"]
 
 T = TypeVar("T")
 
@@ -41,9 +40,30 @@ class Threads:
     DECOMPRESSION = trio.CapacityLimiter(2)  # zlib releases the GIL
 
 
-async def run_long(work: Callable[[Callable[[], None]], T]) -> T:
-    """Return ``work(pause)``, computed in a thread. ``work`` should call ``pause`` about once a millisecond."""
-    return await trio.to_thread.run_sync(work, partial(time.sleep, _PAUSE_S), limiter=Threads.ENCODING)
+class LoopBudget:
+    """Limits the work that many requests together do in one iteration of the event loop.
+
+    Requests that are each quick can still delay Raft heartbeats when they all become ready at once, as after a read barrier.
+    Nothing tracks iterations: a request that finds the budget spent waits for the next one and renews it.
+    """
+
+    def __init__(self) -> None:
+        self._spent_us = 0
+        self._turn = trio.Lock()
+
+    @property
+    def is_spent(self) -> bool:
+        """Whether the caller has to await ``renew`` before it does its work."""
+        return self._spent_us > _MAX_INLINE_US
+
+    def spend(self, microseconds: int) -> None:
+        """Count the estimated CPU time of work that was just done."""
+        self._spent_us += microseconds
+
+    async def renew(self) -> None:
+        """Wait for a later iteration of the event loop. Waiting tasks resume in order, one per iteration."""
+        async with self._turn:
+            self._spent_us = 0
 
 
 def run_first_steps(steps: Iterator[int]) -> bool:

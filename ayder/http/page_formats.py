@@ -4,7 +4,7 @@ Owns: the JSON of a message and the frame layout (docs/http/consume.md). Must no
 
 JSON takes one object per record, encoded in C. Where a partition has several readers, its JSON is kept beside the runs
 (``broker/run_cache.py``), for pages and event streams alike. A binary page takes no work per record: its frames are slices of
-columns of runs.
+columns of runs. These encoders run on the event loop; ``large_pages.py`` has those for pages that would block it.
 
 Frame, little-endian::
 
@@ -21,25 +21,29 @@ start; keys and headers likewise, without a gap.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Sequence
 from itertools import repeat
 
 import msgspec
 
 from ayder.broker.record_reader import Page, Slice
+from ayder.http.messages import JSON
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_headers
 
-__all__ = ["encode_messages", "encode_slowly", "is_slow", "open_messages", "render_binary", "render_json", "render_ndjson"]
+__all__ = [
+    "BINARY", "NDJSON", "binary_parts", "encode_messages", "open_message_with", "open_messages", "page_fields", "render",
+    "render_binary", "render_json", "render_ndjson",
+]  # fmt: skip
+
+NDJSON = b"application/x-ndjson"
+BINARY = b"application/octet-stream"
 
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _KEPT_TOGETHER = 100
 """Records of a run whose JSON is kept in one piece: as many as a page has by default, because other pages have to cut pieces."""
-_MANY_HEADER_BYTES = 128 << 10
-"""Encoded headers that take some 15 ms."""
-_MANY_RECORD_BYTES = 4 << 20
-"""Values and keys that take as long."""
-_PAUSE_BYTES = 128 << 10
+_MAX_KEPT_EXCESS_BYTES = 256 << 10
+"""Maximum size of the records outside a page that are encoded only to complete its first or last piece."""
 
 
 class _Base64Message(msgspec.Struct, omit_defaults=True, gc=False):  # a page of them must not start a garbage collection
@@ -65,45 +69,24 @@ class _TextMessage(msgspec.Struct, omit_defaults=True, gc=False):
 _encoder = msgspec.json.Encoder()
 
 
-def is_slow(page: Page) -> bool:
-    """Whether the JSON of a page takes so long, for its size or its many headers, that a worker shall make it."""
-    if page.count <= _KEPT_TOGETHER:
-        return False
-    header_bytes = record_bytes = 0
-    for piece in page.slices:
-        run, count = piece.cached.run, piece.last - piece.first
-        record_bytes += run.record_bytes * count // run.count
-        header_bytes += run.headers_length * count // run.count
-    return header_bytes > _MANY_HEADER_BYTES or record_bytes > _MANY_RECORD_BYTES
-
-
-def encode_slowly(page: Page, *, b64: bool, between: bytes, pause: Callable[[], None]) -> bytes:
-    """Worker. The JSON of the messages, with ``between`` in between; ``pause`` is called now and then. Nothing of it is kept."""
-    found = []
-    since_pause = 0
-    for piece in page.slices:
-        for begin in range(piece.first, piece.last, _KEPT_TOGETHER):
-            part = Slice(piece.cached, begin, min(begin + _KEPT_TOGETHER, piece.last))
-            found.append(_encoder.encode_lines(_messages([part], b64=b64))[:-1].replace(b"\n", between))
-            since_pause += len(found[-1])
-            if since_pause > _PAUSE_BYTES:
-                since_pause = 0
-                pause()
-    return between.join(found)
-
-
-def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = b"", lines: bytes | None = None) -> bytes:
-    """A page as one JSON object: ``messages`` and the offsets. ``extra``: further fields, each beginning with a comma.
-
-    ``lines``: what ``encode_slowly`` made of the page, if it did, with commas.
-    """
-    if lines is not None:
-        messages: tuple[bytes, ...] = (b"[", lines, b"]")
-    elif (kept := _kept_lines(page, b64=b64)) is not None:
-        messages = b"[", kept.replace(b"\n", b","), b"]"
+def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
+    """The response body for the records of ``parts``. In JSON, ``fields`` follow ``messages``, up to the closing brace."""
+    if content_type == BINARY:
+        return b"".join(binary_parts([piece for part in parts for piece in part.slices]))
+    if content_type == NDJSON:
+        return b"".join([render_ndjson(part, b64=b64) for part in parts])
+    if len(parts) != 1:
+        lines = render(parts, NDJSON, b64=b64)[:-1]
+    elif (kept := _kept_lines(parts[0], b64=b64)) is not None:
+        lines = kept
     else:
-        messages = (_encoder.encode(_messages(page.slices, b64=b64)),)
-    bounds = b',"count":%d,"next_offset":%d,"committed_offset":%b,"truncated":%b,"log_start_offset":%d,"high_watermark":%d%b}' % (
+        return b"".join((b'{"messages":', _encoder.encode(_messages(parts[0].slices, b64=b64)), b",", fields))
+    return b"".join((b'{"messages":[', lines.replace(b"\n", b","), b"],", fields))
+
+
+def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
+    """The ``fields`` of a page of one partition. ``extra``: further fields, each beginning with a comma."""
+    return b'"count":%d,"next_offset":%d,"committed_offset":%b,"truncated":%b,"log_start_offset":%d,"high_watermark":%d%b}' % (
         page.count,
         page.next_offset,
         b"null" if committed is None else b"%d" % committed,
@@ -112,12 +95,16 @@ def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = 
         page.high_watermark,
         extra,
     )
-    return b"".join((b'{"messages":', *messages, bounds))
 
 
-def render_ndjson(page: Page, *, b64: bool, lines: bytes | None = None) -> bytes:
-    """A page as NDJSON: one message a line. ``lines`` as in ``render_json``, with LF between them."""
-    kept = _kept_lines(page, b64=b64) if lines is None else lines
+def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = b"") -> bytes:
+    """A page as one JSON object: ``messages`` and ``page_fields``."""
+    return render([page], JSON, b64=b64, fields=page_fields(page, committed, extra))
+
+
+def render_ndjson(page: Page, *, b64: bool) -> bytes:
+    """A page as NDJSON: one message a line."""
+    kept = _kept_lines(page, b64=b64)
     return _encoder.encode_lines(_messages(page.slices, b64=b64)) if kept is None else kept + b"\n"
 
 
@@ -131,6 +118,16 @@ def open_messages(slices: list[Slice], *, b64: bool) -> list[bytes]:
     return _encoder.encode_lines(_messages(slices, b64=b64)).split(b"}\n")[:-1]  # inside of a value there is no line feed
 
 
+def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
+    """Like ``open_messages`` for a single record, with ``value`` in place of its own."""
+    run, at = record.cached.run, record.first
+    offset, partition = record.cached.base_offset + at, partition_of(run.uid)
+    (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), _stamps(record)
+    if b64:
+        return _encoder.encode(_Base64Message(offset, partition, value, stamp, key, _headers(headers)))[:-1]
+    return _encoder.encode(_text_message(offset, partition, value, key, headers, stamp))[:-1]
+
+
 def _kept_lines(page: Page, *, b64: bool) -> bytes | None:
     """The page as NDJSON without the last LF, made of what is kept for all readers; ``None`` where keeping is not worth it.
 
@@ -140,6 +137,8 @@ def _kept_lines(page: Page, *, b64: bool) -> bytes | None:
         return None
     cache, form = page.slices[0].cached.cache, "b64" if b64 else "text"
     if cache is None or not cache.note_read(page.uid, form, page.start_offset, page.next_offset):
+        return None
+    if _excess_bytes(page) > _MAX_KEPT_EXCESS_BYTES:
         return None
     found: list[bytes] = []
     for piece in page.slices:
@@ -159,6 +158,17 @@ def _kept_lines(page: Page, *, b64: bool) -> bytes | None:
                 lines = lines.split(b"\n", piece.first - begin)[-1]
             found.append(lines)
     return b"\n".join(found)
+
+
+def _excess_bytes(page: Page) -> int:
+    """The size of the records that share a kept piece with the page but are not in it."""
+    first, last = page.slices[0], page.slices[-1]
+    excess = 0
+    if before := first.first % _KEPT_TOGETHER:
+        excess += Slice(first.cached, first.first - before, first.first).weight
+    if last.last < last.cached.count and (after := -last.last % _KEPT_TOGETHER):
+        excess += Slice(last.cached, last.last, last.last + after).weight
+    return excess
 
 
 def _messages(slices: list[Slice], *, b64: bool) -> list[_Base64Message] | list[_TextMessage]:
@@ -248,9 +258,13 @@ def _header_text(value: bytes) -> str:
 
 def render_binary(page: Page) -> bytes:
     """A page as binary frames, one for each run."""
+    return b"".join(binary_parts(page.slices))
+
+
+def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
+    """The buffers that make up the binary frames. No record is copied."""
     parts: list[bytes | memoryview] = []
-    partition = partition_of(page.uid)
-    for piece in page.slices:
+    for piece in slices:
         cached, first, last = piece.cached, piece.first, piece.last
         run = cached.run
         value_ends, values, values_start = run.value_columns(first, last)
@@ -270,7 +284,7 @@ def render_binary(page: Page) -> bytes:
         parts.append(
             _FRAME.pack(
                 length,
-                partition,
+                partition_of(run.uid),
                 cached.base_offset + first,
                 cached.timestamp_ms,
                 last - first,
@@ -283,4 +297,4 @@ def render_binary(page: Page) -> bytes:
             )
         )
         parts += body
-    return b"".join(parts)
+    return parts

@@ -78,6 +78,12 @@ async def test_asgi_statuses(scope: dict[str, Any], status: int) -> None:
     assert [message["type"] for message in sent] == ["http.response.start", "http.response.body"]
 
 
+async def test_asgi_sends_a_large_body_in_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ayder.http.connection.asgi_requests._PART_BYTES", 2)
+    sent = await call(Toy(), {"method": "POST"}, body(b"abcd"))
+    assert [(message["body"], message["more_body"]) for message in sent[1:]] == [(b"ab", True), (b"cd", False)]
+
+
 async def test_asgi_body_is_joined_and_limited() -> None:
     application = Toy()
     sent = await call(application, {"method": "POST"}, body(b"a", more=True), body(b"b"))

@@ -101,7 +101,8 @@ async def test_a_page_that_a_worker_encodes_is_the_same(monkeypatch: pytest.Monk
         await filled(client, 150, 40, 1)
         forms = ({}, {b"accept": b"application/x-ndjson"}, {b"accept": b"application/octet-stream"})
         quick = [(await client.call("GET", f"{RECORDS}?limit=999", headers=accept)).body for accept in forms]
-        monkeypatch.setattr("ayder.http.page_formats._MANY_RECORD_BYTES", 100)
+        for limit in ("_MANY_HEADER_BYTES", "_MANY_RECORD_BYTES", "_MANY_BINARY_BYTES"):
+            monkeypatch.setattr(f"ayder.http.large_pages.{limit}", 100)
         slow = [(await client.call("GET", f"{RECORDS}?limit=999", headers=accept)).body for accept in forms]
         assert slow == quick and quick[1].count(b"\n") == 191
 

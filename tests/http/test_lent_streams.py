@@ -199,6 +199,8 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
 ) -> None:
     monkeypatch.setattr(streamed_body, "_STAY_S", 0.0)
     monkeypatch.setattr(lent_streams, "_PART_BYTES", 10)
+    if seed == 0:
+        monkeypatch.setattr(lent_streams, "_MAX_PIECE_BYTES", 20)  # so that the node takes streams back for large pieces
     chance = random.Random(seed)
     log, places = Log(), StreamPlaces(100)
     clients = {number: Client(number) for number in range(12)}

@@ -41,6 +41,41 @@ async def test_answers_that_wait_for_slow_clients_are_bounded_together(autojump_
         nursery.cancel_scope.cancel()
 
 
+async def test_a_small_response_from_a_task_is_never_refused(autojump_clock: trio.testing.MockClock) -> None:
+    async def work() -> Response:
+        return Response(200, b"small")
+
+    client = Client.open(max_answers_in_flight_bytes=MIB)
+    client.application.work = work
+    client.server.held_answer_bytes = 2 * MIB
+    async with trio.open_nursery() as nursery:
+        await nursery.start(client.server.run)
+        client.send(request("/work"))
+        await trio.testing.wait_all_tasks_blocked()
+        assert client.statuses() == [200]
+        nursery.cancel_scope.cancel()
+
+
+async def test_a_large_piece_of_a_stream_is_sent_in_parts_without_a_copy(autojump_clock: trio.testing.MockClock) -> None:
+    piece = b"x" * LARGE
+
+    async def stream(send: ChunkSender) -> None:
+        await send(piece)
+
+    client = Client.open()
+    client.application.stream = stream
+    client.transport.room = 1000
+    async with trio.open_nursery() as nursery:
+        await nursery.start(client.server.run)
+        client.send(request("/stream"))
+        await trio.testing.wait_all_tasks_blocked()
+        assert sum(part.obj is piece for part in client.connection._answers.unsent) == 8
+        client.transport.give_room(None)
+        await trio.testing.wait_all_tasks_blocked()
+        assert [answer.body for answer in client.answers()] == [piece]
+        nursery.cancel_scope.cancel()
+
+
 async def test_answers_that_wait_for_the_one_before_are_counted_too(autojump_clock: trio.testing.MockClock) -> None:
     ready = trio.Event()
 

@@ -3,7 +3,7 @@
 Owns: the offset a reader starts at, the choice of the format by ``Accept``, the fields beside the records. Must not know: where
 records are stored.
 
-A page that is in memory is answered at once; anything that waits or reads the disk is a ``Work``, cancelled when the client
+A small page that is in memory is answered at once; anything that waits or reads the disk is a ``Work``, cancelled when the client
 disconnects. Guarantees: C-1 to C-5 (docs/guarantees.md).
 """
 
@@ -22,20 +22,21 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage
+from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.calls.tail import resume_offset, tail_response
 from ayder.http.context import Context, linearizable, wants_local
 from ayder.http.fan_out.records import PartitionHub
-from ayder.http.long_work import run_long
-from ayder.http.messages import Answer, Headers, Request, Response, Work
-from ayder.http.page_formats import encode_slowly, is_slow, render_binary, render_json, render_ndjson
+from ayder.http.large_pages import cost_us, is_slow, render_in_thread
+from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
+from ayder.http.page_formats import BINARY, NDJSON, page_fields, render
 from ayder.http.params import Query, accepted, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 from ayder.model.rfc3339 import parse_time
 
-__all__ = ["ROUTES", "ReadOptions", "polled", "position_of", "read_options", "renderer", "slow_lines"]
+__all__ = ["ROUTES", "ReadOptions", "page_answer", "page_type", "polled", "position_of", "read_options"]
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
@@ -150,7 +151,7 @@ def _read_here(
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
         if page is not None and (page.slices or not options.wait_ms):
-            return Work(lambda: _answer_slowly(reader, start, page)) if is_slow(page) else _answer(reader, start, page)
+            return _answer(reader, start, page)
     return Work(lambda: _fetch(reader))
 
 
@@ -164,7 +165,7 @@ async def _fetch(reader: _Reader) -> Response:
         lambda: fetcher.fetch(partition, start, options.limit, options.max_bytes),
         lambda deadline: fetcher.wait_for_records(partition, max(start, partition.log_start_offset), deadline),
     )
-    return await _answer_slowly(reader, start, page)
+    return await response_of(_answer(reader, start, page))
 
 
 P = TypeVar("P", Page, TopicPage)
@@ -261,23 +262,7 @@ def _check_not_below(partition: Partition, offset: int) -> None:
 
 
 # -- the answer ---------------------------------------------------------------------------------------------------
-async def _answer_slowly(reader: _Reader, asked: int, page: Page) -> Response:
-    return _answer(reader, asked, page, await slow_lines(reader.accept, page, b64=reader.options.b64))
-
-
-async def slow_lines(accept: bytes, page: Page, *, b64: bool) -> bytes | None:
-    """The messages of a page that ``is_slow``, made by a worker, with what is between them in the format asked for.
-
-    ``None`` for other pages, and for a binary one.
-    """
-    if not is_slow(page) or b"application/octet-stream" in accepted(accept):
-        return None
-    between = b"," if not accept or renderer(accept) is None else b"\n"
-    return await run_long(lambda pause: encode_slowly(page, b64=b64, between=between, pause=pause))
-
-
-def _answer(reader: _Reader, asked: int, page: Page, lines: bytes | None = None) -> Response:
-    """``lines`` as in ``render_json``."""
+def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
     options, partition = reader.options, reader.partition
     epoch = ""
     if isinstance(partition, RocketPartition):
@@ -286,36 +271,63 @@ def _answer(reader: _Reader, asked: int, page: Page, lines: bytes | None = None)
     skipped = page.start_offset if page.start_offset > asked else None
     if skipped is not None and options.offset is not None and not reader.skips:
         _check_not_below(reader.partition, options.offset)  # retention moved the log start during this read
-    accept = reader.accept
-    render = renderer(accept) if accept and accept != b"application/json" else None
-    if render is not None:
-        content_type, encode = render
+    content_type, fields = page_type(reader.accept), b""
+    headers: Headers = ()
+    if content_type != JSON:
         headers = _page_headers(page, reader.committed, skipped)
         if options.local:
             headers += ((b"ayder-as-of-index", b"%d" % reader.context.broker.applied_index),)
         if epoch:
             headers += ((b"ayder-epoch", epoch.encode()),)
-        response = Response(200, encode(page, options.b64, lines), content_type, headers)
     else:
         extra = b"" if skipped is None else b',"skipped_to":%d' % skipped
         if options.local:
             extra += b',"as_of_index":%d' % reader.context.broker.applied_index
         if epoch:
             extra += b',"epoch":"%b"' % epoch.encode()
-        response = Response(200, render_json(page, b64=options.b64, committed=reader.committed, extra=extra, lines=lines))
-    reader.context.metrics.records_out(reader.topic.topic_id, page.count, len(response.body))
-    return response
+        fields = page_fields(page, reader.committed, extra)
+    return page_answer(reader.context, reader.topic, [page], content_type, headers, fields, b64=options.b64)
 
 
-def renderer(accept: bytes) -> tuple[bytes, Callable[[Page, bool, bytes | None], bytes]] | None:
-    """The encoder for an Accept header; ``None`` means JSON. Raises ``AyderError`` (not_acceptable)."""
+def page_answer(
+    context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
+) -> Response | Work:
+    """The response with the records of ``parts``, encoded now if the event loop has time for it. ``fields`` as in ``render``."""
+    slices, count, budget = [], 0, context.page_budget
+    for part in parts:
+        slices += part.slices
+        count += part.count
+
+    def respond(body: bytes) -> Response:
+        context.metrics.records_out(topic.topic_id, count, len(body))
+        return Response(200, body, content_type, headers)
+
+    def now() -> Response:
+        body = render(parts, content_type, b64=b64, fields=fields)
+        budget.spend(cost_us(slices, count, len(body), binary=content_type == BINARY))
+        return respond(body)
+
+    async def in_turn() -> Response:
+        await budget.renew()
+        return now()
+
+    async def in_thread() -> Response:
+        return respond(await render_in_thread(slices, content_type, b64=b64, fields=fields))
+
+    if is_slow(slices, b64=b64, binary=content_type == BINARY):
+        return Work(in_thread)
+    return Work(in_turn) if budget.is_spent and count else now()
+
+
+def page_type(accept: bytes) -> bytes:
+    """The content type of a page for an Accept header. Raises ``AyderError`` (not_acceptable)."""
+    if not accept or accept == b"application/json":
+        return JSON
     for kind in accepted(accept):
-        if kind == b"application/x-ndjson":
-            return kind, lambda page, b64, lines: render_ndjson(page, b64=b64, lines=lines)
-        if kind == b"application/octet-stream":
-            return kind, lambda page, _b64, _lines: render_binary(page)
+        if kind in (NDJSON, BINARY):
+            return kind
         if kind in (b"application/*", b"*/*") or kind.endswith(b"json"):
-            return None
+            return JSON
     raise AyderError(
         ErrorCode.NOT_ACCEPTABLE,
         "a page comes as application/json, application/x-ndjson, application/octet-stream or text/event-stream",

@@ -16,13 +16,13 @@ from ayder.broker.rocket import demand_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
-from ayder.http.calls.consume import ReadOptions, polled, position_of, read_options, renderer, slow_lines
+from ayder.http.awaiting import response_of
+from ayder.http.calls.consume import ReadOptions, page_answer, page_type, polled, position_of, read_options
 from ayder.http.calls.tail import tail_response
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.cursors import TopicCursors
 from ayder.http.fan_out.topics import TopicHub
-from ayder.http.messages import Answer, Request, Response, Work
-from ayder.http.page_formats import is_slow, render_ndjson
+from ayder.http.messages import JSON, Answer, Request, Response, Work
 from ayder.http.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -101,7 +101,7 @@ def _answer(reader: _Reader) -> Response | Work:
     if start is not None:
         page = _read_from(reader, start).from_memory(context.fetcher)
         if page is not None and not (page.is_empty and options.wait_ms):
-            return Work(lambda: _page_slowly(reader, page)) if is_slow(page.as_one()) else _page(reader, page)
+            return _page(reader, page)
     return Work(lambda: _fetch(reader))
 
 
@@ -138,7 +138,7 @@ async def _fetch(reader: _Reader) -> Response:
         lambda: _read_from(reader, start).fetch(fetcher),
         lambda deadline: wait_for_records(fetcher, partitions, start, deadline),
     )
-    return await _page_slowly(reader, page)
+    return await response_of(_page(reader, page))
 
 
 async def _tail(reader: _Reader) -> Response:
@@ -147,15 +147,8 @@ async def _tail(reader: _Reader) -> Response:
     return tail_response(context, hub, await _start(reader), options.max_bytes, b64=options.b64)
 
 
-async def _page_slowly(reader: _Reader, page: TopicPage) -> Response:
-    return _page(reader, page, await slow_lines(reader.accept, page.as_one(), b64=reader.options.b64))
-
-
-def _page(reader: _Reader, page: TopicPage, lines: bytes | None = None) -> Response:
-    """The answer: the records in the format asked for, and the facts of the page in the JSON object, else in headers.
-
-    ``lines``: what ``slow_lines`` made of the page.
-    """
+def _page(reader: _Reader, page: TopicPage) -> Response | Work:
+    """The answer: the records in the format asked for, and the facts of the page in the JSON object, else in headers."""
     cursors, options = reader.cursors, reader.options
     facts: dict[str, object] = {
         "count": page.count,
@@ -169,19 +162,11 @@ def _page(reader: _Reader, page: TopicPage, lines: bytes | None = None) -> Respo
     if cursors.epoch:
         demand_epoch(cursors.epoch, cursors.partitions[0])  # it may have ended during a long-poll
         facts["epoch"] = cursors.epoch
-    render = renderer(reader.accept) if reader.accept else None
-    if render is None:
-        if lines is None:
-            lines = b"".join([render_ndjson(part, b64=options.b64) for part in page.parts])[:-1].replace(b"\n", b",")
-        response = Response(200, b'{"messages":[%b],%b' % (lines, msgspec.json.encode(facts)[1:]))
-    else:
-        content_type, encode = render
-        headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in facts.items()])
-        parts = page.parts if lines is None else [page.as_one()]
-        body = b"".join([encode(part, options.b64, lines) for part in parts])
-        response = Response(200, body, content_type, headers)
-    reader.context.metrics.records_out(reader.topic.topic_id, page.count, len(response.body))
-    return response
+    content_type = page_type(reader.accept)
+    if content_type == JSON:
+        return page_answer(reader.context, reader.topic, page.parts, JSON, (), msgspec.json.encode(facts)[1:], b64=options.b64)
+    headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in facts.items()])
+    return page_answer(reader.context, reader.topic, page.parts, content_type, headers, b"", b64=options.b64)
 
 
 def _header(value: object) -> bytes:

@@ -8,6 +8,7 @@ While a stream is lent nothing is written here: its answer is the first of the q
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Final, Protocol
 
 import trio
@@ -18,6 +19,9 @@ from ayder.http.fan_out.feeds import Feed
 
 __all__ = ["Output", "StreamedBody"]
 
+_LARGE_PIECE_BYTES: Final = 512 << 10
+"""A larger piece is sent in parts and not copied, because all subscribers of a tail send it at the same time."""
+_PART_BYTES: Final = 128 << 10
 _STAY_S: Final = 10.0
 """A stream that came back is not lent again so soon: its client reads slowly."""
 
@@ -30,6 +34,10 @@ class Output(Protocol):
 
     async def send_piece(self, piece: bytes) -> None:
         """Send bytes, and wait until the client has room for more."""
+        ...
+
+    async def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
+        """The same, with one part per iteration of the event loop. All parts are sent even if the caller is cancelled."""
         ...
 
     async def send_rest(self, piece: bytes, sent: int) -> None:
@@ -58,7 +66,10 @@ class StreamedBody:
         """See ``messages.ChunkSender``."""
         await trio.lowlevel.checkpoint_if_cancelled()  # the client may have left while a thread made this piece
         await self._send_rest()
-        if piece:
+        if len(piece) > _LARGE_PIECE_BYTES:
+            parts = [memoryview(piece)[start : start + _PART_BYTES] for start in range(0, len(piece), _PART_BYTES)]
+            await self._output.send_parts([b"%x\r\n" % len(piece), *parts, b"\r\n"] if self._http11 else parts)
+        elif piece:
             await self._output.send_piece(chunk(piece) if self._http11 else piece)
 
     async def lend(self, feed: Feed[Any]) -> bool:

@@ -8,7 +8,8 @@ their number: a single follower gets new items at once, and five hundred do not 
 
 What a follower must not be woken for, ``grown`` must not tell.
 
-Invariants: when the follower that waits is cancelled another one takes over; a cache holds at most ``CACHE_BYTES``.
+Invariants: when the follower that waits is cancelled another one takes over; a cache holds at most ``CACHE_BYTES``, or a
+single larger piece.
 """
 
 from __future__ import annotations
@@ -129,5 +130,5 @@ class PieceCache(Generic[K, P]):
             return
         self._pieces[key] = piece
         self._bytes += len(piece.data) + _PIECE_OVERHEAD_BYTES
-        while self._bytes > CACHE_BYTES:
+        while self._bytes > CACHE_BYTES and len(self._pieces) > 1:  # or each subscriber would encode a large piece again
             self._bytes -= len(self._pieces.pop(next(iter(self._pieces))).data) + _PIECE_OVERHEAD_BYTES

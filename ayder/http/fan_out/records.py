@@ -12,7 +12,7 @@ Invariants: only committed records are cached; a hub exists exactly while it has
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Hashable, Iterable
+from collections.abc import Callable, Collection, Hashable
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import trio
@@ -22,9 +22,10 @@ from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
 from ayder.http.fan_out.pacing import Pacer, PieceCache, T
+from ayder.http.large_pages import is_slow, join_messages
 from ayder.http.page_formats import encode_messages
 
-__all__ = ["MAX_PIECE_RECORDS", "FanOut", "Hub", "PartitionHub", "Piece", "Skip", "events"]
+__all__ = ["MAX_PIECE_RECORDS", "FanOut", "Hub", "PartitionHub", "Piece", "Skip", "Unencoded"]
 
 MAX_PIECE_RECORDS: Final = 1000
 
@@ -51,9 +52,24 @@ class Skip(NamedTuple, Generic[S]):
     facts: dict[str, int]
 
 
-def events(ids: Iterable[bytes], page: Page, *, b64: bool) -> bytes:
-    """The records of a page as server-sent events."""
-    return b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, encode_messages(page, b64=b64), strict=True)])
+class Unencoded(NamedTuple, Generic[S]):
+    """The records of a piece, the event id of each, and the position after them."""
+
+    parts: list[Page]
+    ids: list[bytes]
+    reached: S
+
+
+async def _encode(found: Unencoded[S], *, b64: bool) -> Piece[S]:
+    """Encode records as server-sent events. Waits only if they are large."""
+    slices, ids = [piece for part in found.parts for piece in part.slices], found.ids
+    if is_slow(slices, b64=b64):
+        endings = [*[b"}\n\nid: %b\ndata: " % following for following in ids[1:]], b"}\n\n"]
+        data = await join_messages(slices, b"id: %b\ndata: " % ids[0], endings, b64=b64)
+    else:
+        messages = [message for part in found.parts for message in encode_messages(part, b64=b64)]
+        data = b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, messages, strict=True)])
+    return Piece(data, len(ids), found.reached)
 
 
 class Hub(Pacer[T], ABC, Generic[T, S]):
@@ -88,11 +104,11 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
         """What retention deleted behind ``position``; ``None``: nothing."""
 
     @abstractmethod
-    def from_memory(self, start: S, limit_bytes: int, *, b64: bool) -> Piece[S] | None:
-        """The records from ``start`` up to the frontier, encoded; ``None`` if they are not all in memory."""
+    def from_memory(self, start: S, limit_bytes: int) -> Unencoded[S] | None:
+        """The records from ``start`` up to the frontier; ``None`` if they are not all in memory."""
 
     @abstractmethod
-    async def fetch(self, start: S, limit_bytes: int, *, b64: bool) -> Piece[S]:
+    async def fetch(self, start: S, limit_bytes: int) -> Unencoded[S]:
         """The same, from memory or from disk. Raises ``AyderError`` (storage_damaged)."""
 
 
@@ -135,20 +151,18 @@ class FanOut:
     async def piece(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> Piece[S]:
         """The records from ``start`` up to the frontier, encoded.
 
-        Does not wait when the records are in memory. Raises ``AyderError`` (storage_damaged).
+        Does not wait when the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
         key, cache = (hub.uid, hub.epoch, start, limit_bytes, b64), self._cache
         while (found := self._cache.get(key)) is None and key in self._reading:
             await self._reading[key].wait()
         if found is not None:
             return found
-        piece = hub.from_memory(start, limit_bytes, b64=b64)
-        if piece is None:
-            self._reading[key] = trio.Event()  # read from the disk once for all subscribers that need the same piece
-            try:
-                piece = await hub.fetch(start, limit_bytes, b64=b64)
-            finally:
-                self._reading.pop(key).set()
+        self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same piece
+        try:
+            piece = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
+        finally:
+            self._reading.pop(key).set()
         if piece.count:
             cache.add(key, piece)  # which is no longer used if records were erased meanwhile
         return piece
@@ -173,21 +187,21 @@ class PartitionHub(Hub[int, int]):
             return None
         return Skip(start, b"%b%d" % (self._id_prefix, start - 1), {"from": position, "log_start_offset": start})
 
-    def from_memory(self, start: int, limit_bytes: int, *, b64: bool) -> Piece[int] | None:
+    def from_memory(self, start: int, limit_bytes: int) -> Unencoded[int] | None:
         """See ``Hub``."""
         page = self.fetcher.from_memory(self.partition, start, self._records(start), limit_bytes)
-        return None if page is None else self._encoded(page, start, b64=b64)
+        return None if page is None else self._with_ids(page, start)
 
-    async def fetch(self, start: int, limit_bytes: int, *, b64: bool) -> Piece[int]:
+    async def fetch(self, start: int, limit_bytes: int) -> Unencoded[int]:
         """See ``Hub``."""
         page = await self.fetcher.fetch(self.partition, start, self._records(start), limit_bytes)
-        return self._encoded(page, start, b64=b64)
+        return self._with_ids(page, start)
 
     def _records(self, start: int) -> int:
         return min(self.frontier - start, MAX_PIECE_RECORDS)
 
-    def _encoded(self, page: Page, start: int, *, b64: bool) -> Piece[int]:
+    def _with_ids(self, page: Page, start: int) -> Unencoded[int]:
         if page.start_offset > start:
-            return Piece(b"", 0, start)
+            return Unencoded([], [], start)
         ids = [b"%b%d" % (self._id_prefix, offset) for offset in range(start, page.next_offset)]
-        return Piece(events(ids, page, b64=b64), page.count, page.next_offset)
+        return Unencoded([page], ids, page.next_offset)

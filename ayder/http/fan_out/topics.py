@@ -12,7 +12,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
 from ayder.http.cursors import TopicCursors
-from ayder.http.fan_out.records import MAX_PIECE_RECORDS, Hub, Piece, Skip, events
+from ayder.http.fan_out.records import MAX_PIECE_RECORDS, Hub, Skip, Unencoded
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
 __all__ = ["TopicHub"]
@@ -45,27 +45,26 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
                 return Skip(reached, self._cursors.cursor(reached), facts)
         return None
 
-    def from_memory(self, start: TopicPosition, limit_bytes: int, *, b64: bool) -> Piece[TopicPosition] | None:
+    def from_memory(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition] | None:
         """See ``Hub``."""
         page = self._read(start, limit_bytes).from_memory(self.fetcher)
-        return None if page is None else self._encoded(page, start, b64=b64)
+        return None if page is None else self._with_ids(page, start)
 
-    async def fetch(self, start: TopicPosition, limit_bytes: int, *, b64: bool) -> Piece[TopicPosition]:
+    async def fetch(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition]:
         """See ``Hub``."""
-        return self._encoded(await self._read(start, limit_bytes).fetch(self.fetcher), start, b64=b64)
+        return self._with_ids(await self._read(start, limit_bytes).fetch(self.fetcher), start)
 
     def _read(self, start: TopicPosition, limit_bytes: int) -> TopicRead:
         records = min(MAX_PIECE_RECORDS, max(1, _MAX_ID_BYTES // len(self._cursors.cursor(start))))
         return TopicRead(self._cursors.partitions, start, self.frontier, records, limit_bytes)
 
-    def _encoded(self, page: TopicPage, start: TopicPosition, *, b64: bool) -> Piece[TopicPosition]:
+    def _with_ids(self, page: TopicPage, start: TopicPosition) -> Unencoded[TopicPosition]:
         if page.skipped:
-            return Piece(b"", 0, start)
+            return Unencoded([], [], start)
         offsets = start.within(len(self._cursors.partitions))
-        sent = []
+        ids: list[bytes] = []
         for part in page.parts:
             number = partition_of(part.uid)
-            ids = self._cursors.behind_each(offsets, number, range(part.start_offset, part.next_offset))
-            sent.append(events(ids, part, b64=b64))
+            ids += self._cursors.behind_each(offsets, number, range(part.start_offset, part.next_offset))
             offsets[number] = part.next_offset
-        return Piece(b"".join(sent), page.count, page.reached)
+        return Unencoded(page.parts, ids, page.reached)

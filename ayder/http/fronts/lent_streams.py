@@ -34,6 +34,8 @@ __all__ = ["LentStream", "LentStreams"]
 
 _PATIENCE_S: Final = 10.0
 """A front that has not written a piece by then is given up."""
+_MAX_PIECE_BYTES: Final = 4 << 20
+"""The node sends a larger piece itself: copying it to the front would block the event loop."""
 _PART_BYTES: Final = 128 << 10
 """Of a piece, in one packet."""
 logger = logging.getLogger("ayder.http.fronts")
@@ -167,6 +169,8 @@ class _Audience:
                     portion = await feed.next()
                     if portion is None:
                         await feed.wait()
+                    elif len(portion.data) > _MAX_PIECE_BYTES:
+                        break
                     elif data := feed.take(portion, len(self.streams)):
                         await self._write(chunk(data))
                         feed.sent_at = trio.current_time()
