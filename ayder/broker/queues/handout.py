@@ -67,6 +67,11 @@ class Handout:
             self.count += step.count
         self.steps.append(step)
 
+    @property
+    def slices(self) -> list[Slice]:
+        """The records that were chosen, whether or not their leases will be granted."""
+        return [piece for page in self._pages.values() for piece in page.slices]
+
     def taken(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
         """See ``Taker``. Leases that were refused, because something came in between, are left out."""
         for number, page in self._pages.items():

@@ -18,12 +18,14 @@ import msgspec
 
 from ayder.broker.queues.handout import Wanted
 from ayder.broker.queues.line import Line
+from ayder.broker.record_reader import Slice
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.calls.queue_answers import Acked, Ranges, Received, Settled, ranges_of, refusal
 from ayder.http.calls.queue_messages import next_message
 from ayder.http.context import Context
 from ayder.http.errors import error_response
+from ayder.http.large_pages import is_slow
 from ayder.http.messages import Deferred, RepeatingClient, Request, Response
 from ayder.http.router import Match
 from ayder.model.errors import AyderError, ErrorCode
@@ -58,13 +60,14 @@ class _RepeatedCall:
         """See ``messages.RepeatedCall``: only the node knows which records are free."""
 
     def _line(self) -> Line | None:
-        """The queue as this node serves it; ``None``: it does not, or the queue is gone."""
+        """The queue as this node serves it; ``None`` if the general handler must take the request."""
         broker, queue = self.context.broker, self._queue
         if self._request.principal.standing.is_over or not broker.driver.ready:
             return None
         if broker.state.queues.by_id.get(queue.queue_id) is not queue:
             return None
-        return self.context.queues.line(queue, self._topic)
+        line = self.context.queues.line(queue, self._topic)
+        return None if line.has_large_records else line  # only the general handler can encode in a thread
 
     def observe(self, status: int, started_ns: int) -> None:
         """Count an answer."""
@@ -169,11 +172,14 @@ class RepeatedReceive(_RepeatedCall):
         try:
             ranges = ranges_of(receipts, self._queue) if body and (receipts := self._decode(body).ack) else None
             is_taken = self._wanted.limit == 1 and self._take_one(line, ranges, client, started_ns)
+            if line.has_large_records:
+                return False
             if not is_taken:
                 acked = None if ranges is None else Acked(ranges)
                 handout = self.context.queues.at_once(self._queue, self._topic, self._wanted, acked)
                 if handout is None:
                     return False
+                line.has_large_records = is_slow(handout.slices, b64=self._b64)
                 answer = Received(self.context, self._topic, handout, acked, b64=self._b64)
                 self.have_answered(answer, client, started_ns)
         except _STRANGE:
@@ -194,7 +200,11 @@ class RepeatedReceive(_RepeatedCall):
         if found is None:
             return False
         number, offset, cached = found
-        message = next_message(cached, offset - cached.base_offset, self._queue.queue_id, b64=self._b64)
+        at = offset - cached.base_offset
+        if is_slow([Slice(cached, at, at + 1)], b64=self._b64):
+            line.has_large_records = True
+            return False
+        message = next_message(cached, at, self._queue.queue_id, b64=self._b64)
         receipt = None if ranges is None else ranges[0]
         answer = _OneReceived(self, line, client, message, number, offset, receipt, started_ns)
         if receipt is not None:

@@ -12,6 +12,7 @@ from ayder.kv.backend import KvDamaged
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.raft.consensus import Consensus
 from ayder.raft.messages import Snapshot, SnapshotMeta
+from ayder.storage.interface import StorageFull
 from tests.system.sim.aof_disk import AofDisk
 from tests.system.sim.disk import Crash
 from tests.system.sim.model_keys import KeyedDisk
@@ -61,7 +62,7 @@ class Applying:
         node = self._node
         try:
             node.broker.apply(entry, placement)
-        except KvDamaged as damage:
+        except (KvDamaged, StorageFull) as damage:  # the latter: there is no room to repair them
             assert node.disk.keys_rotten, ("S-6: keys are damaged and nobody damaged them", node, damage)
             raise Crash from damage
 
