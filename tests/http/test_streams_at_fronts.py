@@ -129,7 +129,7 @@ async def test_a_front_that_does_not_write_is_replaced(monkeypatch: pytest.Monke
         async with one.stream:
             await p.until(lambda: p.lent == 1)
             os.kill(p.started[0].pid, signal.SIGSTOP)
-            await p.client.produce("t", b'"' * 7_000_000)  # twice as much in JSON
+            await p.client.produce("t", b'"' * 1_900_000)  # twice as much in JSON; the node sends larger pieces itself
             assert not await one.read(has(1)), "nobody knows what it was sent"
         await p.until(lambda: len(p.started) == 2)
         one = await Subscriber.open(p.port, PARTITION)

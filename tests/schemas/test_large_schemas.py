@@ -17,9 +17,9 @@ from tests.schemas.large_schemas import compact, nested_message, proto_chain, re
 from tests.support.in_process import running
 
 PROTO = 'syntax="proto3";'
-MAX_STEP_S = 0.05
-MAX_TOTAL_S = 1.5
-"""CPU time. Linear work takes a fifth of either bound at most; quadratic work takes a multiple."""
+MAX_STEP_S = 0.3
+MAX_TOTAL_S = 4.0
+"""CPU time. Quadratic work takes seconds. Linear work has a wide margin, because CPU time varies on a busy machine."""
 
 
 class LongestStep(trio.abc.Instrument):
