@@ -71,6 +71,7 @@ def test_the_commands_print_what_the_page_shows(tmp_path: Path) -> None:
         node.start()
         client = Blocking(node.port)
         client.post("/broker/topics", b'{"name":"orders","partitions":1}')
+        wait_archived(client, archive)  # times before the first snapshot cannot be restored, so take it before the records
         client.post("/broker/topics/orders/produce-ndjson?partition=0", b"tea\nmilk")
         wait_archived(client, archive)
         last = client.get("/broker/topics/orders/0/records")["messages"][-1]["timestamp_ms"]
