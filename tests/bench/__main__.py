@@ -1,6 +1,6 @@
-"""All benchmarks in one sitting: ``python -m tests.bench [--only NAME,NAME]``, some twenty minutes on an idle machine.
+"""Run the benchmarks: ``python -m tests.bench [--only NAME,NAME]``.
 
-Prints the commit, then what each script prints; ``docs/benchmarks.md`` is written from one such sitting.
+By default this runs the scripts whose results are on the manual's benchmarks page, which is written from a single run.
 """
 
 from __future__ import annotations
@@ -11,35 +11,38 @@ import subprocess
 import sys
 import time
 
-SCRIPTS = {
-    "peers": "peers_and_us --seconds 4",
-    "commits": "commits",
-    "beside_redis": "beside_redis",
+PUBLISHED = {
+    "produce": "produce",
+    "commits": "commits --seconds 1",
+    "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
     "restart": "restart",
+    "kv": "kv --seconds 1",
+    "queues": "queues --seconds 1 --rounds 3",
+    "client": "client",
+    "fan_out": "fan_out --seconds 5",
+    "streams": "streams --rounds 3",
+    "start_up": "start_up",
+}
+DIAGNOSTIC = {
+    "peers": "peers_and_us --seconds 4",
+    "slow_disk": "peers_and_us --no-peers --only produce,batch --seconds 4",
     "archive": "archive",
-    "fan_out": "fan_out",
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "history": "history",
-    "kv": "kv",
     "rocket": "rocket",
-    "cluster": "cluster --kills 5",
-    "streams": "streams",
     "continuous": "continuous",
-    "start_up": "start_up",
     "stalls": "stalls",
     "holds": "holds",
-    "fronts": "fronts --rounds 2 --connections 256",
-    "queues": "queues",
-    "slow_disk": "peers_and_us --no-peers --only produce,batch --seconds 4",
 }
+SCRIPTS = PUBLISHED | DIAGNOSTIC
 SLOWER_MS = "10"
 
 
 def main() -> int:
-    """The command line; the number of scripts that failed."""
+    """Return the number of scripts that failed."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
-    parser.add_argument("--only", default=",".join(SCRIPTS))
+    parser.add_argument("--only", default=",".join(PUBLISHED), help=", ".join(SCRIPTS))
     failed = 0
     print(subprocess.run(["git", "log", "-1", "--format=%h %cs"], capture_output=True, text=True, check=False).stdout)
     for name in parser.parse_args().only.split(","):

@@ -1,14 +1,12 @@
-"""Three nodes: ``python -m tests.bench.cluster [--seconds 5] [--kills 10] [--records 8000000] [--only PARTS]``.
+"""Latency and recovery of three nodes: ``python -m tests.bench.cluster [--only rate,idle,failover,catchup]``.
 
-Measures (parts ``load,half,idle,failover,catchup``): one record a request at 1, 64 and 256 connections and NDJSON of 1000, on the
-leader; p99 / p50 at half of the peak of 64 connections; processor time of idle nodes; seconds without an acknowledged write after
-SIGKILL of the leader, N times; seconds from the start of a follower that was killed with SIGKILL at so many offsets under load
-until it is healthy again, while writes go on.
+* rate: latency percentiles of 64-byte records at fixed request rates.
+* idle: the CPU usage of idle nodes.
+* failover: the time from SIGKILL of the leader to the next acknowledged write.
+* catchup: the time from a killed follower's restart, under load, until it is ready and within 1000 entries of the leader.
 
-How: three processes with their default settings (``sync-majority``, fdatasync on every node) and the load generator on one
-machine, data below ``--data-root``. *Healthy* is: ready, and at most 1000 entries behind what the leader has committed.
-
-Meaningless when: the data directory is on a RAM disk; anything else runs (see the load in the first line); a line says FAILED.
+The nodes have default settings (``sync-majority``, with fdatasync on every node) and share the machine with the load generator.
+The results are invalid if the data directory is on a RAM disk, the machine is busy or a line says FAILED.
 """
 
 from __future__ import annotations
@@ -18,6 +16,8 @@ import http.client
 import json
 import os
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -140,28 +140,17 @@ def cluster(root: Path) -> Iterator[Nodes]:
 
 
 # -- what is measured ---------------------------------------------------------------------------------------------------
-def measure_load(nodes: Nodes, seconds: float) -> None:
-    """On the leader, so that nothing is redirected."""
+def measure_fixed_rate(nodes: Nodes, rates: list[int], seconds: float) -> None:
+    """Measure latency at each fixed rate with ``ayder bench``, which counts from the time that a request was scheduled."""
     url = nodes.nodes[nodes.leader()].url
-    for connections in (1, 64, 256):
-        print(f"one record a request, {connections:>3} connections  {wrk.produce(url, connections=connections, seconds=seconds)}")
-    print(f"NDJSON of 1000, 8 connections           {wrk.ndjson(url, lines=1000, connections=8, seconds=seconds)}", flush=True)
-
-
-def measure_half(nodes: Nodes, seconds: float) -> None:
-    """64 connections that pause between requests, so that together they send half of what they could."""
-    url = nodes.nodes[nodes.leader()].url
-    peak = wrk.produce(url, connections=64, seconds=seconds)
-    period_ms = 64 / (peak.requests_per_s / 2) * 1000
-    delay_ms, seen = period_ms - peak.p50_ms / 2, peak
-    for part in (seconds / 3, seconds / 3, seconds):  # the pause is found by trying
-        seen = wrk.fire(
-            url, [TARGET], connections=64, seconds=part, METHOD="POST", BODY_LINE=wrk.VALUE, DELAY_MS=f"{delay_ms:.3f}"
-        )
-        delay_ms = max(0.0, delay_ms + period_ms - 64 / seen.requests_per_s * 1000)
-    ratio = seen.p99_ms / seen.p50_ms
-    share = seen.requests_per_s / peak.requests_per_s
-    print(f"at {share:.2f} of the peak, 64 connections       {seen}  p99 / p50 = {ratio:.1f}", flush=True)
+    for rate in rates:
+        command = [sys.executable, "-m", "ayder", "bench", "produce", "--request", "app", "-q", "-o", "json"]
+        command += ["--rate", str(rate), "--duration", f"{seconds:g}s"]
+        output = subprocess.check_output(command, env=os.environ | {"AYDER_URL": url, "AYDER_TOKEN": "dev"}, timeout=WAIT_S)
+        result = json.loads(output)
+        latency = "  ".join(f"{name} {result['latency_ms'][name]:.1f} ms" for name in ("p50", "p99", "p99.9"))
+        failed = f"  FAILED {result['failed']}" if result["failed"] else ""
+        print(f"{rate:>6,} requests/s offered, {result['records_per_s']:>6,} achieved  {latency}{failed}", flush=True)
 
 
 def measure_idle(nodes: Nodes, seconds: float) -> None:
@@ -244,16 +233,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--records", type=int, default=8_000_000)
-    parser.add_argument("--only", default="load,half,idle,failover,catchup")
+    parser.add_argument("--only", default="rate,idle,failover,catchup")
+    parser.add_argument("--rates", default="1000,5000,10000")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     print(f"{interpreter_line()}\n{machine_line(options.data_root)}\nthree nodes, sync-majority, records of 64 bytes", flush=True)
     only = options.only.split(",")
     with cluster(options.data_root) as nodes:
-        if "load" in only:
-            measure_load(nodes, options.seconds)
-        if "half" in only:
-            measure_half(nodes, options.seconds)
+        if "rate" in only:
+            measure_fixed_rate(nodes, [int(rate) for rate in options.rates.split(",")], options.seconds)
         if "idle" in only:
             measure_idle(nodes, options.seconds)
         if "failover" in only:

@@ -1,21 +1,17 @@
-"""This tree beside an earlier commit: ``python -m tests.bench.commits [--commit a7dacb2] [--rounds 3] [--only one,three]``.
+"""This tree against an earlier commit: ``python -m tests.bench.commits [--commit 2d9d09e] [--only one,three]``.
 
-Measures: one record a request at 1, 4 and 64 connections, the same with keys and with idempotency keys, NDJSON of 100 and pages
-of 100 in base64 JSON on one node; one record a request at 64 and 256 connections on three nodes. For each the rate and the
-processor time a record, of all nodes together.
+Measures typical ("app") produce requests, batches and reads, on one node and on three. The two versions take turns, each time on
+a new data directory, and the medians are compared. The earlier commit runs on today's libraries. ``--source FOLDER`` replaces
+this tree with an unpacked wheel, such as a compiled one.
 
-How: both take turns, each time on a fresh directory, and the medians are compared. The earlier commit's source comes from git and
-runs on today's libraries. With ``--source FOLDER`` an unpacked wheel takes the place of this tree, a compiled one for example.
-
-Meaningless when: the data directory is on a RAM disk; a line says FAILED. On a busy machine the rates mean nothing, and the ratio
-of processor times still does.
+The results are invalid if the data directory is on a RAM disk or a line says FAILED. On a busy machine only the ratio of CPU
+times is meaningful.
 """
 
 from __future__ import annotations
 
 import argparse
 import statistics
-import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -23,7 +19,7 @@ from pathlib import Path
 
 from tests.bench import wrk
 from tests.bench.cluster import cluster
-from tests.bench.node import REPOSITORY, Node, fresh_directory, interpreter_line, running
+from tests.bench.node import REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
 
 Figures = dict[str, tuple[wrk.Seen, float]]
 Load = Callable[[str, float], wrk.Seen]
@@ -35,42 +31,25 @@ def page(url: str, seconds: float) -> wrk.Seen:
     return wrk.consume(url, targets, records=100, connections=8, seconds=seconds)
 
 
-def keyed(url: str, seconds: float) -> wrk.Seen:
-    """One record a request, each for one of a thousand keys."""
-    targets = [f"/broker/topics/bench/produce?key=user-{n}" for n in range(1000)]
-    return wrk.fire(url, targets, connections=64, seconds=seconds, METHOD="POST", BODY_LINE=wrk.VALUE)
+def app(connections: int) -> tuple[str, Load]:
+    """Return the workload of a typical application's requests."""
+    return f"app, {connections} connections", lambda url, seconds: wrk.produce_app(url, connections=connections, seconds=seconds)
 
 
-def idempotent(url: str, seconds: float) -> wrk.Seen:
-    """One record a request, each with an idempotency key of its own."""
-    targets = ["/broker/topics/bench/produce?partition=0"]
-    return wrk.fire(url, targets, connections=64, seconds=seconds, METHOD="POST", BODY_LINE=wrk.VALUE, KEYED=1)
+def batches(lines: int) -> tuple[str, Load]:
+    """Return the workload of NDJSON batches."""
+    return f"batches of {lines}, 8 connections", lambda url, seconds: wrk.ndjson(url, lines=lines, connections=8, seconds=seconds)
 
 
-def singles(connections: int) -> tuple[str, Load]:
-    """One record a request."""
-    return f"one record a request, {connections} connections", lambda url, seconds: wrk.produce(
-        url, connections=connections, seconds=seconds
-    )
-
-
-ONE: Sequence[tuple[str, Load]] = (
-    singles(1),
-    singles(4),
-    singles(64),
-    ("NDJSON of 100, 8 connections", lambda url, seconds: wrk.ndjson(url, lines=100, connections=8, seconds=seconds)),
-    ("pages of 100, base64 JSON, 8 connections", page),  # before the next ones, which would drive its records out of memory
-    ("one record with a key a request, 64 connections", keyed),
-    ("one record with an idempotency key a request, 64 connections", idempotent),
-)
-THREE = tuple((f"three nodes, {what}", load) for what, load in (singles(64), singles(256)))
+# Pages come before the larger batches, which would evict their records from the cache.
+ONE: Sequence[tuple[str, Load]] = (app(1), batches(100), ("pages of 100, base64 JSON, 8 connections", page), batches(1000))
+THREE = tuple((f"three nodes, {what}", load) for what, load in (app(1), app(64), batches(1000)))
 
 
 def measure(loads: Sequence[tuple[str, Load]], url: str, nodes: Sequence[Node], seconds: float) -> Figures:
-    """Each load, after a second of the same."""
+    """Run each workload, and return wrk's result and the CPU time per record of all nodes together."""
     found = {}
     for what, load in loads:
-        load(url, 1.0)
         before = sum(node.cpu_s() for node in nodes)
         seen = load(url, seconds)
         used = sum(node.cpu_s() for node in nodes) - before
@@ -95,7 +74,7 @@ def on_three(root: Path, seconds: float) -> Figures:
 def main() -> None:
     """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--commit", default="a7dacb2")
+    parser.add_argument("--commit", default="2d9d09e")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--only", default="one,three")
@@ -103,9 +82,7 @@ def main() -> None:
     parser.add_argument("--source", type=Path, default=REPOSITORY)
     options = parser.parse_args()
     print(interpreter_line(options.source), flush=True)
-    with fresh_directory(options.data_root.resolve()) as earlier:
-        archive = subprocess.run(["git", "archive", options.commit, "ayder"], cwd=REPOSITORY, capture_output=True, check=True)
-        subprocess.run(["tar", "x"], cwd=earlier, input=archive.stdout, check=True)
+    with checkout(options.data_root, options.commit) as earlier:
         sources = {options.commit: earlier, "this tree": options.source.resolve()}
         for part in options.only.split(","):
             take = partial({"one": on_one, "three": on_three}[part], options.data_root, options.seconds)

@@ -28,12 +28,14 @@ def targets(keys: int) -> list[str]:
 
 def put(node: Node, keys: list[str], seconds: float, connections: int = CONNECTIONS) -> wrk.Seen:
     """Unconditional puts, answered when durable."""
-    return wrk.fire(node.url, keys, connections=connections, seconds=seconds, METHOD="PUT", BODY_LINE=wrk.VALUE)
+    return wrk.fire(
+        node.url, keys, connections=connections, seconds=seconds, METHOD="PUT", BODY_LINE=wrk.VALUE, FEATURES=wrk.APP_HEADERS
+    )
 
 
 def get(node: Node, keys: list[str], seconds: float, accept: str = "") -> wrk.Seen:
     """Linearizable gets."""
-    return wrk.fire(node.url, keys, connections=CONNECTIONS, seconds=seconds, ACCEPT=accept)
+    return wrk.fire(node.url, keys, connections=CONNECTIONS, seconds=seconds, ACCEPT=accept, FEATURES=wrk.APP_HEADERS)
 
 
 class Measured:
@@ -72,7 +74,7 @@ def main() -> None:
     with fresh_directory(options.data_root) as directory, Node(directory) as node:
         node.create_topic("bench", 8)
         runs: dict[str, Callable[[], wrk.Seen]] = {
-            "durable produce, 64": lambda: wrk.produce(node.url, connections=CONNECTIONS, seconds=seconds),
+            "durable produce, 64": lambda: wrk.produce_app(node.url, connections=CONNECTIONS, seconds=seconds),
             "durable put, 64": lambda: put(node, keys, seconds),
             "get, 64": lambda: get(node, keys, seconds),
             "get raw, 64": lambda: get(node, keys, seconds, "application/octet-stream"),

@@ -16,6 +16,7 @@ import os
 import shutil
 import signal
 import socket
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -25,7 +26,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Self
 
-__all__ = ["AUTH", "REPOSITORY", "Node", "free_port", "fresh_directory", "interpreter_line", "running"]
+__all__ = ["AUTH", "REPOSITORY", "Node", "checkout", "free_port", "fresh_directory", "interpreter_line", "running"]
 
 REPOSITORY = Path(__file__).parents[2]
 AUTH = {"Authorization": "Bearer dev"}
@@ -77,6 +78,15 @@ def fresh_directory(root: Path) -> Iterator[Path]:
         shutil.rmtree(directory, ignore_errors=True)
 
 
+@contextmanager
+def checkout(root: Path, commit: str) -> Iterator[Path]:
+    """Extract the package as it was at ``commit`` into a temporary directory."""
+    with fresh_directory(root.resolve()) as directory:
+        archive = subprocess.run(["git", "archive", commit, "ayder"], cwd=REPOSITORY, capture_output=True, check=True)
+        subprocess.run(["tar", "x"], cwd=directory, input=archive.stdout, check=True)
+        yield directory
+
+
 class Node:
     """One server process on a directory. A context manager: nothing runs after it.
 
@@ -90,6 +100,7 @@ class Node:
         hypercorn: bool = False,
         program: tuple[str, ...] = ("-m", "ayder"),
         python: str = sys.executable,
+        token: str = "dev",
         **settings: object,
     ) -> None:
         self.directory = directory
@@ -98,6 +109,9 @@ class Node:
         self._hypercorn = hypercorn
         self._program = program
         self._python = python
+        self._auth = {"Authorization": f"Bearer {token}"}
+        certificate = settings.get("http__tls_certificate")
+        self._tls = ssl.create_default_context(cafile=certificate) if certificate else None
         self._settings = {name.replace("__", "."): str(value) for name, value in settings.items()}
         self._process: subprocess.Popen[bytes] | None = None
         self.started_at = 0.0
@@ -166,13 +180,16 @@ class Node:
     @property
     def url(self) -> str:
         """Where it listens."""
-        return f"http://127.0.0.1:{self.port}"
+        return f"{'https' if self._tls else 'http'}://127.0.0.1:{self.port}"
 
     def call(self, method: str, target: str, body: bytes | None = None, **headers: str) -> tuple[bytes, dict[str, str]]:
         """One request on a connection of its own; body and headers of a 200. Raises ``OSError``, ``RuntimeError``."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
+        if self._tls:
+            connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=60, context=self._tls)
+        else:
+            connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=60)
         try:
-            connection.request(method, target, body, AUTH | headers)
+            connection.request(method, target, body, self._auth | headers)
             answer = connection.getresponse()
             content = answer.read()
             if answer.status != 200:

@@ -64,7 +64,7 @@ def measure(node: Node, targets: list[str], seconds: float, *, keyed: bool) -> N
     sealed = len(list((node.data / "log").glob("seg-*")))
     words = [sys.executable, "-m", "tests.bench.stalls", "--probe", str(node.port), "--seconds", str(seconds)]
     process = subprocess.Popen(words, stdout=subprocess.PIPE)
-    options = {"KEYED": "1"} if keyed else {}
+    options = {"FEATURES": "idempotency_key"} if keyed else {}
     recorded = bool(os.environ.get("BENCH_TURNS"))
     if recorded:
         os.kill(node.pid, signal.SIGUSR2)
@@ -125,7 +125,7 @@ def produce_targets(topics: int, partitions: int) -> list[str]:
 def fill_windows(node: Node, targets: list[str]) -> None:
     """Until every partition's window is full."""
     while node.end_offset("bench-0", len(targets) - 1) < WINDOW:
-        wrk.fire(node.url, targets, connections=256, seconds=4, METHOD="POST", BODY_LINE=wrk.VALUE, KEYED="1")
+        wrk.fire(node.url, targets, connections=256, seconds=4, METHOD="POST", BODY_LINE=wrk.VALUE, FEATURES="idempotency_key")
 
 
 def scenario(root: Path, name: str, seconds: float) -> None:

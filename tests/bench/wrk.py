@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import random
 import subprocess
 import tempfile
 from collections.abc import Sequence
@@ -16,12 +17,16 @@ from pathlib import Path
 
 import attrs
 
-__all__ = ["Seen", "consume", "fire", "ndjson", "produce", "queue", "start"]
+__all__ = ["Seen", "consume", "fire", "ndjson", "produce", "produce_app", "queue", "start"]
 
 LUA = Path(__file__).with_name("load.lua")
 QUEUE_LUA = Path(__file__).with_name("queue.lua")
 VALUE = "x" * 64
 LINE = '{"v":"' + "x" * 56 + '"}'
+APP = "library,sizes,request_id,traceparent,key"
+"""The ``FEATURES`` of a typical application's produce request."""
+APP_HEADERS = "library,request_id,traceparent"
+"""The ``FEATURES`` of a typical application's other requests."""
 
 
 @attrs.frozen
@@ -35,6 +40,7 @@ class Seen:
     max_ms: float
     mb_per_s: float
     failed: int
+    requests: int = 0
 
     def __str__(self) -> str:
         unit = "/s" if self.records_per_s == self.requests_per_s else "records/s"
@@ -53,11 +59,10 @@ class Run:
             file.write("\n".join(targets) + "\n")
         self._targets = Path(file.name)
         self._limit_s = seconds + 30
-        environment = os.environ | environment | {"TARGETS": file.name}
         words = ["wrk", "-t1", f"-c{connections}", f"-d{math.ceil(seconds)}s", "--timeout", "10s", "-s", str(script), url]
         self._process = subprocess.Popen(
             words,
-            env=os.environ | environment | {"TARGETS": file.name},
+            env=os.environ | environment | {"TARGETS": file.name, "SEED": str(random.getrandbits(31))},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -99,6 +104,19 @@ def produce(url: str, *, connections: int, seconds: float, topic: str = "bench",
     """One record of 64 bytes a request."""
     target = f"/broker/topics/{topic}/produce?partition={partition}"
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=VALUE)
+
+
+def produce_app(url: str, *, connections: int, seconds: float) -> Seen:
+    """Produce one record per request, as a typical application does."""
+    return fire(
+        url,
+        ["/broker/topics/bench/produce"],
+        connections=connections,
+        seconds=seconds,
+        METHOD="POST",
+        FEATURES=APP,
+        BODY_LINE=VALUE,
+    )
 
 
 def ndjson(url: str, *, lines: int, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:

@@ -19,7 +19,7 @@ from hypothesis import strategies as st
 from ayder.cli.bench.jobs import ProduceJob, check
 from ayder.cli.bench.latencies import Latencies
 from ayder.cli.bench.load import Load
-from ayder.cli.bench.numbered_records import Found, NumberedRecords
+from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
 from ayder.cli.bench.queue_job import QueueJob
 from tests.cli.conftest import Cli
 
@@ -39,7 +39,7 @@ def test_percentiles_are_exact_to_a_fifth_of_a_percent(seconds: list[float], sha
 @pytest.mark.parametrize("gap", [0, 1])
 @pytest.mark.parametrize("batch", [1, 3])
 def test_what_was_sent_is_found(gap: int, batch: int) -> None:
-    records, found = NumberedRecords(20, batch), Found(batch)
+    records, found = NumberedRecords(20, batch), RecordTally(batch)
     values = [value for request in (0, 2, 1) for value in records.body(request).split(b"\n")]
     column = (b"\n" * gap).join(values)
     cut = (20 + gap) * (len(values) // 2)  # as pages cut it, in the middle of a request
@@ -47,31 +47,28 @@ def test_what_was_sent_is_found(gap: int, batch: int) -> None:
         for stretch in records.numbers(part, gap):
             found.add(*stretch)
     assert (found.records, found.twice, found.out_of_order, found.torn(), found.lost({0, 1, 2})) == (3 * batch, 0, 0, 0, 0)
-    assert (found.lost({0, 1, 2, 3}), found.beside({0})) == (batch, 2)
+    assert (found.lost({0, 1, 2, 3}), found.unacknowledged({0})) == (batch, 2)
 
 
 @pytest.mark.parametrize("has_times", [False, True])
 def test_a_page_from_the_disk_has_times_where_small_runs_were_joined(has_times: bool) -> None:
-    records, found = NumberedRecords(20, 1), Found(1)
+    records, found = NumberedRecords(20, 1), RecordTally(1)
     values = [records.body(request) for request in range(3)]
     columns = struct.pack("<3I", 20, 40, 60) + (struct.pack("<3q", 7, 7, 8) if has_times else b"")
     body = columns + b"".join(values)
     page = struct.pack("<IIQqIBBHIII", 40 + len(body), 0, 0, 7, 3, 4 * has_times, 0, 0, 0, 0, 0) + body
     check(page, records, found)
     assert (found.records, found.lost({0, 1, 2})) == (3, 0)
-    with_keys = page[:28] + b"\x01" + page[29:]
-    with pytest.raises(ValueError, match="keys or headers"):
-        check(with_keys, records, found)
 
 
 def test_what_is_wrong_is_found() -> None:
-    records, found = NumberedRecords(20, 3), Found(3)
+    records, found = NumberedRecords(20, 3), RecordTally(3)
     lines = records.body(5).split(b"\n")
     for values in ([lines[0], lines[2]], [lines[0]]):
         for stretch in records.numbers(b"".join(values), 0):
             found.add(*stretch)
     assert (found.twice, found.out_of_order) == (1, 1)
-    with pytest.raises(ValueError, match="a record that nobody sent"):
+    with pytest.raises(ValueError, match="a record that was never sent"):
         records.numbers(lines[0][:-1] + b"!", 0)
 
 
@@ -86,14 +83,14 @@ def slow_server(halt_at: int, halt_s: float) -> Iterator[str]:
         def serve() -> None:
             peer = listener.accept()[0]
             with peer:
-                answered, received = 0, b""
+                on_response, received = 0, b""
                 while data := peer.recv(65536):
                     received += data
                     while b"\r\n\r\n" in received:
                         head, _, rest = received.partition(b"\r\n\r\n")
                         received = rest[int(head.rpartition(b"content-length: ")[2]) :]
-                        answered += 1
-                        if answered == halt_at:
+                        on_response += 1
+                        if on_response == halt_at:
                             time.sleep(halt_s)
                         peer.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
 
@@ -122,7 +119,7 @@ def test_requests_that_were_due_at_the_end_are_not_left_out() -> None:
 
 
 def test_without_a_rate_it_goes_as_fast_as_answers_come() -> None:
-    job = ProduceJob("t", 1, NumberedRecords(16, 1), None, most=500)
+    job = ProduceJob("t", 1, NumberedRecords(16, 1), None, limit=500)
     with slow_server(halt_at=0, halt_s=0) as url:
         load = Load(job, lambda: url, "", 1)
         load.run(60.0, None)
@@ -137,6 +134,7 @@ def test_without_a_rate_it_goes_as_fast_as_answers_come() -> None:
     [
         (["produce", "--batch", "10", "-p", "2"], "acknowledged and there"),
         (["produce", "--rate", "200", "-c", "2"], "acknowledged and there"),
+        (["produce", "--request", "app", "-p", "2", "--ack", "all"], "acknowledged and there"),
         (["consume", "--records", "5000", "--batch", "700"], "records there"),
         (["kv", "--reads", "50", "--keys", "20"], "keys"),
         (["queue", "--records", "1000", "--batch", "10", "-d", "20s"], "acknowledged once"),
@@ -159,22 +157,30 @@ def test_a_run_checks_itself_and_leaves_nothing(words: list[str], right: str, cl
     assert compared.code == 0 and compared.lines[1].split()[-2:] == ["1.00", "×"]
 
 
+def test_app_requests_have_distinct_ids_and_a_record_key():
+    job = ProduceJob("t", 4, NumberedRecords(16, 1), None, style="app")
+    (first, first_headers, _), (second, second_headers, _) = job.request(0), job.request(0)
+    assert (first, second) == tuple(b"POST /broker/topics/t/produce?key=user%d%%40example.org" % n for n in (0, 1))
+    different = set(first_headers.splitlines()) - set(second_headers.splitlines())
+    assert {line.partition(b":")[0] for line in different} == {b"x-request-id", b"traceparent"}
+
+
 def test_records_given_out_again_are_noticed() -> None:
     job = QueueJob("t", "g", {0: 3}, 2, together=False)
 
     def work(receipts: list[str], offsets: list[int], refused: list[str]) -> int:
         messages = [{"receipt": one, "partition": 0, "offset": at} for one, at in zip(receipts, offsets, strict=True)]
-        assert job.request(1) == (b"POST /broker/queue/t/g/receive?limit=2", b"")
-        assert job.answered(1, 200, json.dumps({"messages": messages}).encode(), 0) == 0
-        line, body = job.request(1) or (b"", b"")
+        assert job.request(1) == (b"POST /broker/queue/t/g/receive?limit=2", b"", b"")
+        assert job.on_response(1, 200, json.dumps({"messages": messages}).encode(), 0) == 0
+        line, _, body = job.request(1)
         assert line.endswith(b"/ack") and json.loads(body) == {"receipts": receipts}
-        return job.answered(1, 200, json.dumps({"refused": [{"receipt": one} for one in refused]}).encode(), 0)
+        return job.on_response(1, 200, json.dumps({"refused": [{"receipt": one} for one in refused]}).encode(), 0)
 
     assert work(["a", "b"], [0, 1], refused=["b"]) == 1
     assert (job.acknowledged, job.refused, job.again) == (1, 1, 0)
     assert work(["c", "d"], [0, 2], refused=["c"]) == 1
     assert job.again == 1, "offset 0 was acknowledged before"
-    assert job.request(1) and job.answered(1, 200, b'{"messages":[]}', 0) == 0
+    assert job.request(1) and job.on_response(1, 200, b'{"messages":[]}', 0) == 0
     assert job.request(1) is None
 
 

@@ -27,7 +27,7 @@ def test_no_request_is_sent_on_a_connection_that_the_node_ends() -> None:
         server = threading.Thread(target=answer_once_a_connection, args=(listener,))
         server.start()
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        load = Load(ProduceJob("t", 1, NumberedRecords(16, 1), None, most=REQUESTS), lambda: url, "", 1)
+        load = Load(ProduceJob("t", 1, NumberedRecords(16, 1), None, limit=REQUESTS), lambda: url, "", 1)
         load.run(60.0, None)
         server.join(30)
     assert load.statuses == {200: REQUESTS}

@@ -1,7 +1,6 @@
-"""``ayder bench``: measures produce, consume, queues and keys against any node or cluster, and checks what it was answered.
+"""The ``ayder bench`` commands, which measure producing, consuming, queues and the KV store on any node or cluster.
 
-Owns: the flags, the topic or namespace of a run, which is deleted afterwards, the comparison with what is stored. Must not know:
-how requests are sent (``load.py``).
+Each run uses its own topic or namespace, compares the stored data with the acknowledged writes, and then deletes it.
 """
 
 from __future__ import annotations
@@ -13,11 +12,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ayder.cli.bench.jobs import ConsumeJob, KeysJob, ProduceJob, check
+from ayder.cli.bench.jobs import ConsumeJob, KvJob, ProduceJob, check
 from ayder.cli.bench.load import Job, Load
-from ayder.cli.bench.numbered_records import LEAST_SIZE, MOST_RECORDS, Found, NumberedRecords
+from ayder.cli.bench.numbered_records import MAX_RECORDS, MIN_SIZE, NumberedRecords, RecordTally
 from ayder.cli.bench.plot import svg
 from ayder.cli.bench.queue_job import QueueJob
+from ayder.cli.bench.request_styles import APP, MINIMAL, STYLES
 from ayder.cli.bench.results import comparison, lines_of, read_result, result_of, save
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
@@ -44,22 +44,26 @@ _WRONG = (
 
 def _node(options: Options) -> Node:
     if options.curl:
-        raise WrongUsage("a benchmark is many calls, and none of them alone measures anything")
+        raise WrongUsage("--curl cannot be used with bench, because a benchmark consists of many requests")
     return Node(options)
 
 
 def _produce(options: Options) -> int:
+    if options.request == APP and options.batch != 1:
+        raise WrongUsage("--request app sends one record per request, so it cannot be combined with --batch")
     records = _records(options, options.batch)
     with _topic(options) as (node, topic):
-        job = ProduceJob(topic, options.partitions, records, options.ack)
+        job = ProduceJob(topic, options.partitions, records, options.ack, style=options.request)
         load = _run(node, job, options)
         found = _read_back(node, topic, records)
     lost, wrong = found.lost(job.acknowledged), found.twice + found.out_of_order + found.torn()
     checked = {"acknowledged and there": load.records - lost, "LOST": lost, "twice or torn": wrong}
     if job.unknown:
         checked["requests with unknown outcome"] = job.unknown
-        checked["of them there"] = found.beside(job.acknowledged)
-    return _end(options, result_of("produce", _settings(options, "batch", "partitions", "ack"), load, options.size, checked))
+        checked["of them there"] = found.unacknowledged(job.acknowledged)
+    return _report(
+        options, result_of("produce", _settings(options, "batch", "partitions", "ack", "request"), load, options.size, checked)
+    )
 
 
 def _consume(options: Options) -> int:
@@ -69,7 +73,9 @@ def _consume(options: Options) -> int:
         job = ConsumeJob(topic, _ends(node, topic), options.batch, records)
         load = _run(node, job, options, _BINARY)
     checked = {"records there": found.records, "LOST": lost, "pages with too few or too many": job.wrong}
-    return _end(options, result_of("consume", _settings(options, "batch", "partitions", "records"), load, options.size, checked))
+    return _report(
+        options, result_of("consume", _settings(options, "batch", "partitions", "records"), load, options.size, checked)
+    )
 
 
 def _queue(options: Options) -> int:
@@ -90,14 +96,14 @@ def _queue(options: Options) -> int:
     }
     if job.refused or job.unknown:
         checked |= {"refused": job.refused, "of unknown outcome": job.unknown}
-    return _end(
+    return _report(
         options, result_of("queue", _settings(options, "batch", "partitions", "records", "together"), load, options.size, checked)
     )
 
 
 def _keys(options: Options) -> int:
     node, namespace = _node(options), f"bench-{secrets.token_hex(4)}"
-    job = KeysJob(namespace, options.keys, options.size, options.reads / 100, options.connections)
+    job = KvJob(namespace, options.keys, options.size, options.reads / 100, options.connections)
     try:
         load = _run(node, job, options)
         stored = {int(one["key"]): b64decode(one["value"]) for one in each(node, path_of("kv", namespace), "items", values=1)}
@@ -108,7 +114,7 @@ def _keys(options: Options) -> int:
     checked = {"keys": len(stored), "with another value than acknowledged": wrong, "wrong reads": job.wrong}
     if job.unknown:
         checked["writes with unknown outcome"] = job.unknown
-    return _end(options, result_of("kv", _settings(options, "keys", "reads"), load, options.size, checked))
+    return _report(options, result_of("kv", _settings(options, "keys", "reads"), load, options.size, checked))
 
 
 def _compare(options: Options) -> int:
@@ -119,12 +125,11 @@ def _compare(options: Options) -> int:
     return DONE
 
 
-# ---- parts of a run ----
-
-
 def _records(options: Options, batch: int) -> NumberedRecords:
-    if not LEAST_SIZE <= options.size <= 1 << 20 or not 1 <= options.batch <= MOST_RECORDS or options.size * batch > 8 << 20:
-        raise WrongUsage(f"--size is {LEAST_SIZE} to 1048576, --batch 1 to {MOST_RECORDS}, and both together at most 8 MiB")
+    if not MIN_SIZE <= options.size <= 1 << 20 or not 1 <= options.batch <= MAX_RECORDS or options.size * batch > 8 << 20:
+        raise WrongUsage(
+            f"--size must be from {MIN_SIZE} to 1048576 and --batch from 1 to {MAX_RECORDS}, and a batch may not exceed 8 MiB"
+        )
     return NumberedRecords(options.size, batch)
 
 
@@ -138,9 +143,9 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
         node.json(Call("DELETE", path_of("broker", "topics", topic)))
 
 
-def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) -> tuple[Found, int]:
-    """Append ``--records`` records. Returns what is there then, and how many are not."""
-    filling = ProduceJob(topic, options.partitions, records, None, most=-(-options.records // _FILL_BATCH))
+def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) -> tuple[RecordTally, int]:
+    """Append ``--records`` records. Return the records read back and the number of acknowledged records that are missing."""
+    filling = ProduceJob(topic, options.partitions, records, None, limit=-(-options.records // _FILL_BATCH))
     Load(filling, lambda: _leader(node), node.target.token, max(4, options.partitions)).run(600.0, None)
     found = _read_back(node, topic, records)
     return found, found.lost(filling.acknowledged)
@@ -164,21 +169,23 @@ def _ends(node: Node, topic: str) -> dict[int, int]:
     return {one["partition"]: one["high_watermark"] for one in shown["partitions"]}
 
 
-def _read_back(node: Node, topic: str, records: NumberedRecords) -> Found:
-    """Read everything and compare it with what was sent."""
-    found = Found(records.batch)
+def _read_back(node: Node, topic: str, records: NumberedRecords) -> RecordTally:
+    """Read the whole topic and compare it with the records that were sent."""
+    found = RecordTally(records.batch)
     for partition, end in _ends(node, topic).items():
         at = 0
         while at < end:
             query = {"offset": at, "limit": 10_000, "max_bytes": 8 << 20}
-            answer = node.ask(
+            response = node.ask(
                 Call("GET", path_of("broker", "topics", topic, partition, "records"), query, headers={"Accept": _BINARY})
             )
             try:
-                check(answer.body, records, found)
+                check(response.body, records, found)
             except ValueError as error:
-                raise Ended(REFUSED, f"partition {partition} has, from offset {at} on, {error}") from None
-            at = int(answer.headers["ayder-next-offset"])
+                raise Ended(
+                    REFUSED, f"verification failed in partition {partition}, in the page at offset {at}: {error}"
+                ) from None
+            at = int(response.headers["ayder-next-offset"])
     return found
 
 
@@ -187,8 +194,8 @@ def _settings(options: Options, *names: str) -> dict[str, Any]:
     return {**common, **{name: getattr(options, name) for name in names}}
 
 
-def _end(options: Options, result: dict[str, Any]) -> int:
-    """Print and keep the result; 1 if anything that was acknowledged is not there or wrong."""
+def _report(options: Options, result: dict[str, Any]) -> int:
+    """Print and save the result. Return exit code 1 if an acknowledged write is missing or wrong."""
     if options.output == "json":
         print_json([result])
     else:
@@ -208,60 +215,81 @@ def _draw(path: str, names: list[str], results: list[dict[str, Any]]) -> None:
         raise WrongUsage(f"{path}: {error.strerror}") from None
 
 
-# ---- flags ----
-
-
 def _common_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "-c", "--connections", metavar="N", type=int, default=64, help="each has one request under way (default 64)"
+        "-c",
+        "--connections",
+        metavar="N",
+        type=int,
+        default=64,
+        help="number of connections, each with one request in flight (default: 64)",
     )
-    parser.add_argument("-d", "--duration", metavar="TIME", type=value_of(duration_ms), default=10_000, help="default 10s")
-    parser.add_argument("--rate", metavar="N", type=float, help="requests a second; latency counts from when each was due")
-    parser.add_argument("--size", metavar="BYTES", type=int, default=64, help="of a value (default 64)")
-    parser.add_argument("--save", metavar="FILE", help="keep the result, for `ayder bench compare`")
-    parser.add_argument("--plot", metavar="FILE.svg", help="draw latencies, and records by second")
+    parser.add_argument(
+        "-d", "--duration", metavar="TIME", type=value_of(duration_ms), default=10_000, help="length of the run (default: 10s)"
+    )
+    parser.add_argument(
+        "--rate",
+        metavar="N",
+        type=float,
+        help="send at this fixed rate, in requests per second, and measure latency from each request's scheduled time",
+    )
+    parser.add_argument("--size", metavar="BYTES", type=int, default=64, help="size of each value (default: 64)")
+    parser.add_argument("--save", metavar="FILE", help="save the result as JSON, for `ayder bench compare`")
+    parser.add_argument("--plot", metavar="FILE.svg", help="plot latency percentiles and throughput over time")
 
 
 def _produce_flags(parser: argparse.ArgumentParser) -> None:
     _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records a request (default 1)")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="default 1")
-    parser.add_argument("--ack", choices=("leader", "majority", "all"), help="copies to wait for; else as the node is configured")
+    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records per request (default: 1)")
+    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
+    parser.add_argument(
+        "--request",
+        choices=STYLES,
+        default=MINIMAL,
+        help="minimal (the default) is the best case; app is typical, with library headers, trace ids and a record key",
+    )
+    parser.add_argument(
+        "--ack", choices=("leader", "majority", "all"), help="replicas that must store each write (default: the node's setting)"
+    )
 
 
 def _consume_flags(parser: argparse.ArgumentParser) -> None:
     _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="records a page (default 1000)")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="default 1")
-    parser.add_argument("--records", metavar="N", type=int, default=1_000_000, help="in the topic that is read (default 1000000)")
+    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="records per page (default: 1000)")
+    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
+    parser.add_argument(
+        "--records", metavar="N", type=int, default=1_000_000, help="number of records to write before reading (default: 1000000)"
+    )
 
 
 def _queue_flags(parser: argparse.ArgumentParser) -> None:
     _common_flags(parser)
-    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records a worker receives at once (default 1)")
+    parser.add_argument("--batch", metavar="N", type=int, default=1, help="records per receive request (default: 1)")
     parser.add_argument("--together", action="store_true", help="acknowledge and receive in one request")
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="default 1")
-    parser.add_argument("--records", metavar="N", type=int, default=1_000_000, help="to work through (default 1000000)")
+    parser.add_argument("-p", "--partitions", metavar="N", type=int, default=1, help="number of partitions (default: 1)")
+    parser.add_argument(
+        "--records", metavar="N", type=int, default=1_000_000, help="number of records to put in the queue (default: 1000000)"
+    )
 
 
 def _keys_flags(parser: argparse.ArgumentParser) -> None:
     _common_flags(parser)
-    parser.add_argument("--keys", metavar="N", type=int, default=1000, help="default 1000")
+    parser.add_argument("--keys", metavar="N", type=int, default=1000, help="number of distinct keys (default: 1000)")
     parser.add_argument(
-        "--reads", metavar="PERCENT", type=float, default=0.0, help="share of reads among the requests (default 0)"
+        "--reads", metavar="PERCENT", type=float, default=0.0, help="percentage of requests that are reads (default: 0)"
     )
 
 
 def _compare_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("first", metavar="FIRST.json")
     parser.add_argument("second", metavar="SECOND.json")
-    parser.add_argument("--plot", metavar="FILE.svg", help="draw both")
+    parser.add_argument("--plot", metavar="FILE.svg", help="plot both runs")
 
 
 ACTIONS = {
-    "produce": Action("append records and read them back", _produce, _produce_flags),
-    "consume": Action("read pages of a topic that is filled before", _consume, _consume_flags),
-    "queue": Action("receive and acknowledge the records of a topic that is filled before", _queue, _queue_flags),
-    "kv": Action("write and read keys", _keys, _keys_flags),
-    "compare": Action("put two saved results side by side", _compare, _compare_flags),
+    "produce": Action("measure producing, then verify the stored records", _produce, _produce_flags),
+    "consume": Action("fill a topic, then measure reading it in pages", _consume, _consume_flags),
+    "queue": Action("fill a topic, then measure receiving and acknowledging its records", _queue, _queue_flags),
+    "kv": Action("measure KV writes and reads", _keys, _keys_flags),
+    "compare": Action("compare two saved results", _compare, _compare_flags),
 }

@@ -1,64 +1,73 @@
-"""What a benchmark sends, and how it knows that the answers are true.
-
-Owns: the requests for produce, consume and keys; what counts as wrong. Must not know: connections, time.
-"""
+"""The produce, consume and KV workloads. Each implements ``load.Job`` and checks the responses that it gets."""
 
 from __future__ import annotations
 
 import random
+import struct
 from base64 import b64encode
 from collections.abc import Iterator
 from itertools import count
 from typing import Final
 
-from ayder.cli.bench.numbered_records import Found, NumberedRecords
+from ayder.cli.bench.load import JobRequest
+from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
+from ayder.cli.bench.request_styles import APP, MINIMAL, app_headers, app_key
 from ayder.cli.calls import path_of
 
-__all__ = ["ConsumeJob", "KeysJob", "ProduceJob", "check"]
+__all__ = ["ConsumeJob", "KvJob", "ProduceJob", "check"]
 
-_FRAME_HEAD: Final = 44
-_TIMES: Final = 4
-"""The flag of frames whose records have times of their own."""
+_FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
+"""The fields of a binary page's frame that locate its values: length, count, gap and values_start."""
 
 
 class ProduceJob:
-    """Appends numbered records; remembers which requests were acknowledged."""
+    """Appends numbered records and remembers which requests were acknowledged."""
 
-    def __init__(self, topic: str, partitions: int, records: NumberedRecords, ack: str | None, most: int | None = None) -> None:
-        """``most``: so many requests, else no end."""
+    def __init__(
+        self,
+        topic: str,
+        partitions: int,
+        records: NumberedRecords,
+        ack: str | None,
+        limit: int | None = None,
+        style: str = MINIMAL,
+    ) -> None:
+        """Stop after ``limit`` requests, if given. In the ``app`` style, the record key chooses the partition."""
         self.acknowledged = set[int]()
         self.unknown = 0
         self._records = records
-        self._most = most
-        self._under_way: dict[int, int] = {}
+        self._limit = limit
+        self._style = style
+        self._in_flight: dict[int, int] = {}
         self._numbers = count()
         call = "produce" if records.batch == 1 else "produce-ndjson"
         path = path_of("broker", "topics", topic, call)
-        self._lines = [f"POST {path}?partition={at}{f'&ack={ack}' if ack else ''}".encode() for at in range(partitions)]
+        self._prefix = f"POST {path}?{f'ack={ack}&' if ack else ''}".encode()
+        self._lines = [b"%spartition=%d" % (self._prefix, partition) for partition in range(partitions)]
 
-    def request(self, slot: int) -> tuple[bytes, bytes] | None:
-        """See ``load.Job``."""
+    def request(self, slot: int) -> JobRequest | None:
         number = next(self._numbers)
-        if self._most is not None and number >= self._most:
+        if self._limit is not None and number >= self._limit:
             return None
-        self._under_way[slot] = number
-        return self._lines[slot % len(self._lines)], self._records.body(number)
+        self._in_flight[slot] = number
+        body = self._records.body(number)
+        if self._style == APP:
+            return b"%skey=%s" % (self._prefix, app_key(number)), app_headers(), body
+        return self._lines[slot % len(self._lines)], b"", body
 
-    def answered(self, slot: int, status: int, answer: bytes, body_at: int) -> int:
-        """See ``load.Job``."""
+    def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
         if status < 300:
-            self.acknowledged.add(self._under_way[slot])
+            self.acknowledged.add(self._in_flight[slot])
             return self._records.batch
         self.unknown += status in (500, 504)
         return 0
 
-    def broken(self, slot: int) -> None:
-        """See ``load.Job``."""
+    def on_disconnect(self, slot: int) -> None:
         self.unknown += 1
 
 
 class ConsumeJob:
-    """Reads the partitions of a topic from their start to their end, again and again; each connection has its own place."""
+    """Reads a topic's partitions from start to end, repeatedly. Each connection has its own offset."""
 
     def __init__(self, topic: str, ends: dict[int, int], page: int, records: NumberedRecords) -> None:
         self.wrong = 0
@@ -66,95 +75,87 @@ class ConsumeJob:
         self._ends = [(partition, end) for partition, end in ends.items() if end]
         self._page = page
         self._records = records
-        self._places: dict[int, int] = {}
+        self._offsets: dict[int, int] = {}
 
-    def request(self, slot: int) -> tuple[bytes, bytes] | None:
-        """See ``load.Job``."""
+    def request(self, slot: int) -> JobRequest | None:
         partition, end = self._ends[slot % len(self._ends)]
-        at = self._places.get(slot, slot * 7919 * self._page % end)
-        self._places[slot] = at = 0 if at >= end else at
+        at = self._offsets.get(slot, slot * 7919 * self._page % end)
+        self._offsets[slot] = at = 0 if at >= end else at
         path = path_of("broker", "topics", self._topic, partition, "records")
-        return f"GET {path}?offset={at}&limit={self._page}&max_bytes=16777216".encode(), b""
+        return f"GET {path}?offset={at}&limit={self._page}&max_bytes=16777216".encode(), b"", b""
 
-    def answered(self, slot: int, status: int, answer: bytes, body_at: int) -> int:
-        """See ``load.Job``. A page has to have as many records as were asked for and are there."""
+    def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
+        """Count the records in the page. It must be full unless it reaches the end of the partition."""
         if status >= 300:
             return 0
-        at, end = self._places[slot], self._ends[slot % len(self._ends)][1]
+        at, end = self._offsets[slot], self._ends[slot % len(self._ends)][1]
         found = 0
-        for begin, stop, gap in _value_columns(answer, body_at):
+        for begin, stop, gap in _value_columns(response, body_at):
             found += (stop - begin + gap) // (self._records.size + gap)
         self.wrong += found != min(self._page, end - at)
-        self._places[slot] = at + found
+        self._offsets[slot] = at + found
         return found
 
-    def broken(self, slot: int) -> None:
-        """See ``load.Job``."""
+    def on_disconnect(self, slot: int) -> None: ...
 
 
-class KeysJob:
-    """Reads and writes keys. Each connection has keys of its own, so it knows what every read has to answer."""
+class KvJob:
+    """Reads and writes KV keys. Each connection has its own keys, so the correct result of every read is known."""
 
     def __init__(self, namespace: str, keys: int, size: int, reads: float, connections: int) -> None:
         self.wrong = 0
         self.unknown = 0
         self.values: dict[int, bytes | None] = {}
-        """Key to its value; ``None`` after a write whose outcome is unknown."""
+        """The expected value of each key, or ``None`` after a write whose outcome is unknown."""
         self._path = path_of("kv", namespace).encode()
         self._keys = max(keys, connections)
         self._reads = reads
         self._connections = connections
         self._filler = b"x" * max(0, size - 12)
-        self._under_way: dict[int, tuple[int, bytes | None]] = {}
+        self._in_flight: dict[int, tuple[int, bytes | None]] = {}
         self._numbers = count()
-        self._chance = random.Random(1)  # noqa: S311  (which key comes next)
+        self._random = random.Random(1)  # noqa: S311  (which key comes next)
 
-    def request(self, slot: int) -> tuple[bytes, bytes] | None:
-        """See ``load.Job``."""
-        key = self._chance.randrange(slot, self._keys, self._connections)
-        if self.values.get(key) is not None and self._chance.random() < self._reads:
-            self._under_way[slot] = key, None
-            return b"GET %s/%d" % (self._path, key), b""
+    def request(self, slot: int) -> JobRequest | None:
+        key = self._random.randrange(slot, self._keys, self._connections)
+        if self.values.get(key) is not None and self._random.random() < self._reads:
+            self._in_flight[slot] = key, None
+            return b"GET %s/%d" % (self._path, key), b"", b""
         value = b"%012d" % next(self._numbers) + self._filler
-        self._under_way[slot] = key, value
-        return b"PUT %s/%d" % (self._path, key), value
+        self._in_flight[slot] = key, value
+        return b"PUT %s/%d" % (self._path, key), b"", value
 
-    def answered(self, slot: int, status: int, answer: bytes, body_at: int) -> int:
-        """See ``load.Job``."""
-        key, value = self._under_way[slot]
+    def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
+        key, value = self._in_flight[slot]
         if value is None:
             expected = self.values[key]
             known = status == 200 and expected is not None
-            self.wrong += status == 404 or (known and answer.find(b64encode(expected or b""), body_at) < 0)
+            self.wrong += status == 404 or (known and response.find(b64encode(expected or b""), body_at) < 0)
         elif status < 300:
             self.values[key] = value
         elif status in (500, 504):
-            self.broken(slot)
+            self.on_disconnect(slot)
         return int(status < 300)
 
-    def broken(self, slot: int) -> None:
-        """See ``load.Job``."""
-        key, value = self._under_way[slot]
+    def on_disconnect(self, slot: int) -> None:
+        key, value = self._in_flight[slot]
         if value is not None:
             self.values[key] = None
             self.unknown += 1
 
 
 def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
-    """Where in a binary page, which begins at ``at``, values lie, and the bytes between two of them. Raises ``ValueError``."""
+    """Yield the start, end and separator length of the values in each frame of the binary page that starts at ``at``."""
     while at < len(page):
-        end = at + 4 + int.from_bytes(page[at : at + 4], "little")
-        number = int.from_bytes(page[at + 24 : at + 28], "little")
-        flags = page[at + 28]
-        if flags & ~_TIMES:
-            raise ValueError("records with keys or headers, which nobody sent")
-        columns = 12 if flags else 4  # the node gives records their times when it joins small runs
-        yield at + _FRAME_HEAD + columns * number, end, page[at + 29]
+        length, records, gap, values_start = _FRAME_HEADER.unpack_from(page, at)
+        (values_end,) = struct.unpack_from("<I", page, at + _FRAME_HEADER.size + 4 * (records - 1))
+        end = at + 4 + length
+        yield end - (values_end - values_start), end, gap  # the values are the last column
         at = end
 
 
-def check(page: bytes, records: NumberedRecords, found: Found) -> None:
-    """Enter the records of this page. Raises ``ValueError`` for one that nobody sent."""
+def check(page: bytes, records: NumberedRecords, found: RecordTally) -> None:
+    """Add the page's records to ``found``. Raise ``ValueError`` if one of them was never sent."""
     for begin, end, gap in _value_columns(page, 0):
         for stretch in records.numbers(page[begin:end], gap):
             found.add(*stretch)

@@ -1,7 +1,4 @@
-"""A histogram of durations: a fixed amount of memory for any number of them, exact to 0.2 %.
-
-Owns: the buckets, percentiles. Must not know: clocks, what took so long.
-"""
+"""A latency histogram that uses a fixed amount of memory and is accurate to 0.2 %."""
 
 from __future__ import annotations
 
@@ -12,11 +9,11 @@ __all__ = ["Latencies"]
 
 _PRECISION_BITS: Final = 10
 _BUCKETS: Final = 32 << _PRECISION_BITS
-"""Up to an hour."""
+"""Enough buckets for durations of up to an hour."""
 
 
 class Latencies:
-    """Counts durations in microseconds: each up to 1024 by itself, then 512 buckets for each power of two."""
+    """Counts durations in microseconds: one bucket per microsecond up to 1024, then 512 buckets per power of two."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -25,7 +22,6 @@ class Latencies:
         self._counts = [0] * _BUCKETS
 
     def add(self, seconds: float) -> None:
-        """One more."""
         microseconds = int(seconds * 1e6)
         shift = microseconds.bit_length() - _PRECISION_BITS
         self._counts[microseconds if shift <= 0 else (shift << _PRECISION_BITS) + (microseconds >> shift)] += 1
@@ -35,7 +31,7 @@ class Latencies:
             self.longest_s = seconds
 
     def at(self, share: float) -> float:
-        """The seconds within which this share of them was over."""
+        """Return the latency, in seconds, at the quantile ``share`` (from 0 to 1)."""
         wanted, seen = share * self.count, 0
         for seconds, count in self._each():
             seen += count

@@ -1,15 +1,12 @@
-"""The load generator: many connections in one thread, each with one request under way.
+"""The load generator: many connections in one thread, each with one request in flight.
 
-Owns: when a request is sent, how long it took, the bytes of HTTP. Must not know: what requests mean (``jobs.py``).
+It does not use the client library, because it often shares CPUs with the node and must cost as little as possible (about 15
+µs per request, more than half of it in the kernel). When the leader changes, later requests go to the new leader. No request
+is retried.
 
-It does not use the client library. That takes half a millisecond of processor time for a call; this takes some fifteen
-microseconds, more than half of them the kernel's, so that the node is measured and not its client, which often shares the
-processors. It follows no rule of the library but one: when the leader changes, the requests after that go to the new one. Nothing
-is sent twice.
-
-With a rate, request k is due at k/rate, whether or not the answers before it have come, and its latency counts from then. If the
-node halts for a second, all requests that were due in it are late: they are not left out, as they are where a client waits for an
-answer before it sends the next request ("coordinated omission").
+At a fixed rate, request k is scheduled for k/rate seconds after the start, and its latency is measured from that time whether
+or not earlier responses have arrived. If the node stalls for a second, every request scheduled in that second counts as late,
+which avoids coordinated omission.
 """
 
 from __future__ import annotations
@@ -26,43 +23,46 @@ from urllib.parse import SplitResult, urlsplit
 from ayder.cli.bench.latencies import Latencies
 from ayder.cli.outcomes import UNAVAILABLE, Ended
 
-__all__ = ["Job", "Load"]
+__all__ = ["Job", "JobRequest", "Load"]
+
+JobRequest = tuple[bytes, bytes, bytes]
+"""Method and target, extra header lines, and body."""
 
 _READ_BYTES: Final = 1 << 20
-"""At once, into one buffer for all connections: a new one for each answer would cost more than everything else."""
+"""Size of the receive buffer. All connections share it, because allocating one per response would dominate the cost."""
 _DRAIN_S: Final = 15.0
-"""How long the last answers may take; a node answers a produce within 5 s."""
-_LOST_PAUSE_S: Final = 0.1
-"""Between two looks for a leader."""
+"""Maximum time, in seconds, to wait for the last responses. A node responds to a produce request within 5 s."""
+_LEADER_RETRY_S: Final = 0.1
+"""Minimum time, in seconds, between two attempts to find the leader."""
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class Job(Protocol):
-    """What is sent and what the answers mean."""
+    """A workload: builds requests and interprets responses. ``slot`` identifies the connection."""
 
-    def request(self, slot: int) -> tuple[bytes, bytes] | None:
-        """Method and path, and the body, of a connection's next request; ``None``: it will have no more."""
+    def request(self, slot: int) -> JobRequest | None:
+        """Return the connection's next request, or ``None`` if it has finished."""
 
-    def answered(self, slot: int, status: int, answer: bytes, body_at: int) -> int:
-        """Judge the answer, whose body begins at ``body_at``; returns how many records it is worth."""
+    def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
+        """Check a response, whose body starts at ``body_at``, and return the number of records that it counts for."""
 
-    def broken(self, slot: int) -> None:
-        """There will be no answer: the outcome is unknown."""
+    def on_disconnect(self, slot: int) -> None:
+        """Note that the connection failed, so the outcome of its request is unknown."""
 
 
 class _Head(NamedTuple):
-    """The first lines of an answer, and what they say."""
+    """A parsed response head."""
 
     text: bytes
     status: int
     length: int
-    """Of the whole answer."""
+    """Length of the whole response, in bytes."""
     ends: bool = False
-    """The server closes the connection behind it."""
+    """Whether the server closes the connection after this response."""
 
 
 class _Connection:
-    """One socket. ``due`` is when its request should have been sent; 0 while it is idle."""
+    """One socket. ``due`` is the scheduled time of its current request, or 0 while it is idle."""
 
     __slots__ = ("due", "missing", "parts", "slot", "socket", "unsent", "url")
 
@@ -73,48 +73,48 @@ class _Connection:
         self.due = 0.0
         self.unsent = memoryview(b"")
         self.parts: list[bytes] = []
-        """Of an answer that is not whole, and how many bytes at least are missing."""
+        """The pieces of an incomplete response. At least ``missing`` more bytes are needed."""
         self.missing = 0
 
 
-class _Timetable:
-    """When requests are due: at fixed times, or without a rate as soon as a connection is free."""
+class _Schedule:
+    """Schedules requests at a fixed rate or, if there is no rate, as soon as a connection is free."""
 
     def __init__(self, seconds: float, rate: float | None) -> None:
         self.begin = time.perf_counter()
         self.end = self.begin + seconds
         self.sent = 0
         self._rate = rate
-        self._most = 0 if rate is None else round(seconds * rate)
+        self._total = 0 if rate is None else round(seconds * rate)
 
     def next(self) -> float | None:
-        """The time of the next one; ``None`` after the last."""
+        """Return the scheduled time of the next request, or ``None`` after the last one."""
         if self._rate is None:
             now = time.perf_counter()
             return now if now < self.end else None
-        return self.begin + self.sent / self._rate if self.sent < self._most else None
+        return self.begin + self.sent / self._rate if self.sent < self._total else None
 
 
 class Load:
     """One run of a job."""
 
     def __init__(self, job: Job, find_leader: Callable[[], str], token: str, connections: int, accept: str = "*/*") -> None:
-        """``find_leader`` blocks, and raises ``Ended`` if there is none."""
+        """``find_leader`` blocks until it has the leader's URL, and raises ``Ended`` if there is no leader."""
         self.latencies = Latencies()
         self.statuses = Counter[int]()
-        """Answers by status; 0: connections that broke."""
+        """Number of responses by status. Status 0 counts failed connections."""
         self.per_second: list[int] = []
-        """Records by second since the start."""
+        """Number of records in each second of the run."""
         self.records = 0
         self.seconds = 0.0
-        self.own_s = 0.0
-        """Processor time that the load generator itself took."""
+        self.cpu_s = 0.0
+        """CPU time, in seconds, used by the load generator itself."""
         self._job = job
         self._token = token
         self._accept = accept
         self._find_leader = find_leader
         self._url = urlsplit(find_leader())
-        self._looked = 0.0
+        self._leader_checked_at = 0.0
         self._tls = ssl.create_default_context() if self._url.scheme == "https" else None
         self._selector = selectors.DefaultSelector()
         self._buffer = memoryview(bytearray(_READ_BYTES))
@@ -123,18 +123,18 @@ class Load:
         self._idle = deque(self._connections)
         self._working = connections
         self._head = b""
-        self._times = _Timetable(0.0, None)
-        self._name_host()
+        self._times = _Schedule(0.0, None)
+        self._build_headers()
 
     def run(self, seconds: float, rate: float | None) -> None:
-        """Send for so long, then wait for the answers. With a rate, all requests that were due in this time are sent."""
+        """Send requests for ``seconds``, then wait for the responses. At a fixed rate, every scheduled request is sent."""
         try:
             for connection in self._connections:
                 self._connect(connection)
         except OSError as error:
             raise Ended(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
-        own_s = time.process_time()
-        self._times = times = _Timetable(seconds, rate)
+        cpu_s = time.process_time()
+        self._times = times = _Schedule(seconds, rate)
         last = times.end + _DRAIN_S
         while True:
             self._send_due()
@@ -150,15 +150,13 @@ class Load:
                 if rate is None:
                     self._send_due()
         self.seconds = time.perf_counter() - times.begin
-        self.own_s = time.process_time() - own_s
+        self.cpu_s = time.process_time() - cpu_s
         for connection in self._connections:
             self._close(connection)
         self._selector.close()
 
-    # ---- sending ----
-
     def _send_due(self) -> None:
-        """Send what is due, as far as connections are idle."""
+        """Send the requests that are due, as long as there are idle connections."""
         times = self._times
         while self._idle and (due := times.next()) is not None and due <= time.perf_counter():
             if self._send(self._idle.popleft(), due):
@@ -170,9 +168,9 @@ class Load:
         request = self._job.request(connection.slot)
         if request is None:
             return False
-        line, body = request
+        line, headers, body = request
         connection.due = due
-        data = b"%s HTTP/1.1\r\n%scontent-length: %d\r\n\r\n%s" % (line, self._head, len(body), body)
+        data = b"%s HTTP/1.1\r\n%s%scontent-length: %d\r\n\r\n%s" % (line, self._head, headers, len(body), body)
         try:
             if connection.url != self._url:
                 self._close(connection)
@@ -194,7 +192,7 @@ class Load:
         self._selector.register(opened, selectors.EVENT_READ, connection)
 
     def _write(self, connection: _Connection, data: bytes | memoryview) -> None:
-        """Send it, or keep what the socket does not take now."""
+        """Send ``data``, and keep any part that the socket does not accept yet."""
         assert connection.socket is not None
         sent = 0
         try:
@@ -205,8 +203,6 @@ class Load:
             connection.unsent = memoryview(data)[sent:]
             writing = selectors.EVENT_WRITE if connection.unsent else 0
             self._selector.modify(connection.socket, selectors.EVENT_READ | writing, connection)
-
-    # ---- receiving ----
 
     def _ready(self, connection: _Connection) -> None:
         assert connection.socket is not None
@@ -225,7 +221,7 @@ class Load:
             self._lose(connection)
 
     def _take(self, connection: _Connection, data: bytes) -> bool:
-        """Whether the answer is whole."""
+        """Process received bytes, and return whether they complete the response."""
         if connection.parts:
             connection.parts.append(data)
             connection.missing -= len(data)
@@ -239,7 +235,7 @@ class Load:
         now = time.perf_counter()
         connection.parts = []
         status = head.status
-        records = self._job.answered(connection.slot, status, data, len(head.text))
+        records = self._job.on_response(connection.slot, status, data, len(head.text))
         self.statuses[status] += 1
         if status < 300:
             self.latencies.add(now - connection.due)
@@ -249,35 +245,39 @@ class Load:
                 self.per_second.append(0)
             self.per_second[second] += records
         connection.due = 0.0
-        if head.ends:  # a node that stops; what is sent on this connection now would be lost
+        if head.ends:  # the node is stopping, so another request on this connection would be lost
             self._close(connection)
         self._idle.append(connection)
         if status in (307, 308, 503):
-            self._move()
+            self._follow_leader()
         return True
 
     def _head_of(self, data: bytes) -> _Head | None:
-        """``None`` if it is not whole. Most answers have the head of the one before, which is not read again."""
+        """Parse the response head, or return ``None`` if it is incomplete.
+
+        A head identical to the previous one is not parsed again.
+        """
         if not data.startswith(self._known.text):
             end = data.find(b"\r\n\r\n")
             if end < 0:
                 return None
             fields = dict(line.lower().split(b":", 1) for line in data[:end].split(b"\r\n")[1:])
             if b"content-length" not in fields:
-                raise Ended(UNAVAILABLE, "an answer does not say how long it is: measure the node itself, not a proxy before it")
+                raise Ended(
+                    UNAVAILABLE,
+                    "a response has no Content-Length header; run the benchmark against the node itself, not through a proxy",
+                )
             ends = fields.get(b"connection", b"").strip() == b"close"
             self._known = _Head(data[: end + 4], int(data[9:12]), end + 4 + int(fields[b"content-length"]), ends)
         return self._known
 
-    # ---- failures ----
-
     def _lose(self, connection: _Connection) -> None:
-        """The connection broke: open another for the next request, at the node that leads then."""
+        """Handle a failed connection. The next request reconnects to the current leader."""
         self._close(connection)
         self.statuses[0] += 1
-        self._job.broken(connection.slot)
+        self._job.on_disconnect(connection.slot)
         self._idle.append(connection)
-        self._move()
+        self._follow_leader()
 
     def _close(self, connection: _Connection) -> None:
         if connection.socket is not None:
@@ -286,20 +286,20 @@ class Load:
         connection.socket, connection.url, connection.due, connection.unsent = None, None, 0.0, memoryview(b"")
         connection.parts = []
 
-    def _move(self) -> None:
-        """Find out who leads; connections to others are closed before their next request."""
-        if time.perf_counter() < self._looked + _LOST_PAUSE_S:
-            time.sleep(_LOST_PAUSE_S)
-        self._looked = time.perf_counter()
+    def _follow_leader(self) -> None:
+        """Look up the leader. Connections to other nodes are closed before their next request."""
+        if time.perf_counter() < self._leader_checked_at + _LEADER_RETRY_S:
+            time.sleep(_LEADER_RETRY_S)
+        self._leader_checked_at = time.perf_counter()
         try:
             url = urlsplit(self._find_leader())
         except Ended:
             return
         if url != self._url:
             self._url = url
-            self._name_host()
+            self._build_headers()
 
-    def _name_host(self) -> None:
+    def _build_headers(self) -> None:
         token = f"authorization: Bearer {self._token}\r\n" if self._token else ""
         self._head = f"host: {self._url.netloc}\r\naccept: {self._accept}\r\n{token}".encode()
 
@@ -308,4 +308,4 @@ class Load:
             if connection.due:
                 self._close(connection)
                 self.statuses[0] += 1
-                self._job.broken(connection.slot)
+                self._job.on_disconnect(connection.slot)

@@ -1,7 +1,4 @@
-"""Draws one or two runs as SVG: latency by percentile, records by second.
-
-Owns: the picture. Must not know: how runs are measured.
-"""
+"""Plots one or two runs as SVG: latency by percentile, and throughput over time."""
 
 from __future__ import annotations
 
@@ -16,12 +13,12 @@ _WIDTH, _HEIGHT, _LEFT, _TOP, _BOTTOM = 460, 300, 70, 50, 50
 _COLOURS: Final = ("#1b6ac9", "#d9480f")
 _SHARES: Final = {0.0: "0", 0.5: "50 %", 0.9: "90 %", 0.99: "99 %", 0.999: "99.9 %", 0.9999: "99.99 %"}
 _LAST_SHARE: Final = 0.99999
-"""The maximum is drawn here: 100 % would be infinitely far to the right."""
+"""The position of the maximum on the percentile axis, where 100 % would be infinitely far to the right."""
 Point = tuple[float, float]
 
 
 def svg(names: Sequence[str], results: Sequence[dict[str, Any]]) -> str:
-    """The picture of these runs."""
+    """Return an SVG image of the runs."""
     curves = [[(share, ms) for share, ms in result["curve"]] for result in results]
     rates = [[(second + 0.5, float(count)) for second, count in enumerate(_whole_seconds(result))] for result in results]
     legend = "".join(
@@ -40,7 +37,7 @@ def _title(name: str, result: dict[str, Any]) -> str:
 
 
 def _whole_seconds(result: dict[str, Any]) -> list[int]:
-    """Without the last second, in which only the last answers came."""
+    """Plot throughput, omitting the final second, in which only the last responses arrived."""
     counts: list[int] = result["records_by_second"]
     return counts[: max(1, int(result["seconds"]))]
 

@@ -1,7 +1,4 @@
-"""Workers of a queue: what they ask for, and whether each record is acknowledged once.
-
-Owns: the requests of ``ayder bench queue``, and the account of the records. Must not know: connections, time.
-"""
+"""The queue workload, which also checks that each record is acknowledged exactly once."""
 
 from __future__ import annotations
 
@@ -9,6 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from ayder.cli.bench.load import JobRequest
 from ayder.cli.calls import path_of
 
 __all__ = ["QueueJob"]
@@ -18,41 +16,43 @@ class QueueJob:
     """Each connection is a worker: it receives records, then acknowledges them."""
 
     def __init__(self, topic: str, group: str, ends: Mapping[int, int], batch: int, together: bool) -> None:
-        """``ends``: records by partition. ``together``: the request that acknowledges also gets the next ones."""
+        """``ends`` gives each partition's record count. With ``together``, one request both acknowledges and receives."""
         self.acknowledged = 0
         self.again = 0
-        """Records that were given out, or acknowledged, after they had been acknowledged."""
+        """Number of records that were delivered or acknowledged again after their acknowledgement."""
         self.refused = 0
         self.unknown = 0
-        """Records whose acknowledgement has an unknown outcome."""
+        """Number of records whose acknowledgement has an unknown outcome."""
         self._done = {partition: bytearray(end) for partition, end in ends.items()}
         path = path_of("broker", "queue", topic, group)
         self._receive = f"POST {path}/receive?limit={batch}".encode()
         self._ack = f"POST {path}/ack".encode()
         self._together = together
         self._held: dict[int, dict[str, tuple[int, int]]] = {}
-        """By connection: receipts, and the partition and offset of each."""
+        """For each connection, the receipts that it holds, with the partition and offset of each."""
         self._acking = dict[int, bool]()
         self._finished = set[int]()
 
-    def request(self, slot: int) -> tuple[bytes, bytes] | None:
-        """See ``load.Job``. A worker that found nothing ends."""
+    def request(self, slot: int) -> JobRequest | None:
+        """Return the worker's next request. A worker stops once a receive finds no records."""
         held = self._held.get(slot)
         self._acking[slot] = bool(held)
         if held:
             receipts = json.dumps(list(held)).encode()
-            return (self._receive, b'{"ack":%s}' % receipts) if self._together else (self._ack, b'{"receipts":%s}' % receipts)
-        return None if slot in self._finished else (self._receive, b"")
+            if self._together:
+                return self._receive, b"", b'{"ack":%s}' % receipts
+            return self._ack, b"", b'{"receipts":%s}' % receipts
+        return None if slot in self._finished else (self._receive, b"", b"")
 
-    def answered(self, slot: int, status: int, answer: bytes, body_at: int) -> int:
-        """See ``load.Job``. What was acknowledged counts."""
+    def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
+        """Process a response, and return the number of records that it acknowledged."""
         acking = self._acking[slot]
         if status in (500, 504):
-            self.broken(slot)
+            self.on_disconnect(slot)
         elif status == 409 and acking:  # every lease was lost
             self.refused += len(self._held.pop(slot))
         elif status < 300:
-            found: dict[str, Any] = json.loads(answer[body_at:])
+            found: dict[str, Any] = json.loads(response[body_at:])
             counted = self._settle(self._held.pop(slot), found["refused"]) if acking else 0
             if "messages" in found:
                 self._take(slot, found["messages"])
@@ -75,7 +75,6 @@ class QueueJob:
         if not held:
             self._finished.add(slot)
 
-    def broken(self, slot: int) -> None:
-        """See ``load.Job``."""
+    def on_disconnect(self, slot: int) -> None:
         if self._acking[slot]:
             self.unknown += len(self._held.pop(slot))

@@ -1,7 +1,4 @@
-"""The result of a run: as a file in JSON, as lines for people, and beside that of another run.
-
-Owns: the fields, which are the same for every kind of run. Must not know: how they were measured.
-"""
+"""Builds, prints, saves and compares benchmark results. Every workload has the same fields."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ VERSION: Final = 1
 
 
 def result_of(kind: str, settings: dict[str, Any], load: Load, size: int, checked: dict[str, int]) -> dict[str, Any]:
-    """``size``: bytes of a record's value. ``checked``: what was found when the answers were compared with what is stored."""
+    """Return the result of a run. ``size`` is the value size in bytes, and ``checked`` holds the verification counts."""
     return {
         "ayder_bench": VERSION,
         "kind": kind,
@@ -32,7 +29,7 @@ def result_of(kind: str, settings: dict[str, Any], load: Load, size: int, checke
         "failed": {
             str(status or "broken"): number for status, number in sorted(load.statuses.items()) if not 200 <= status < 300
         },
-        "own_processors": round(load.own_s / load.seconds, 3),
+        "own_processors": round(load.cpu_s / load.seconds, 3),
         "records": load.records,
         "records_per_s": round(load.records / load.seconds),
         "bytes_per_s": round(load.records * size / load.seconds),
@@ -55,14 +52,14 @@ def _ms(seconds: float) -> float:
 
 
 def lines_of(result: dict[str, Any]) -> list[str]:
-    """Rate, latency, what failed, and whether everything was there."""
+    """Format throughput, latency, failures and the verification counts as lines of text."""
     unit = "requests" if result["kind"] == "kv" else "records"
     latency = " · ".join(f"{name} {value:g} ms" for name, value in result["latency_ms"].items() if name != "mean")
     rate = f"{amount(result['records_per_s'])} {unit}/s · {bytes_text(result['bytes_per_s'])}/s"
     lines = [
         f"{result['kind']}: {rate} · {amount(result['records'])} {unit} in {result['seconds']:.1f} s",
         f"latency: {latency}",
-        f"this program took {100 * result['own_processors']:.0f} % of a processor",
+        f"the load generator used {100 * result['own_processors']:.0f} % of a CPU",
     ]
     if result["failed"]:
         lines.append(f"failed: {', '.join(f'{amount(number)} × {status}' for status, number in result['failed'].items())}")
@@ -70,7 +67,7 @@ def lines_of(result: dict[str, Any]) -> list[str]:
 
 
 def save(result: dict[str, Any], path: str) -> None:
-    """Write it as JSON, in one line a field."""
+    """Write the result as JSON, one field per line."""
     text = ",\n".join(f" {json.dumps(name)}: {json.dumps(value)}" for name, value in result.items())
     try:
         with open(path, "w", encoding="utf-8") as file:
@@ -80,15 +77,15 @@ def save(result: dict[str, Any], path: str) -> None:
 
 
 def read_result(path: str) -> dict[str, Any]:
-    """A file that ``save`` wrote."""
+    """Read a file written by ``save``."""
     result = read_json(path)
     if not isinstance(result, dict) or result.get("ayder_bench") != VERSION:
-        raise WrongUsage(f"{path} is not a result that `ayder bench --save` wrote")
+        raise WrongUsage(f"{path} is not a result saved by `ayder bench --save`")
     return result
 
 
 def comparison(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Each figure of both runs, and the second as a multiple of the first; then the settings that differ."""
+    """Format each figure of both runs with their ratio, followed by the settings that differ."""
     pairs = [("records/s", before["records_per_s"], after["records_per_s"])]
     pairs += [(f"{name} ms", value, after["latency_ms"][name]) for name, value in before["latency_ms"].items()]
     rows = [(name, f"{first:,g}", f"{second:,g}", f"{second / first:.2f} ×" if first else None) for name, first, second in pairs]
