@@ -1,7 +1,7 @@
 # They need nothing but Python >= 3.11 and make:
 #   make serve    a node on 127.0.0.1:1109 with its data in ./data
 #   make test     everything a change can break: linters, types, contracts, tests; minutes
-#   make soak     long searches for faults by chance, MINUTES=60 of them (docs/testing.md says when)
+#   make soak     long searches for faults by chance, MINUTES=60 of them (docs/internals/testing.md says when)
 #   make dist     the packages of a release in ./dist: a wheel with the manual inside, and the sources
 #                 COMPILED=1 adds a faster wheel for this platform and version of Python; that needs a C compiler
 # PYTHON=/path/to/python chooses the interpreter; VENV=dir the place of the virtual environment.
@@ -101,7 +101,7 @@ K8S_ALERTS := deploy/kubernetes/monitoring/alerts.yaml
 docs: $(VENV)/.dev
 	@{ sed '/^spec:/q' $(K8S_ALERTS); sed -n '/^groups:/,$$s/^/  /p' deploy/alerts.yml; } >$(K8S_ALERTS).new
 	@mv $(K8S_ALERTS).new $(K8S_ALERTS)
-	$(BIN)/python -m ayder.config.report docs/configuration.md
+	$(BIN)/python -m ayder.config.report docs/reference/configuration.md
 	$(BIN)/python -m ayder.http.routes docs/openapi.json
 
 # Needs uv. The files name packages, versions and hashes, and no index. Pinned versions stay as they are where they can:

@@ -1,4 +1,4 @@
-# Alerts for Prometheus: name this file in `rule_files`. What each condition means is in docs/operations/watch.md.
+# Alerts for Prometheus: name this file in `rule_files`. What each condition means is in docs/operations/monitoring.md.
 # To watch several clusters, give the targets of each its own `cluster` label. In Kubernetes, the namespace tells them apart.
 groups:
   - name: ayder

@@ -51,7 +51,7 @@ def _list() -> str:
     for name, path in manual.files().items():
         if path.suffix != ".md":
             others.append(name)
-        elif not name.startswith("adr/"):
+        elif not name.startswith("internals/adr/"):
             with path.open(encoding="utf-8") as file:
-                pages.append(f"{name:<26}{file.readline().lstrip('# ')}")
+                pages.append(f"{name:<36}{file.readline().lstrip('# ')}")
     return "".join([*pages, "\n", *(f"{name}\n" for name in others)])

@@ -16,6 +16,53 @@ __all__ = ["directory", "files", "found"]
 _PACKAGE: Final = Path(__file__).parents[1]
 _FOLDERS: Final = ("docs", "deploy", "examples")
 _MOST_PAGES: Final = 3
+_OLD_NAMES: Final = {
+    "getting-started": "getting-started/quickstart",
+    "http/topics": "guides/topics",
+    "http/produce": "guides/producing",
+    "http/consume": "guides/consuming",
+    "http/groups": "guides/consumer-groups",
+    "http/queues": "guides/work-queues",
+    "http/transactions": "guides/transactions",
+    "http/keys": "guides/kv-store",
+    "http/schemas": "guides/schemas",
+    "http/erase": "guides/data-erasure",
+    "http/rocket-topics": "guides/rocket-topics",
+    "streams": "guides/stream-processing",
+    "recipes": "guides/recipes",
+    "spark": "guides/spark",
+    "migrating": "guides/migrating",
+    "operations/run": "operations/deployment",
+    "operations/proxy": "operations/reverse-proxy",
+    "operations/watch": "operations/monitoring",
+    "operations/renew": "operations/credential-rotation",
+    "operations/grow": "operations/standalone-to-cluster",
+    "operations/members": "operations/membership",
+    "operations/restart": "operations/rolling-restart",
+    "operations/diagnose": "operations/troubleshooting",
+    "http-api": "reference/http",
+    "http/cluster": "reference/http/cluster",
+    "http/operations": "reference/http/admin",
+    "http/queries": "reference/http/queries",
+    "http/continuous-queries": "reference/http/continuous-queries",
+    "http/errors": "reference/errors",
+    "http/metrics": "reference/metrics",
+    "command-line": "reference/cli",
+    "client": "reference/python-client",
+    "console": "reference/console",
+    "configuration": "reference/configuration",
+    "guarantees": "reference/guarantees",
+    "benchmarks": "reference/benchmarks",
+    "glossary": "reference/glossary",
+    "architecture": "internals/architecture",
+    "raft": "internals/raft",
+    "time": "internals/clocks",
+    "storage-format": "internals/storage-format",
+    "peer-protocol": "internals/peer-protocol",
+    "plug-ins": "internals/plug-ins",
+    "testing": "internals/testing",
+}
+"""Page names of releases 0.1.0 and 0.2.0, and the current name of each page."""
 
 
 def directory() -> Path:
@@ -36,7 +83,7 @@ def files() -> dict[str, Path]:
 
 def _name(path: Path) -> str:
     if path.name == "README.md":
-        return str(path.parent)
+        return str(path.parent).removeprefix("docs/")
     return str(path.relative_to("docs").with_suffix("")) if path.parts[0] == "docs" and path.suffix == ".md" else str(path)
 
 
@@ -45,7 +92,7 @@ def _pages_about(word: str, known: Mapping[str, Path]) -> list[str]:
     counts = {
         name: path.read_text(encoding="utf-8").lower().count(word.lower())
         for name, path in known.items()
-        if path.suffix == ".md" and not name.startswith("adr/")
+        if path.suffix == ".md" and not name.startswith("internals/adr/")
     }
     return sorted(filter(counts.get, counts), key=lambda name: -counts[name])[:_MOST_PAGES]
 
@@ -56,7 +103,8 @@ def found(name: str) -> Path:
     wanted = name.removeprefix("docs/").removesuffix(".md")
     if wanted in known:
         return known[wanted]
-    near = [one for one in known if one.endswith(f"/{wanted}")]
+    near = [new for old, new in _OLD_NAMES.items() if old == wanted or old.endswith(f"/{wanted}")]
+    near = near or [one for one in known if one.endswith(f"/{wanted}")]
     if len(near) == 1:
         return known[near[0]]
     if not near:

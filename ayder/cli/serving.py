@@ -143,7 +143,7 @@ def _add_setting_flags(command: argparse.ArgumentParser) -> None:
         metavar="SECTION.KEY=VALUE",
         action="append",
         default=[],
-        help="any setting of docs/configuration.md; may be repeated",
+        help="any setting of docs/reference/configuration.md; may be repeated",
     )
 
 

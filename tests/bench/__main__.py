@@ -1,6 +1,6 @@
 """All benchmarks in one sitting: ``python -m tests.bench [--only NAME,NAME]``, some twenty minutes on an idle machine.
 
-Prints the commit, then what each script prints; ``docs/benchmarks.md`` is written from one such sitting.
+Prints the commit, then what each script prints; ``docs/reference/benchmarks.md`` is written from one such sitting.
 """
 
 from __future__ import annotations

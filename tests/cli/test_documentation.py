@@ -1,4 +1,4 @@
-"""docs/command-line.md: its blocks run one after the other on a fresh node, and print what the page shows."""
+"""docs/reference/cli.md: its blocks run one after the other on a fresh node, and print what the page shows."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ def test_the_blocks_of_the_page_run(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')
     program.chmod(0o755)
-    blocks = list(examples(text_of("command-line.md")))
+    blocks = list(examples(text_of("reference/cli.md")))
     assert len(blocks) > 10
     with running_node() as node:
         environment = {"PATH": f"{program.parent}:{os.environ['PATH']}", "AYDER_URL": node.url, "HOME": str(tmp_path)}
         for block in blocks:
             done = subprocess.run(["sh", "-eu", "-c", block.code], cwd=tmp_path, env=environment, capture_output=True, text=True)
-            where = f"command-line.md line {block.line}"
+            where = f"reference/cli.md line {block.line}"
             assert done.returncode == 0, f"{where}: {done.stderr}"
             assert text_fits(block.shown, done.stdout), f"{where} printed\n{done.stdout}{done.stderr}"

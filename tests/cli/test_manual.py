@@ -19,19 +19,21 @@ UNIT = (ROOT / "deploy" / "ayder.service").read_text()
 def test_the_list_has_every_page(cli: Cli) -> None:
     said = cli("docs")
     named = {line.partition(" ")[0] for line in said.lines}
-    pages = {str(path.relative_to(ROOT / "docs").with_suffix("")) for path in (ROOT / "docs").rglob("*.md")}
-    assert {page for page in pages if not page.startswith("adr/")} <= named
+    pages = {
+        str(path.relative_to(ROOT / "docs").with_suffix("")).removesuffix("/README") for path in (ROOT / "docs").rglob("*.md")
+    }
+    assert {page for page in pages if not page.startswith("internals/adr/")} <= named
     assert {"deploy", "examples", "deploy/Dockerfile", "examples/01-produce.sh"} <= named
-    assert not any(name.endswith(".pyc") or name.startswith("adr/") for name in named)
+    assert not any(name.endswith(".pyc") or name.startswith("internals/adr/") for name in named)
 
 
 @pytest.mark.parametrize(
     ("name", "file"),
     [
-        ("http/keys", "docs/http/keys.md"),
-        ("keys", "docs/http/keys.md"),
-        ("docs/http/keys.md", "docs/http/keys.md"),
-        ("adr/0001-one-log", "docs/adr/0001-one-log.md"),
+        ("http/keys", "docs/guides/kv-store.md"),
+        ("keys", "docs/guides/kv-store.md"),
+        ("docs/guides/kv-store.md", "docs/guides/kv-store.md"),
+        ("adr/0001-one-log", "docs/internals/adr/0001-one-log.md"),
         ("examples", "examples/README.md"),
         ("deploy/nginx.conf", "deploy/nginx.conf"),
     ],
@@ -43,11 +45,11 @@ def test_a_page_is_printed_as_it_is(name: str, file: str, cli: Cli) -> None:
 @pytest.mark.parametrize(
     ("name", "says"),
     [
-        ("kesy", "there is http/keys"),
+        ("kv-stoer", "there is guides/kv-store"),
         ("ayder", "there is deploy/grafana/"),
         ("../README", "`ayder docs` lists all"),
         ("zookeeper", "`ayder docs` lists all"),
-        ("Certificate", "operations/renew"),
+        ("Certificate", "operations/credential-rotation"),
     ],
 )
 def test_a_page_that_is_not_there(name: str, says: str, cli: Cli) -> None:

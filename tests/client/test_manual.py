@@ -1,4 +1,4 @@
-"""docs/client.md: its blocks run one after the other on a fresh node, and print what the page shows."""
+"""docs/reference/python-client.md: its blocks run one after the other on a fresh node, and print what the page shows."""
 
 import contextlib
 import io
@@ -13,9 +13,9 @@ def test_the_blocks_of_the_manual_run() -> None:
     with contextlib.ExitStack() as ended:
         node = ended.enter_context(running_node())
         ended.callback(lambda: names["ayder"].close())
-        for example in examples(text_of("client.md")):
+        for example in examples(text_of("reference/python-client.md")):
             code = example.code.replace("http://127.0.0.1:1109", node.url)
             printed = io.StringIO()
             with contextlib.redirect_stdout(printed):
-                exec(compile(code, f"client.md line {example.line}", "exec"), names)
+                exec(compile(code, f"reference/python-client.md line {example.line}", "exec"), names)
             assert printed.getvalue() == example.shown, f"line {example.line}"

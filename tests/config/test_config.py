@@ -228,7 +228,7 @@ def test_what_counts_as_loopback(host: str, expected: bool) -> None:
 
 
 def test_the_page_shows_the_settings_as_they_are() -> None:
-    page = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
     assert report.rewrite_tables(page) == page, "stale: run `make docs`"
     for section, attribute in settings():
         assert f"| `{attribute.name}` |" in page, section

@@ -28,7 +28,7 @@ def split(body: bytes, most: int = 100) -> list[bytes]:
 
 
 def slowly(body: bytes) -> list[bytes]:
-    """The rule of docs/http/produce.md, a line at a time."""
+    """The rule of docs/guides/producing.md, a line at a time."""
     found = []
     for raw in body.split(b"\n"):
         line = raw.removesuffix(b"\r")

@@ -117,7 +117,7 @@ async def test_pages_come_in_every_format_with_the_epoch_beside_them() -> None:
 
 
 def binary_values(body: bytes) -> list[bytes]:
-    """Values of binary frames without headers and own timestamps, as docs/http-api.md says to read them."""
+    """Values of binary frames without headers and own timestamps, as docs/reference/http/README.md says to read them."""
     values, at = [], 0
     while at < len(body):
         length, _, _, _, count, flags, gap, _, start, _, _ = struct.unpack_from("<IIQqIBBHIII", body, at)

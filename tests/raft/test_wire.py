@@ -436,7 +436,7 @@ def test_every_message_has_golden_bytes() -> None:
 
 
 def test_the_documentation_lists_every_type_and_its_example_is_true() -> None:
-    page = (Path(__file__).parents[2] / "docs" / "peer-protocol.md").read_text(encoding="utf-8")
+    page = (Path(__file__).parents[2] / "docs" / "internals" / "peer-protocol.md").read_text(encoding="utf-8")
     listed = {int(number): name for number, name in re.findall(r"^\| (\d+) \| ([A-Z]\w+) \|", page, re.MULTILINE)}
     spoken = {data[8]: "".join(word.capitalize() for word in name.split("-")) for name, data in GOLDEN_FRAMES.items()}
     spoken |= {18: "AppendEntries", 22: "InstallSnapshot", 30: "PeerReport"}

@@ -34,7 +34,7 @@ def test_prometheus_scrapes_the_nodes_of_compose() -> None:
 
 def test_alerts_ask_for_metrics_and_labels_of_the_manual() -> None:
     """A node alone does not serve those of its peers; another test compares the manual with what nodes serve."""
-    listed = re.findall(r"`(ayder_\w+)(?:\{([\w,]+)\})?`", (ROOT / "docs" / "http" / "metrics.md").read_text())
+    listed = re.findall(r"`(ayder_\w+)(?:\{([\w,]+)\})?`", (ROOT / "docs" / "reference" / "metrics.md").read_text())
     known = {name: {"instance", *labels.split(",")} for name, labels in listed}
     (group,) = read_yaml(DEPLOY / "alerts.yml")["groups"]
     assert len(group["rules"]) > 10

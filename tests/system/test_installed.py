@@ -60,7 +60,11 @@ def test_the_sources_make_the_same_wheel(packages: Path, tmp_path: Path) -> None
     run(sys.executable, "-m", "hatchling", "build", "-t", "wheel", "-d", tmp_path, cwd=folder)
     names = names_in(wheel)
     assert names == names_in(tmp_path / wheel.name)
-    assert {"ayder/http/console/index.html", "ayder/manual/docs/http/keys.md", "ayder/manual/examples/01-produce.sh"} <= names
+    assert {
+        "ayder/http/console/index.html",
+        "ayder/manual/docs/guides/kv-store.md",
+        "ayder/manual/examples/01-produce.sh",
+    } <= names
 
 
 @pytest.fixture(scope="module")
@@ -94,5 +98,5 @@ def test_node_command_line_client_and_manual_work_elsewhere(installed: Path, nod
     )
     assert run(ayder, "consume", "greetings", cwd=tmp_path, AYDER_URL=node) == "from the command line\nfrom the client\n"
     assert "<title>" in run(ayder, "api", "GET", "/console/", cwd=tmp_path, AYDER_URL=node)
-    assert run(ayder, "docs", "keys", cwd=tmp_path) == (ROOT / "docs" / "http" / "keys.md").read_text()
+    assert run(ayder, "docs", "keys", cwd=tmp_path) == (ROOT / "docs" / "guides" / "kv-store.md").read_text()
     assert f"ExecStart={ayder} serve" in run(ayder, "systemd-unit", cwd=tmp_path)

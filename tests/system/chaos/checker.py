@@ -6,7 +6,7 @@ about. Every rule is a function from the indexed history to anomalies; all of th
 Codes: L1 lost, L2 moved, L3 two reads differ, L4 more than one effect, L5 refused but there, L6 phantom, L7 gap or reuse of
 offsets, L8 real-time order, L9 stale read, L10 batch torn, L11 commits, L13 epochs of rocket topics (``epoch_rules.py``), L14 an
 answer claims too much, T2 trimmed records back.
-The promises behind them, P-1 … P-4, I-2, I-3 and others, are in ``docs/guarantees.md``.
+The promises behind them, P-1 … P-4, I-2, I-3 and others, are in ``docs/reference/guarantees.md``.
 """
 
 from __future__ import annotations

@@ -11,9 +11,11 @@ import attrs
 ROOT = pathlib.Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PACKAGE = ROOT / "ayder"
-FIRST = "http-api.md"
+FIRST = "reference/http/README.md"
 """The first page of the HTTP API: the rules, and links to the page of each call."""
-SUBJECTS = tuple(str(path.relative_to(DOCS)) for path in sorted((DOCS / "http").glob("*.md")))
+_GUIDES = "topics producing consuming consumer-groups work-queues transactions kv-store schemas data-erasure rocket-topics"
+_REFERENCE = "http/admin http/cluster http/continuous-queries http/queries errors metrics"
+SUBJECTS = (*(f"guides/{name}.md" for name in _GUIDES.split()), *(f"reference/{name}.md" for name in _REFERENCE.split()))
 """The pages with the calls."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

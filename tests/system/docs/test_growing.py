@@ -1,4 +1,4 @@
-"""docs/operations/grow.md: its blocks run in order, on a node that runs alone and keeps its settings."""
+"""docs/operations/standalone-to-cluster.md: its blocks run in order, on a node that runs alone and keeps its settings."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.system.docs.pages import ROOT, Example, examples, text_of
 from tests.system.docs.test_http_api_examples import documents, fits
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(shutil.which("curl") is None, reason="the examples are curl calls")]
-PAGE = "operations/grow.md"
+PAGE = "operations/standalone-to-cluster.md"
 
 
 class Place:

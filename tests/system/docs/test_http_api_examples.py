@@ -18,7 +18,7 @@ import pytest
 from tests.support.forked import Forked
 from tests.system.docs.pages import FIRST, SUBJECTS, Example, examples, text_of
 
-GUIDE = "getting-started.md"
+GUIDE = "getting-started/quickstart.md"
 PAGES = {name: list(examples(text_of(name))) for name in (FIRST, GUIDE, *SUBJECTS)}
 PRELUDES = {name: PAGES[name].pop(0) for name in (FIRST, GUIDE)}
 """What every other block of the page begins with; the pages below the first one use its prelude."""

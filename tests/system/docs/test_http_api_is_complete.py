@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -22,7 +23,7 @@ from tests.system.docs.pages import FIRST, SUBJECTS, anchors, examples, text_of
 
 FIRST_PAGE = text_of(FIRST)
 PAGES = {name: text_of(name) for name in SUBJECTS}
-PAYLOADS = text_of("streams.md").partition("\n## Payloads\n")[2].partition("\n## ")[0]
+PAYLOADS = text_of("guides/stream-processing.md").partition("\n## Payloads\n")[2].partition("\n## ")[0]
 """The fields of ``decode``, which queries, joins and continuous queries refer to."""
 MANUAL = "\n".join((FIRST_PAGE, *PAGES.values()))
 
@@ -39,7 +40,8 @@ def test_every_route_is_described_once_and_nothing_else() -> None:
 
 
 def test_the_first_page_leads_to_every_call() -> None:
-    assert dict(re.findall(r"\[`([A-Z]+ /\S*)`\]\((http/[\w-]+\.md)#", FIRST_PAGE)) == PLACES
+    links = re.findall(r"\[`([A-Z]+ /\S*)`\]\(([\w./-]+\.md)#", FIRST_PAGE)
+    assert {call: os.path.normpath(f"reference/http/{target}") for call, target in links} == PLACES
 
 
 OLD_ANCHORS = """
@@ -66,7 +68,7 @@ def test_old_anchors_resolve_on_the_first_page() -> None:
 
 
 def test_the_tables_of_errors_are_the_one_in_the_code() -> None:
-    page = PAGES["http/errors.md"]
+    page = PAGES["reference/errors.md"]
     found = []
     for outcome in Outcome:
         (part,) = re.findall(rf"^`outcome` is `{outcome.value}`.*?(?=^#|\Z)", page, re.MULTILINE | re.DOTALL)
@@ -152,12 +154,12 @@ async def test_every_metric_is_described_and_every_described_one_exists() -> Non
         text = (await client.call("GET", "/metrics", ok=200)).body.decode()
     exported = {name for name in re.findall(r"^# TYPE (\w+) ", text, re.MULTILINE) if not name.startswith("process_")}
     known = exported | GAUGES.keys() | {f"{name}_total" for name in COUNTERS}
-    described = set(re.findall(r"\b((?:ayder|ramforge)_[a-z_]*[a-z])(?=[`{])", PAGES["http/metrics.md"]))
+    described = set(re.findall(r"\b((?:ayder|ramforge)_[a-z_]*[a-z])(?=[`{])", PAGES["reference/metrics.md"]))
     assert described == known
 
 
 async def test_the_decoder_reads_every_kind_of_page(tmp_path: Path) -> None:
-    (block,) = [example for example in examples(PAGES["http/consume.md"]) if example.language == "python"]
+    (block,) = [example for example in examples(PAGES["guides/consuming.md"]) if example.language == "python"]
     async with running() as client:
         await client.produce("t", b"zero", b"one", b"two two", b"three")  # stored with the line feeds between
         await client.post("/broker/topics/t/produce?partition=0&key=k%00", b"four\nlines")

@@ -100,11 +100,11 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "full-disk": full,
     "kubernetes": in_kubernetes,
     "lost-disk": three,
-    "members": three,
-    "proxy": behind_nginx,
+    "membership": three,
+    "reverse-proxy": behind_nginx,
     "restore": three,
-    "run": nothing,
-    "watch": with_prometheus,
+    "deployment": nothing,
+    "monitoring": with_prometheus,
 }
 """The pages that are tried here."""
 

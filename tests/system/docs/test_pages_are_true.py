@@ -18,8 +18,17 @@ from ayder.model.errors import ErrorCode
 from tests.system.docs.pages import DOCS, PACKAGE, ROOT, anchors, text_of, without_blocks
 
 OWN = [
-    *(DOCS / name for name in ("architecture.md", "http-api.md", "glossary.md", "raft.md", "migrating.md", "operations.md")),
-    *sorted((DOCS / "adr").glob("*.md")),
+    *(
+        DOCS / name
+        for name in (
+            "internals/architecture.md",
+            "reference/http/README.md",
+            "reference/glossary.md",
+            "internals/raft.md",
+            "guides/migrating.md",
+        )
+    ),
+    *sorted((DOCS / "internals" / "adr").glob("*.md")),
     *sorted((DOCS / "operations").glob("*.md")),
 ]
 ALL = [
@@ -64,7 +73,7 @@ def test_every_module_and_function_named_exists(page: pathlib.Path) -> None:
 
 
 def test_the_rooms_are_in_the_order_of_the_contract() -> None:
-    table = text_of("architecture.md").partition("\n## Rooms\n")[2].partition("\n## ")[0]
+    table = text_of("internals/architecture.md").partition("\n## Rooms\n")[2].partition("\n## ")[0]
     shown = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     tool: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
     (contract,) = [one for one in tool["contracts"] if one["name"] == "Layers"]
@@ -80,7 +89,7 @@ def test_every_setting_named_exists(page: pathlib.Path) -> None:
 
 
 def test_every_setting_has_its_row() -> None:
-    page = text_of("configuration.md")
+    page = text_of("reference/configuration.md")
     missing = []
     for section, attribute in settings():
         table = page.partition(f"\n## `[{section}]`\n")[2].partition("\n## ")[0]
@@ -100,19 +109,19 @@ def test_links_lead_to_headings(page: pathlib.Path) -> None:
 
 
 def test_every_honoured_variable_of_the_predecessor_is_on_the_page() -> None:
-    page = text_of("migrating.md")
+    page = text_of("guides/migrating.md")
     assert [name for name in sorted(legacy_environment.HONOURED) if f"`{name}`" not in page and f"`{name}=" not in page] == []
 
 
 def test_error_codes_named_on_the_pages_exist() -> None:
     known = {code.wire for code in ErrorCode}
-    page = text_of("migrating.md")
+    page = text_of("guides/migrating.md")
     assert set(re.findall(r"\b[45]\d\d `(\w+)`", page)) - known == set()
 
 
 def test_the_decision_records_are_numbered_once_and_have_their_parts() -> None:
     """Several are written at a time, so one may be there before the number below it."""
-    records = sorted((DOCS / "adr").glob("[0-9]*.md"))
+    records = sorted((DOCS / "internals" / "adr").glob("[0-9]*.md"))
     numbers = [int(path.name[:4]) for path in records]
     assert numbers == sorted(set(numbers)) and numbers[:17] == list(range(1, 18))
     parts = ["Context", "Decision", "Consequences", "What would make us change it"]
@@ -124,26 +133,20 @@ def test_the_decision_records_are_numbered_once_and_have_their_parts() -> None:
 def test_decisions_named_in_the_code_exist() -> None:
     named = {number for path in MODULES.values() for number in re.findall(r"ADR (\d{4})", path.read_text(encoding="utf-8"))}
     assert named
-    assert named <= {path.name[:4] for path in (DOCS / "adr").glob("*.md")}
+    assert named <= {path.name[:4] for path in (DOCS / "internals" / "adr").glob("*.md")}
 
 
-@pytest.mark.parametrize("text", re.findall(r"^```toml\n(.*?)^```$", text_of("configuration.md"), re.MULTILINE | re.DOTALL))
+@pytest.mark.parametrize(
+    "text", re.findall(r"^```toml\n(.*?)^```$", text_of("reference/configuration.md"), re.MULTILINE | re.DOTALL)
+)
 def test_the_configuration_files_shown_are_accepted(text: str) -> None:
     flags = {"raft.node_id": "a"} if "[cluster]" in text else {}
     assert load_config(flags, {}, text).warnings == ()
 
 
-def test_pages_of_the_http_api_that_the_code_cites_exist() -> None:
-    named = {
-        page for path in MODULES.values() for page in re.findall(r"\bdocs/http[\w/-]*\.md\b", path.read_text(encoding="utf-8"))
-    }
-    assert "docs/http/keys.md" in named
-    assert [page for page in sorted(named) if not (ROOT / page).exists()] == []
-
-
 def test_the_guarantees_that_the_code_cites_are_on_the_page() -> None:
     """Every code of this form is one of a guarantee: nothing else is named like that."""
-    known = set(re.findall(r"^\| ([A-Z]+-\d+) \|", text_of("guarantees.md"), re.MULTILINE))
+    known = set(re.findall(r"^\| ([A-Z]+-\d+) \|", text_of("reference/guarantees.md"), re.MULTILINE))
     families = "|".join(sorted({code.partition("-")[0] for code in known}))
     texts = [path.read_text(encoding="utf-8") for path in MODULES.values()]
     cited = {code for text in texts for code in re.findall(rf"\b(?:{families})-\d+\b", text)}

@@ -1,4 +1,4 @@
-"""plug-ins.md: the package it shows is installed, a node keeps its log in the log store and reads values with the codec."""
+"""The package shown in internals/plug-ins.md can be installed, and a node uses its log store and its codec."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from ayder.storage.backends import log_store_backend
 from tests.support.in_process import running
 from tests.system.docs.pages import examples, text_of
 
-PAGE = text_of("plug-ins.md")
+PAGE = text_of("internals/plug-ins.md")
 
 
 @pytest.fixture(autouse=True)
 def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     package = ModuleType("my_package")
     for example in examples(PAGE):
-        exec(compile(example.code, f"plug-ins.md line {example.line}", "exec"), vars(package))
+        exec(compile(example.code, f"internals/plug-ins.md line {example.line}", "exec"), vars(package))
     monkeypatch.setitem(sys.modules, "my_package", package)
     groups = tomllib.loads(PAGE.partition("```toml\n")[2].partition("```")[0])["project"]["entry-points"]
     points = [EntryPoint(name, value, group) for group, named in groups.items() for name, value in named.items()]

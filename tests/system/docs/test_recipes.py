@@ -1,4 +1,4 @@
-"""docs/recipes.md: the blocks of each recipe run in order, on a node that has what the recipe is about."""
+"""docs/guides/recipes.md: the blocks of each recipe run in order, on a node that has what the recipe is about."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.server import Server
 from tests.system.docs.pages import ROOT, examples, text_of
 from tests.system.docs.test_http_api_examples import documents, fits, text_fits
 
-RECIPES = {title: text for title, _, text in (part.partition("\n") for part in text_of("recipes.md").split("\n## ")[1:])}
+RECIPES = {title: text for title, _, text in (part.partition("\n") for part in text_of("guides/recipes.md").split("\n## ")[1:])}
 del RECIPES["Run a node"]  # links to pages whose blocks test_operations.py runs
 pytestmark = pytest.mark.slow
 

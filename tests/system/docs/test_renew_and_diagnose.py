@@ -1,4 +1,4 @@
-"""docs/operations/renew.md and diagnose.md: their blocks run in order on the machine of a node with TLS, and print what is shown.
+"""The blocks of operations/credential-rotation.md and troubleshooting.md run in order on a node with TLS.
 
 Where a page waits a second, SIGHUP has the node look at its files at once.
 """
@@ -46,7 +46,7 @@ def issue(folder: Path, authority: trustme.CA, days: int) -> None:
 def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
     """The environment of a shell on the machine of a node. It has a certificate that ends soon where the page renews it."""
     etc, home, authority, (port,) = tmp_path / "etc/ayder", tmp_path / "home", trustme.CA(), free_ports(1)
-    issue(etc, authority, days=5 if page == "renew" else 90)
+    issue(etc, authority, days=5 if page == "credential-rotation" else 90)
     issue(home / "renewed", authority, days=90)
     authority.cert_pem.write_to_path(tmp_path / "ca.pem")
     (etc / "ayder.toml").write_text(SETTINGS.format(port=port, etc=etc, sha256=token_hash(TOKEN)))
@@ -81,7 +81,7 @@ def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
             node.kill()
 
 
-@pytest.mark.parametrize("page", ["renew", "diagnose"])
+@pytest.mark.parametrize("page", ["credential-rotation", "troubleshooting"])
 def test_the_page_does_what_it_says(page: str, machine: dict[str, str]) -> None:
     kept: dict[str, str] = {}
     for block in examples(text_of(f"operations/{page}.md")):

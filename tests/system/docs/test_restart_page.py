@@ -1,4 +1,4 @@
-"""docs/operations/restart.md: its blocks run in order on three nodes, each a service on a "machine" of its own."""
+"""docs/operations/rolling-restart.md: its blocks run in order on three nodes, each a service on a "machine" of its own."""
 
 from __future__ import annotations
 
@@ -110,7 +110,7 @@ def _until_second_leads(port: int) -> None:
 
 @pytest.mark.skipif(shutil.which("nohup") is None, reason="the services are started with nohup")
 def test_nodes_are_restarted_as_the_page_says(machines: Machines) -> None:
-    prelude, *blocks = examples(text_of("operations/restart.md"))
+    prelude, *blocks = examples(text_of("operations/rolling-restart.md"))
     assert len(blocks) == 3
     for block in blocks:
         printed = machines.run(prelude.code + block.code)
