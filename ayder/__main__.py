@@ -1,7 +1,4 @@
-"""The program ``ayder``: runs a command of ``cli/`` and ends with its exit code.
-
-Owns: nothing but the way there. Must not know: any command. It imports next to nothing, so that ``ayder --help`` is quick.
-"""
+"""Entry point for ``python -m ayder``. It imports as little as possible, so that ``ayder --help`` is fast."""
 
 import sys
 

@@ -1,6 +1,4 @@
-"""``ayder api``: any call of the HTTP API, with token, redirects and exit code.
-
-Owns: its flags. Must not know: any path.
+"""``ayder api``: send any HTTP API request, with authentication, redirects and exit codes handled.
 
 Examples:
   ayder api GET /ready
@@ -26,23 +24,25 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder api``."""
-    parser.add_argument("method", metavar="METHOD", help="GET, POST, PUT, DELETE; may be left out for GET")
-    parser.add_argument("path", metavar="PATH", nargs="?", help="with its query: '/broker/groups?limit=5'")
-    parser.add_argument("-d", "--data", metavar="BODY", help="@FILE: what is in the file, @-: standard input")
-    parser.add_argument("-H", "--header", metavar="'NAME: VALUE'", action="append", default=[])
+    """Add the arguments of ``ayder api``."""
+    parser.add_argument("method", metavar="METHOD", help="GET, POST, PUT or DELETE (default: GET)")
+    parser.add_argument("path", metavar="PATH", nargs="?", help="path and query string, such as '/broker/groups?limit=5'")
+    parser.add_argument("-d", "--data", metavar="BODY", help="request body; @FILE reads it from a file, @- from standard input")
+    parser.add_argument(
+        "-H", "--header", metavar="'NAME: VALUE'", action="append", default=[], help="request header (repeatable)"
+    )
 
 
 def run(options: Options) -> int:
-    """Print the answer as it came, also that of a refused call."""
+    """Print the response body, or the error as JSON if the request was rejected."""
     method, path = (options.method.upper(), options.path) if options.path else ("GET", options.method)
     if not path.startswith("/"):
-        raise WrongUsage(f"{path}: a path begins with a slash")
+        raise WrongUsage(f"{path}: the path must start with a slash")
     headers = {}
     for text in options.header:
         name, colon, value = text.partition(":")
         if not colon:
-            raise WrongUsage(f"--header {text}: write 'NAME: VALUE'")
+            raise WrongUsage(f"--header {text}: expected 'NAME: VALUE'")
         headers[name.strip()] = value.strip()
     body = None
     if options.data is not None:

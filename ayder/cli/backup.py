@@ -1,7 +1,4 @@
-"""``ayder backup``: downloads a backup of a running node into a file that appears only when it is whole.
-
-Owns: the file, trying the next node if one does not answer. Must not know: what a backup holds.
-"""
+"""``ayder backup``: download a backup from a running node. The file appears only once it is complete."""
 
 from __future__ import annotations
 
@@ -21,18 +18,18 @@ from ayder.runtime import platform
 __all__ = ["add_arguments", "run"]
 
 _SILENCE_S: Final = 60.0
-"""A node takes a snapshot before the first byte comes."""
+"""Read timeout, in seconds. It is long because the node takes a snapshot before it sends the first byte."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder backup``."""
+    """Add the arguments of ``ayder backup``."""
     parser.add_argument(
-        "file", metavar="FILE", help="-: standard output. `ayder verify FILE` checks it, `ayder restore FILE` uses it"
+        "file", metavar="FILE", help="file to write, or - for standard output; see also `ayder verify` and `ayder restore`"
     )
 
 
 def run(options: Options) -> int:
-    """Write the backup."""
+    """Download the backup to the given file or to standard output."""
     node = Node(options)
     call = Call("GET", path_of("admin", "backup"))
     if options.curl:
@@ -53,7 +50,8 @@ def run(options: Options) -> int:
 def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
     aside = f"{path}.{os.getpid()}.part"
     try:
-        with open(os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:  # it holds all records
+        # Owner-only, because the backup contains every record.
+        with open(os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
             _copy(node, call, file, progress)
             file.flush()
             platform.fsync(file.fileno())
@@ -66,7 +64,7 @@ def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
 
 
 def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
-    """Any node gives a backup; another is asked only as long as nothing has come."""
+    """Download a backup into ``file``, trying the next node only if no data has arrived yet."""
     failures = []
     for url in node.target.urls:
         try:
@@ -78,6 +76,6 @@ def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
             if 400 <= error.status < 500:
                 raise Ended(REFUSED, str(error)) from None
             if progress.size:
-                raise Ended(UNAVAILABLE, f"the backup broke off: {error}") from None
+                raise Ended(UNAVAILABLE, f"the backup is incomplete because the download was interrupted: {error}") from None
             failures.append(str(error))
     raise Ended(UNAVAILABLE, "; ".join(failures))

@@ -1,8 +1,7 @@
-"""A call of the HTTP API as a value, and as the curl command that makes it.
+"""Represents an HTTP API request and renders it as a curl command.
 
-Owns: percent-encoding of names, quoting for a shell. Must not know: sockets, answers.
-
-Invariant: the command that is printed sends the same bytes, follows redirects with the token, and never shows it.
+The rendered command sends the same bytes as the request, sends the token when it follows a redirect, and never contains the
+token itself.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ __all__ = ["JSON", "RECORDS", "STANDARD_INPUT", "Call", "as_curl", "json_call", 
 
 JSON: Final = "application/json"
 RECORDS: Final = "application/vnd.ayder.records+ndjson"
-"""Typed batches: an object a line, with value, key, headers and partition."""
+"""Content type of a typed batch: one JSON object per line, with value, key, headers and partition."""
 _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 STANDARD_INPUT: Final = b"\0standard input\0"
-"""As the body of a call that is only printed: what curl reads there."""
+"""Placeholder body for a request that is only printed. It makes curl read the body from standard input."""
 
 
 class Call(NamedTuple):
-    """One request. ``path`` is encoded (``path_of``); of ``query`` what is ``None`` is left out."""
+    """An HTTP request. ``path`` is already percent-encoded (see ``path_of``); query values of ``None`` are omitted."""
 
     method: str
     path: str
@@ -34,29 +33,29 @@ class Call(NamedTuple):
     body: bytes | None = None
     headers: Mapping[str, str] = MappingProxyType({})
     needs_key: bool = False
-    """Sent twice, it would happen twice: it gets an idempotency key."""
+    """Whether the request needs an idempotency key, because a retry would otherwise apply it twice."""
     is_repeatable: bool = True
-    """It has such a key, or twice is as good as once."""
+    """Whether the request is safe to retry, because it is idempotent or carries an idempotency key."""
 
     @property
     def target(self) -> str:
-        """Path and query."""
+        """The request target: the path and the query string."""
         given = {name: value for name, value in self.query.items() if value is not None}
         return f"{self.path}?{urlencode(given, quote_via=quote)}" if given else self.path
 
 
 def path_of(*names: str | int | bytes) -> str:
-    """A path of these segments; a slash within one is encoded."""
+    """Join segments into a URL path, percent-encoding each one, including any slashes in it."""
     return "".join(f"/{quote(name if isinstance(name, bytes) else str(name), safe='')}" for name in names)
 
 
 def json_call(method: str, path: str, document: Any, query: dict[str, Any] | None = None) -> Call:
-    """A call with a JSON body."""
+    """Build a request with ``document`` as its JSON body."""
     return Call(method, path, query or {}, _encode(document), {"Content-Type": JSON})
 
 
 def as_curl(call: Call, url: str, *, may_use_dev: bool) -> str:
-    """The command for a POSIX shell. ``may_use_dev``: without ``AYDER_TOKEN`` the node accepts the token ``dev``."""
+    """Render a request as a POSIX shell command. With ``may_use_dev``, the token defaults to ``dev``."""
     words = ["curl -sS -L --location-trusted"]
     words.append('-H "Authorization: Bearer ${AYDER_TOKEN:-dev}"' if may_use_dev else '-H "Authorization: Bearer $AYDER_TOKEN"')
     if call.method != ("GET" if call.body is None else "POST"):
@@ -75,7 +74,7 @@ def as_curl(call: Call, url: str, *, may_use_dev: bool) -> str:
 
 
 def _readable(body: bytes) -> str | None:
-    """The body as text, unless a terminal or a shell would change it."""
+    """Return the body as text, or ``None`` if a terminal or shell could alter it."""
     try:
         text = body.decode()
     except UnicodeDecodeError:

@@ -1,10 +1,8 @@
-"""Runs a command that talks to a node: parses its words, lets it work, and turns how it ended into an exit code.
+"""Runs a client command: parses its arguments, calls it, and maps the outcome to an exit code.
 
-Owns: the flags that every command has, the words behind ``--``, what Ctrl-C and a reader that leaves mean. Must not know: what
-any command does.
-
-The module of a command has either ``add_arguments(parser)`` and ``run(options)``, or ``ACTIONS``: name to ``Action``, for
-``ayder topic ls`` and the like; ``IS_LOCAL`` if no node is asked. ``run`` returns the exit code or raises ``Ended``.
+A command's module defines either ``add_arguments(parser)`` and ``run(options)``, or ``ACTIONS``, which maps subcommand names
+(the ``ls`` in ``ayder topic ls``) to ``Action`` objects. It sets ``IS_LOCAL`` if it contacts no node. ``run`` returns the
+exit code or raises ``CommandExit``.
 """
 
 from __future__ import annotations
@@ -26,13 +24,13 @@ from ayder.cli.usage import WordParser
 __all__ = ["Action", "Options", "flags_of", "run", "value_of"]
 
 Options = argparse.Namespace
-"""The flags of a command, and ``closing``, which closes what it has opened when it ends."""
+"""A command's parsed arguments, plus ``closing``, an ``ExitStack`` that is closed when the command finishes."""
 _RUN_PROGRAMS: Final = ("work", "kv lock", "kv watch")
-"""Commands that take a program and its arguments behind ``--``: ``options.program``."""
+"""Commands that accept a program and its arguments after ``--``. These are stored in ``options.program``."""
 
 
 class Action(NamedTuple):
-    """What stands behind the name of a command, as ``ls`` in ``ayder topic ls``."""
+    """A subcommand, such as ``ls`` in ``ayder topic ls``."""
 
     summary: str
     run: Callable[[Options], int]
@@ -40,7 +38,7 @@ class Action(NamedTuple):
 
 
 def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
-    """The type of a flag whose mistakes are explained in the sentence of the ``ValueError``."""
+    """Wrap a parser as an argparse ``type`` so that the user sees the message of its ``ValueError``."""
 
     def convert(text: str) -> Any:
         try:
@@ -52,7 +50,7 @@ def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
 
 
 def run(name: str, words: list[str]) -> int:
-    """Run a command with these words behind its name; returns the exit code."""
+    """Run the command ``name`` with the given arguments and return its exit code."""
     try:
         options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), words)
         with ExitStack() as options.closing:
@@ -61,7 +59,7 @@ def run(name: str, words: list[str]) -> int:
         return code
     except KeyboardInterrupt:
         return INTERRUPTED
-    except BrokenPipeError:  # `ayder consume orders | head`: the reader has what it wanted
+    except BrokenPipeError:  # Not an error: the reader is done, as in `ayder consume orders | head`.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return DONE
     except Exception as error:
@@ -84,12 +82,12 @@ def _parse(name: str, module: ModuleType, words: list[str]) -> Options:
         raise Ended(DONE if words else 2)
     words = [_action_called(words[0], actions), *words[1:]]
     if words[0] not in actions:
-        raise Ended(2, f"`ayder {name}` has no {words[0]!r}: it has {', '.join(actions)}")
+        raise Ended(2, f"`ayder {name}` has no subcommand {words[0]!r}; choose from {', '.join(actions)}")
     return _parse_flags(f"{name} {words[0]}", actions[words[0]], "", words[1:], talks=talks)
 
 
 def _action_called(word: str, actions: dict[str, Action]) -> str:
-    """``ls`` for ``list``: what other programs call it is understood, and shown nowhere."""
+    """Resolve an undocumented synonym, such as ``list``, to the subcommand's name, such as ``ls``."""
     also = next((name for name in SYNONYMS.get(word, ()) if name in actions), word)
     return word if word in actions else also
 
@@ -100,7 +98,7 @@ def _only_action(name: str, module: ModuleType) -> Action:
 
 
 def flags_of(command: str) -> list[str]:
-    """The long flags of a command, as ``consume`` or ``topic ls``."""
+    """Return the long flags of a command such as ``consume`` or ``topic ls``."""
     name, _, action = command.partition(" ")
     module = import_module(f"ayder.cli.{module_of(name)}")
     about = module.ACTIONS[action] if action else _only_action(name, module)
@@ -111,7 +109,7 @@ def flags_of(command: str) -> list[str]:
 def _overview(name: str, actions: dict[str, Action]) -> str:
     lines = [f"usage: ayder {name} {'|'.join(actions)} ...", ""]
     lines += [f"    {action:<9}{about.summary}" for action, about in actions.items()]
-    return "\n".join([*lines, "", f"`ayder {name} {next(iter(actions))} --help` shows the flags of one."])
+    return "\n".join([*lines, "", f"Run `ayder {name} {next(iter(actions))} --help` to see the options of a subcommand."])
 
 
 def _parse_flags(command: str, action: Action, document: str, words: Sequence[str], *, talks: bool) -> Options:
@@ -133,7 +131,7 @@ def _parser(command: str, action: Action, document: str, *, talks: bool) -> Word
         description=f"{action.summary[0].upper()}{action.summary[1:]}.",
         epilog=_examples(document),
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        allow_abbrev=False,  # an abbreviation that scripts use would keep later flags from having their best names
+        allow_abbrev=False,  # A new flag could make an abbreviation ambiguous and break scripts.
     )
     action.add_arguments(parser)
     if talks:
@@ -142,17 +140,27 @@ def _parser(command: str, action: Action, document: str, *, talks: bool) -> Word
 
 
 def _examples(document: str) -> str | None:
-    """The last part of a module's docstring, if it shows examples."""
+    """Return the "Examples:" section of a module docstring, formatted for ``--help``, or ``None``."""
     _, found, examples = document.partition("\nExamples:\n")
     return f"examples:\n{examples.rstrip()}" if found else None
 
 
 def _add_flags_of_every_command(parser: argparse.ArgumentParser) -> None:
-    common = parser.add_argument_group("flags of every command")
-    common.add_argument("-s", "--server", metavar="URL[,URL]", help="the node to ask, or several of a cluster (AYDER_URL)")
-    common.add_argument("--context", metavar="NAME", help="address and token kept by `ayder context set`")
-    common.add_argument("--token-file", metavar="FILE", help="file that holds the token; else AYDER_TOKEN")
-    common.add_argument("-o", "--output", choices=("text", "json"), default="text", help="json: what the API says, a line each")
-    common.add_argument("--timeout", metavar="TIME", default="30s", help="how long to try, as 30s or 5m (default %(default)s)")
-    common.add_argument("-q", "--quiet", action="store_true", help="no progress, no summary")
-    common.add_argument("--curl", action="store_true", help="print the call as a curl command; make none")
+    common = parser.add_argument_group("common options")
+    common.add_argument(
+        "-s",
+        "--server",
+        metavar="URL[,URL]",
+        help="URL of a node, or of several nodes of one cluster (default: $AYDER_URL, the current context, or "
+        "http://127.0.0.1:1109)",
+    )
+    common.add_argument("--context", metavar="NAME", help="use the URL and token saved by `ayder context set`")
+    common.add_argument("--token-file", metavar="FILE", help="read the token from this file instead of $AYDER_TOKEN")
+    common.add_argument(
+        "-o", "--output", choices=("text", "json"), default="text", help="json prints one object per line (default: text)"
+    )
+    common.add_argument(
+        "--timeout", metavar="TIME", default="30s", help="how long to keep retrying a request, such as 5m (default: %(default)s)"
+    )
+    common.add_argument("-q", "--quiet", action="store_true", help="do not print progress or a summary")
+    common.add_argument("--curl", action="store_true", help="print the request as a curl command instead of sending it")

@@ -1,9 +1,8 @@
-"""``ayder completion``: the script that lets a shell complete commands, flags, and names of topics, groups and keys.
+"""``ayder completion``: shell completion for commands, flags, and the names of topics, groups and KV keys.
 
-Owns: what can stand at each place. Must not know: what commands do.
-
-The scripts call ``ayder __complete`` with the words so far, the last one unfinished. It prints what fits, a line each, and is
-silent after 300 ms. Names that a shell would have to quote are left out: keys may hold any bytes.
+The scripts run ``ayder __complete`` with the arguments typed so far, the last of which is incomplete. It prints one candidate
+per line, or nothing if the node does not respond within 300 ms. Names that would need shell quoting are omitted, because keys
+may contain arbitrary bytes.
 """
 
 from __future__ import annotations
@@ -68,7 +67,7 @@ _ARGUMENTS: Final = {
     "context use": ["context"], "context set": ["context"], "context rm": ["context"], "completion": ["shell"], "erase": [],
     "docs": ["page"],
 }  # fmt: skip
-"""What the arguments of a command name, in their order."""
+"""The kind of name that each positional argument of a command takes, in order."""
 _FLAGS: Final = {
     "-g": "group",
     "--group": "group",
@@ -83,27 +82,27 @@ _LISTS: Final = {
     "schema": ("/schemas", "schemas"),
     "stream": ("/streams", "streams"),
 }
-"""Path of a list, and the field of the answer that has it."""
+"""For each kind of name, the endpoint that lists them and the response field that holds the list."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The argument of ``ayder completion``."""
-    parser.add_argument("shell", choices=tuple(_SCRIPTS), help='bash: eval "$(ayder completion bash)" in ~/.bashrc')
+    """Add the arguments of ``ayder completion``."""
+    parser.add_argument("shell", choices=tuple(_SCRIPTS), help='for bash, add eval "$(ayder completion bash)" to ~/.bashrc')
 
 
 def run(options: Options) -> int:
-    """Print the script."""
+    """Print the completion script for the chosen shell."""
     print(_SCRIPTS[options.shell], end="")
     return DONE
 
 
 def propose(words: Sequence[str]) -> int:
-    """Print what the last word can become."""
+    """Print the possible completions of the last argument."""
     *before, last = words or [""]
     try:
         found = [one for one in _candidates(before, last) if one.startswith(last) and _SAFE.fullmatch(one)]
     except (NoAnswer, Ended, ValueError, KeyError):
-        return DONE  # a prompt is no place for errors
+        return DONE  # An error message would garble the prompt.
     print("".join(f"{one}\n" for one in found), end="")
     return DONE
 
@@ -131,7 +130,7 @@ def _candidates(before: list[str], last: str) -> Iterable[str]:
 
 
 def _of_a_node(command: str, before: list[str], last: str) -> list[str]:
-    """The flags of a command that runs a node; behind ``--set``, the settings."""
+    """Complete a server command's flags, or the setting names after ``--set``."""
     if before[-1:] == ["--set"]:
         from ayder.config.settings import settings  # noqa: PLC0415  (other commands load nothing of a node)
 
@@ -142,7 +141,7 @@ def _of_a_node(command: str, before: list[str], last: str) -> list[str]:
 
 
 def _names(kind: str, last: str) -> list[str]:
-    """The names of this kind that exist."""
+    """Return the existing names of the given kind."""
     if kind == "shell":
         return list(_SCRIPTS)
     if kind == "context":

@@ -1,13 +1,10 @@
-"""``ayder consume``: reads a topic, oldest records first over all partitions, and ends at its end or goes on with ``-f``.
-
-Owns: its flags, where ``--to`` ends, when a group commits. Must not know: pages and partitions (the client library), how records
-look (``record_output.py``).
+r"""``ayder consume``: read a topic across all partitions, oldest records first, and optionally follow it.
 
 Examples:
-  ayder consume orders                          every value, a line each
-  ayder consume orders --from @2h --to @1h      an hour, an hour ago
-  ayder consume orders -f -g billing            go on where billing stopped, commit what was printed
-  ayder consume orders --format '%p %o %k %v\\n'
+  ayder consume orders                          print every value, one per line
+  ayder consume orders --from @2h --to @1h      records from two hours ago to one hour ago
+  ayder consume orders -f -g billing            resume the group billing and commit what is printed
+  ayder consume orders --format '%p %o %k %v\n'
 """
 
 from __future__ import annotations
@@ -32,53 +29,56 @@ from ayder.client import Record
 __all__ = ["add_arguments", "add_reading_arguments", "run"]
 
 _COMMIT_S: Final = 1.0
-"""How often a group commits while records keep coming."""
+"""Interval, in seconds, between offset commits while records keep arriving."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder consume``."""
+    """Add the arguments of ``ayder consume``."""
     add_reading_arguments(parser)
     place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
         "--from",
         dest="start",
-        metavar="PLACE",
+        metavar="POSITION",
         type=place,
-        help="1042, earliest (default), latest, -10: the last 10, @2h: two hours ago, @2026-12-01T08:00Z",
+        help="where to start: an offset, earliest, latest, -10 (the last 10 records), @2h (two hours ago) or "
+        "@2026-12-01T08:00Z (default: earliest)",
     )
-    parser.add_argument("--to", dest="end", metavar="PLACE", type=place, help="up to there, without the record at that place")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="end after N records")
-    parser.add_argument("-f", "--follow", action="store_true", help="go on with new records")
+    parser.add_argument("--to", dest="end", metavar="POSITION", type=place, help="stop before this position")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records")
+    parser.add_argument("-f", "--follow", action="store_true", help="wait for new records instead of exiting at the end")
     parser.add_argument(
         "-g",
         "--group",
         metavar="GROUP",
-        help="begin where this group stopped, and commit what was printed; programs that share records use `ayder work`",
+        help="resume from this consumer group's offsets and commit what is printed; to share records among processes, use "
+        "`ayder work`",
     )
 
 
 def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags that ``tail`` has too."""
+    """Add the arguments that ``ayder consume`` shares with ``ayder tail``."""
     parser.add_argument("topic", metavar="TOPIC")
-    parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="only this one; may be repeated")
-    parser.add_argument("--format", metavar="TEXT", help=f"print this for each record: {LETTERS}".replace("%", "%%"))
+    parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
+    parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {LETTERS}".replace("%", "%%"))
 
 
 def run(options: Options) -> int:
-    """Print the records that were asked for."""
+    """Print the requested records."""
     try:
         text_of = formatter(options.output, options.format)
     except ValueError as error:
         raise WrongUsage(str(error)) from None
     if options.follow and options.end:
-        raise WrongUsage("--to names an end, and --follow has none")
+        raise WrongUsage("--to cannot be combined with --follow")
     node = Node(options)
     if options.curl:
         _print_call(node, options)
         return DONE
     ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
     commits = _Commits(node, options)
-    progress = Progress("records", quiet=options.quiet or is_terminal(error=False))  # there the records themselves are to be seen
+    # A progress line would mix with the records on a terminal.
+    progress = Progress("records", quiet=options.quiet or is_terminal(error=False))
     try:
         for records in _before(_pages(node, options), ends):
             text = text_of(records)
@@ -93,13 +93,13 @@ def run(options: Options) -> int:
 
 
 def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
-    """Records as they come, all that are there at a time: an iterator of single ones would not say when to write them out."""
+    """Yield records page by page, so that the caller knows when to flush its output."""
     client = node.client
     about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
     start = None if options.start is None else _start(options.start)
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
-    reader = type(source).read(source, *where, **about)  # asked of the class, it gives pages
+    reader = type(source).read(source, *where, **about)  # Called through the class, `read` returns the page reader.
     while (page := client.world.run(reader.next_page())) is not None:
         if page:
             yield page
@@ -110,7 +110,7 @@ def _start(place: Position) -> str | int:
 
 
 def _before(pages: Iterator[Sequence[Record]], ends: Offsets | None) -> Iterator[Sequence[Record]]:
-    """The records below these offsets."""
+    """Yield the records that precede the offsets in ``ends``, or all records if it is ``None``."""
     if ends is None:
         yield from pages
         return
@@ -122,7 +122,7 @@ def _before(pages: Iterator[Sequence[Record]], ends: Offsets | None) -> Iterator
 
 
 class _Commits:
-    """The offsets that a group has to commit: those behind the records that reached standard output."""
+    """Commits a group's offsets, but only for records that have been written to standard output."""
 
     def __init__(self, node: Node, options: Options) -> None:
         self._node = node
@@ -130,7 +130,7 @@ class _Commits:
         self._group = options.group
         self._next: Offsets = {}
         self._may_be_alone = options.start is None
-        """Who begins where the group is can only be behind it if somebody else commits."""
+        """Whether to warn about another consumer. Without ``--from``, a commit is only ignored if another process is ahead."""
         self._due = time.monotonic() + _COMMIT_S
 
     def printed(self, records: Sequence[Record]) -> None:
@@ -148,11 +148,14 @@ class _Commits:
             answer = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
             if self._may_be_alone and any(one["ignored"] for one in answer["results"]):
                 self._may_be_alone = False
-                say(f"another program reads as {self._group}, and each gets all records: `ayder work` shares them")
+                say(
+                    f"another process is also reading as group {self._group}, and both receive every record; use `ayder "
+                    "work` to share them"
+                )
 
 
 def _print_call(node: Node, options: Options) -> None:
-    """The call for one partition: curl cannot merge several."""
+    """Print the curl command for one partition, because curl cannot merge several."""
     partition = options.partition[0] if options.partition else 0
     path = path_of("broker", "topics", options.topic, partition, "records")
     if options.group:
@@ -162,4 +165,4 @@ def _print_call(node: Node, options: Options) -> None:
     kind = "text/event-stream" if options.follow else "application/x-ndjson"
     node.print_call(Call("GET", path, {**query, "limit": options.count}, headers={"Accept": kind}))
     if not options.partition:
-        say("this reads partition 0: each partition is read by a call of its own")
+        say("this command reads partition 0 only; each partition needs its own request")

@@ -1,7 +1,4 @@
-"""``ayder context``: addresses and tokens under names, so that ``-s`` and ``--token-file`` need not be repeated.
-
-Owns: its flags. Must not know: the file (``targets.py``).
-"""
+"""``ayder context``: save a URL and token under a name, so that ``-s`` and ``--token-file`` can be omitted."""
 
 from __future__ import annotations
 
@@ -17,7 +14,6 @@ from ayder.cli.targets import Context, Contexts, read_token, server_urls
 __all__ = ["ACTIONS", "IS_LOCAL"]
 
 IS_LOCAL = True
-"""No node is asked."""
 
 
 def _list(options: Options) -> int:
@@ -41,21 +37,21 @@ def _set(options: Options) -> int:
     contexts = Contexts()
     known = contexts.all.get(options.name)
     if options.server is None and known is None:
-        raise WrongUsage("a new context needs an address: --server URL")
+        raise WrongUsage("a new context needs a URL; pass --server URL")
     url = ",".join(server_urls(options.server)) if options.server else known.url if known else ""
     token, token_file = (known.token, known.token_file) if known and options.server is None else ("", "")
     if options.token_file == "-":
         token, token_file = sys.stdin.readline().strip(), ""
         if not token:
-            raise WrongUsage("--token-file -: standard input has no token")
+            raise WrongUsage("--token-file -: no token on standard input")
     elif options.token_file:
-        read_token(options.token_file)  # a mistake is better noticed now
+        read_token(options.token_file)  # Report an unusable file now, not on first use.
         token, token_file = "", os.path.abspath(options.token_file)
     contexts.all[options.name] = Context(url, token, token_file)
     if not contexts.current:
         contexts.current = options.name
     contexts.save()
-    say(f"{options.name} is {url}" + ("; every command asks it now" if contexts.current == options.name else ""))
+    say(f"{options.name} is {url}" + ("; it is the current context" if contexts.current == options.name else ""))
     return DONE
 
 
@@ -74,20 +70,22 @@ def _name(parser: argparse.ArgumentParser) -> None:
 
 
 def _use_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", nargs="?", help="without it, none: the node of this machine is asked again")
+    parser.add_argument("name", metavar="NAME", nargs="?", help="omit to clear the current context and use the local node")
 
 
 def _set_flags(parser: argparse.ArgumentParser) -> None:
     _name(parser)
-    parser.add_argument("-s", "--server", metavar="URL[,URL]", help="a new address needs its token again")
+    parser.add_argument("-s", "--server", metavar="URL[,URL]", help="node URLs; changing them clears the saved token")
     parser.add_argument(
-        "--token-file", metavar="FILE", help="where the token is read each time; -: keep the one on standard input"
+        "--token-file",
+        metavar="FILE",
+        help="file from which each command reads the token; - saves a token read from standard input",
     )
 
 
 ACTIONS = {
-    "ls": Action("list the names; * is the one in use", _list),
-    "use": Action("ask this one from now on", _use, _use_flags),
-    "set": Action("make or change one", _set, _set_flags),
-    "rm": Action("forget one", _remove, _name),
+    "ls": Action("list contexts; * marks the current one", _list),
+    "use": Action("select the current context", _use, _use_flags),
+    "set": Action("create or update a context", _set, _set_flags),
+    "rm": Action("delete a context", _remove, _name),
 }

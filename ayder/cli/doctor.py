@@ -1,11 +1,11 @@
-"""``ayder doctor``: looks for what an operator should mend, at a running node, at the machine of one, or at both.
+"""``ayder doctor``: check a running node, this machine, or both for problems.
 
-Owns: where the facts come from. Must not know: which of them is a problem (``diagnosis.py``). It changes nothing, and calls no
-other host than the node that was named, which says what it hears of the others. Only for the machine is the server's code loaded.
+This module collects the data and ``diagnosis.py`` evaluates it. The command changes nothing and contacts only the given node,
+which reports on the other members. Server code is imported only to check the machine.
 
 Examples:
-  ayder doctor                                  the node that other commands ask, too
-  ayder doctor --config /etc/ayder/ayder.toml   this machine, as a node with these settings finds it
+  ayder doctor                                  check the default node
+  ayder doctor --config /etc/ayder/ayder.toml   check this machine against these settings
   ayder doctor --data /var/lib/ayder -s http://127.0.0.1:1109
 """
 
@@ -30,20 +30,20 @@ _CALLS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "h
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder doctor``."""
-    parser.add_argument("--data", metavar="DIR", help="look at this machine, and measure the disk with this data directory")
-    parser.add_argument("--config", metavar="FILE.toml", help="look at this machine, as a node with these settings finds it")
-    parser.add_argument("--json", action="store_true", help="as -o json: an object for each finding")
+    """Add the arguments of ``ayder doctor``."""
+    parser.add_argument("--data", metavar="DIR", help="check this machine, and measure the disk that holds this data directory")
+    parser.add_argument("--config", metavar="FILE.toml", help="check this machine against the settings in this file")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per finding (same as -o json)")
 
 
 def run(options: Options) -> int:
-    """Print the findings; 1 if one of them is a problem."""
+    """Print the findings. Return 1 if any of them is a problem."""
     if options.curl:
-        raise WrongUsage("a diagnosis is several calls")
+        raise WrongUsage("--curl is not supported, because `ayder doctor` sends several requests")
     is_local = options.data is not None or options.config is not None
     measured = _of_machine(options) if is_local else {}
     facts = measured
-    if not is_local or options.server or options.context:  # a node knows its own limits, and this command has those of a shell
+    if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
         facts = measured | _of_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
     found = list(findings({**facts, "now_s": time.time()}))
     if options.json or options.output == "json":
@@ -54,11 +54,11 @@ def run(options: Options) -> int:
 
 
 def _line(one: Finding) -> str:
-    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Mend: {one.mend}' if one.mend else ''}"
+    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Fix: {one.mend}' if one.mend else ''}"
 
 
 def _of_machine(options: Options) -> dict[str, Any]:
-    """What a node with these settings finds on this machine."""
+    """Collect data about this machine, as a node with the given settings would see it."""
     from ayder.config.launch import config_from_process  # noqa: PLC0415
     from ayder.config.loading import ConfigError  # noqa: PLC0415
     from ayder.http.exposure import prefix_warnings  # noqa: PLC0415
@@ -77,12 +77,12 @@ def _of_machine(options: Options) -> dict[str, Any]:
         try:
             facts["sync_s"] = sync_times(config.storage.data_dir)
         except OSError as error:
-            raise Ended(REFUSED, f"{config.storage.data_dir}: {error.strerror}: run it as the user of the node") from None
+            raise Ended(REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user") from None
     return facts
 
 
 def _of_node(options: Options) -> dict[str, Any]:
-    """What a running node says. Raises ``Ended``."""
+    """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
     target = find_target(options.server, options.context, options.token_file)
     url, timeout_s = target.urls[0], duration_ms(options.timeout) / 1000
     try:
@@ -91,11 +91,11 @@ def _of_node(options: Options) -> dict[str, Any]:
             status, body = get(url, path, target.token, timeout_s=timeout_s)
             answer = json.loads(body)
             if status in (401, 403):
-                raise Ended(REFUSED, f"{answer['message']}: the scope admin is needed")
+                raise Ended(REFUSED, f"{answer['message']}; `ayder doctor` needs a token with the admin scope")
             if status == 200:
                 facts[name] = answer
     except (NoAnswer, ValueError) as error:
-        raise Ended(UNAVAILABLE, f"no answer: {error}") from None
+        raise Ended(UNAVAILABLE, f"the node did not respond: {error}") from None
     if "nodes" in facts:
         facts["nodes"] = facts["nodes"]["nodes"]
     about: dict[str, Any] = facts.pop("checkup", {})
@@ -103,7 +103,7 @@ def _of_node(options: Options) -> dict[str, Any]:
 
 
 def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:
-    """How long writes to the log took in the last hour, if there were any: the median of each interval, and the slowest."""
+    """Return the last hour's log append times as ``sync_s``: the median of each interval, plus the highest p99."""
     if history is None:
         return {}
     medians, slowest = (

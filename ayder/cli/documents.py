@@ -1,6 +1,6 @@
-"""Reads files that commands are given: a schema, a query, a body; ``-`` is standard input.
+"""Reads input files for commands, such as schemas and request bodies.
 
-Owns: what is said when that fails. Must not know: what the file is for.
+The path ``-`` means standard input. Every failure raises ``UsageError``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ __all__ = ["read_bytes", "read_json", "read_request", "read_text"]
 
 
 def read_bytes(path: str) -> bytes:
-    """All of a file."""
+    """Return the contents of a file."""
     try:
         if path == "-":
             return sys.stdin.buffer.read()
@@ -28,7 +28,7 @@ def read_bytes(path: str) -> bytes:
 
 
 def read_text(path: str) -> str:
-    """A text file, as editors and shells save it."""
+    """Return the contents of a text file, detecting its encoding."""
     from ayder.model.saved_text import decode_text  # noqa: PLC0415  (most commands read no file)
 
     try:
@@ -38,17 +38,17 @@ def read_text(path: str) -> str:
 
 
 def read_request(path: str) -> Any:
-    """A file with the body of a call. Its fractions are ``Decimal``, so that they are sent as they were written."""
+    """Parse a JSON request body. Fractions become ``Decimal``, so that they are sent exactly as written."""
     return read_json(path, fraction=Decimal)
 
 
 def read_json(path: str, *, fraction: Callable[[str], object] = float) -> Any:
-    """A file with one JSON value."""
+    """Parse a file that contains one JSON value."""
     try:
         return json.loads(read_text(path), parse_float=fraction, parse_constant=_refuse)
     except ValueError as error:
-        raise WrongUsage(f"{path}: not JSON: {error}") from None
+        raise WrongUsage(f"{path}: invalid JSON: {error}") from None
 
 
 def _refuse(constant: str) -> None:
-    raise ValueError(f"it has no {constant}: write null")
+    raise ValueError(f"JSON does not allow {constant}; use null")

@@ -1,7 +1,4 @@
-"""Reads what surrounds the command line: environment variables, the directory of its own settings, the terminal.
-
-Owns: access to the process environment for all commands that talk to a node. Must not know: what the values mean.
-"""
+"""Access to environment variables, the user's configuration directory and the terminal, for all client commands."""
 
 from __future__ import annotations
 
@@ -12,22 +9,22 @@ __all__ = ["environment", "is_terminal", "settings_path", "variable"]
 
 
 def variable(name: str) -> str:
-    """An environment variable; one that is empty counts as not set."""
+    """Return the stripped value of an environment variable, or an empty string if it is not set."""
     return os.environ.get(name, "").strip()
 
 
 def environment(**more: str) -> dict[str, str]:
-    """That of a program to be started, with ``more`` in it."""
+    """Return the environment for a child process, with the variables in ``more`` added."""
     return {**os.environ, **more}
 
 
 def settings_path(file: str) -> str:
-    """Where a file with the user's own settings is: ``$XDG_CONFIG_HOME/ayder``, else ``~/.config/ayder``."""
+    """Return the path of a user configuration file in ``$XDG_CONFIG_HOME/ayder`` or ``~/.config/ayder``."""
     root = variable("XDG_CONFIG_HOME") or os.path.join(os.path.expanduser("~"), ".config")
     return os.path.join(root, "ayder", file)
 
 
 def is_terminal(error: bool = True) -> bool:
-    """Whether standard error (or standard output) is a terminal."""
+    """Return whether standard error (standard output, if ``error`` is false) is a terminal other than ``dumb``."""
     stream = sys.stderr if error else sys.stdout
     return stream.isatty() and variable("TERM") != "dumb"

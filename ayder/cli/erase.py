@@ -1,11 +1,9 @@
-"""``ayder erase``: erases what is stored about somebody, and says how far that is.
-
-Owns: its flags, waiting. Must not know: what an erasure finds.
+"""``ayder erase``: permanently erase records and KV keys by key, and report the progress of an erasure.
 
 Examples:
-  ayder erase ann -t visits -t orders            nobody can read her records from then on
+  ayder erase ann -t visits -t orders            erase the records with the key ann from two topics
   ayder erase ann --all-topics --stored customers/ann --wait
-  ayder erase --id 42 --wait                     an earlier one
+  ayder erase --id 42 --wait                     wait for an earlier erasure to finish
 """
 
 from __future__ import annotations
@@ -30,20 +28,20 @@ _ERASE: Final = path_of("broker", "erase")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder erase``."""
-    parser.add_argument("keys", metavar="KEY", nargs="*", default=[], help="the key of the records")
+    """Add the arguments of ``ayder erase``."""
+    parser.add_argument("keys", metavar="KEY", nargs="*", default=[], help="record key to erase")
     where = parser.add_mutually_exclusive_group()
-    where.add_argument("-t", "--topic", metavar="TOPIC", action="append", default=[], help="in this topic; may be given again")
-    where.add_argument("--all-topics", action="store_true", help="in every topic")
+    where.add_argument("-t", "--topic", metavar="TOPIC", action="append", default=[], help="erase from this topic (repeatable)")
+    where.add_argument("--all-topics", action="store_true", help="erase from every topic")
     parser.add_argument(
-        "--stored", metavar="NAMESPACE/KEY", action="append", default=[], help="delete this key too; may be given again"
+        "--stored", metavar="NAMESPACE/KEY", action="append", default=[], help="also erase this KV key (repeatable)"
     )
-    parser.add_argument("--wait", action="store_true", help="until no file of any node has it")
-    parser.add_argument("--id", metavar="ID", type=int, help="erase nothing, but say how far an earlier erasure is")
+    parser.add_argument("--wait", action="store_true", help="wait until the data is gone from the disks of all nodes")
+    parser.add_argument("--id", metavar="ID", type=int, help="show the progress of an earlier erasure instead of starting one")
 
 
 def run(options: Options) -> int:
-    """Erase, or look how far it is, and wait if asked to."""
+    """Start an erasure or look one up, and wait for it to finish if ``--wait`` is given."""
     node = Node(options)
     answer = node.json(_request(options))
     while options.wait and not answer["done"]:
@@ -57,15 +55,15 @@ def _request(options: Options) -> Call:
     names_any = bool(options.keys or options.topic or options.all_topics or options.stored)
     if options.id is not None:
         if names_any:
-            raise WrongUsage("--id looks at an earlier erasure: leave out what to erase")
+            raise WrongUsage("--id shows an earlier erasure and cannot be combined with keys or topics")
         return _look(options.id)
     if not names_any:
-        raise WrongUsage("name a key, and its topics with --topic or --all-topics; or --stored NAMESPACE/KEY")
+        raise WrongUsage("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
     if bool(options.keys) != bool(options.topic or options.all_topics):
-        raise WrongUsage("keys of records and their topics go together: KEY --topic TOPIC, or KEY --all-topics")
+        raise WrongUsage("record keys and topics must be given together: KEY --topic TOPIC, or KEY --all-topics")
     stored = [split_key(text) for text in options.stored]
     if not all(key for _, key in stored):
-        raise WrongUsage("--stored takes a whole key, as customers/ann")
+        raise WrongUsage("--stored needs both a namespace and a key, such as customers/ann")
     body = {
         "keys": [_encoded(key) for key in options.keys],
         "topics": "*" if options.all_topics else options.topic,
@@ -85,9 +83,9 @@ def _look(number: int) -> Call:
 def _sentence(answer: dict[str, Any]) -> str:
     number, waiting = answer["id"], [name for name, is_done in answer["members"].items() if not is_done]
     if answer["done"]:
-        text = f"erasure {number} is done: no file of any node has anything left"
+        text = f"erasure {number} is done: the data is gone from all nodes"
     else:
-        text = f"erasure {number}: nobody can read it any more; it is still in files of {', '.join(waiting)} (--id {number})"
+        text = f"erasure {number}: the data is unreadable, but still on disk on {', '.join(waiting)} (--id {number})"
     if answer["archive_done"] is False:
-        text += f"; the archive has it for at most {answer['archive_hours']} hours more"
+        text += f"; it remains in the archive for up to {answer['archive_hours']} more hours"
     return text

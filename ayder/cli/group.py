@@ -1,7 +1,4 @@
-"""``ayder group``: lists, shows, moves and deletes consumer groups.
-
-Owns: its flags. Must not know: how a group reads (``consume.py``).
-"""
+"""``ayder group``: list, show, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -63,25 +60,25 @@ def _seek(options: Options) -> int:
         )
         answer = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
     elif options.partition is None:
-        raise WrongUsage("an offset is one of a partition: add --partition")
+        raise WrongUsage("an offset applies to one partition; add --partition")
     else:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
         answer = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
         answer = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **answer}
     places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in answer["partitions"])
-    tell(options, answer, f"{options.group} goes on in {options.topic} at (partition: offset) {places}")
+    tell(options, answer, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
     return DONE
 
 
 def _remove(options: Options) -> int:
     answer = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
-    tell(options, answer, f"{options.group} deleted" if answer["deleted"] else f"there was no group {options.group}")
+    tell(options, answer, f"{options.group} deleted" if answer["deleted"] else f"group {options.group} does not exist")
     return DONE if answer["deleted"] else REFUSED
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only names that begin with it")
-    parser.add_argument("-l", "--long", action="store_true", help="a table with topics and lag")
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with topics and lag")
 
 
 def _group(parser: argparse.ArgumentParser) -> None:
@@ -92,13 +89,15 @@ def _seek_flags(parser: argparse.ArgumentParser) -> None:
     _group(parser)
     parser.add_argument("topic", metavar="TOPIC")
     place = value_of(lambda text: position(text, time.time()))
-    parser.add_argument("place", metavar="PLACE", type=place, help="earliest, latest, -10, @2h, @2026-12-01T08:00Z, or an offset")
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="only in this one")
+    parser.add_argument(
+        "place", metavar="POSITION", type=place, help="an offset, earliest, latest, -10, @2h or @2026-12-01T08:00Z"
+    )
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 
 
 ACTIONS = {
-    "ls": Action("list the names of groups", _list, _list_flags),
-    "show": Action("show where a group is, and how far behind", _show, _group),
-    "seek": Action("move a group to another place of a topic", _seek, _seek_flags),
-    "rm": Action("forget a group", _remove, _group),
+    "ls": Action("list consumer groups", _list, _list_flags),
+    "show": Action("show a group's offsets and lag", _show, _group),
+    "seek": Action("move a group to another position in a topic", _seek, _seek_flags),
+    "rm": Action("delete a group and its offsets", _remove, _group),
 }

@@ -1,16 +1,14 @@
-"""``ayder import``: moves topics out of a running C program of the same name. It can be interrupted and repeated.
+"""``ayder import``: copy topics from a running instance of the original C implementation. The import is resumable.
 
-Owns: its flags, how far the import has come, where a group goes on. Must not know: how that program is read (``predecessor.py``).
-
-How far a partition has come is kept as a key of the namespace ``ayder-import``: before a batch is sent, which offsets are in it.
-After an interruption the same batch is sent again under the same idempotency key, so it is stored once, whatever came to the old
-topic since.
+The progress of each partition is stored in the KV namespace ``ayder-import``: the offset range of a batch is saved before the
+batch is sent. After an interruption, the same batch is resent with the same idempotency key, so it is stored once even if the
+source topic has grown since.
 
 Examples:
-  ayder import http://old:1109 orders carts          two topics with all partitions
-  ayder import http://old:1109 orders -g billing     and where the group billing is in it
+  ayder import http://old:1109 orders carts          copy two topics with all their partitions
+  ayder import http://old:1109 orders -g billing     also copy the offsets of the group billing
 
-Start the old program with --workers 1 first: otherwise each of its processes has only some of the records.
+Start the old server with --workers 1 first; otherwise each of its processes has only some of the records.
 """
 
 from __future__ import annotations
@@ -37,24 +35,28 @@ _NAMESPACE: Final = "ayder-import"
 _BATCH: Final = 1000
 _BATCH_CHARACTERS: Final = 4 << 20
 _PARTITIONS: Final = 8
-"""Of a topic of that program, unless it was created with another number, which it does not tell."""
+"""Default partition count in the C implementation, which does not report a topic's actual count."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder import``."""
-    parser.add_argument("url", metavar="URL", help="of the old program")
-    parser.add_argument("topics", metavar="TOPIC", nargs="+", help="it cannot list them; OLD=NEW gives another name here")
-    parser.add_argument("-g", "--group", metavar="GROUP", action="append", default=[], help="let it go on where it was there")
+    """Add the arguments of ``ayder import``."""
+    parser.add_argument("url", metavar="URL", help="URL of the old server")
     parser.add_argument(
-        "-p", "--partitions", metavar="N", type=int, help="how many the topics have there; else all are looked for"
+        "topics", metavar="TOPIC", nargs="+", help="topics to copy (the old server cannot list them); OLD=NEW renames one"
     )
-    parser.add_argument("--old-token-file", metavar="FILE", help="token for the old program (default: the token dev)")
+    parser.add_argument(
+        "-g", "--group", metavar="GROUP", action="append", default=[], help="also copy this group's offsets (repeatable)"
+    )
+    parser.add_argument(
+        "-p", "--partitions", metavar="N", type=int, help="partition count of the source topics (default: probe for partitions)"
+    )
+    parser.add_argument("--old-token-file", metavar="FILE", help="file with the old server's token (default: use the token dev)")
 
 
 def run(options: Options) -> int:
-    """Move the topics one after the other; 1 if some records could not be moved."""
+    """Import the topics one by one. Return 1 if some records could not be read."""
     if options.curl:
-        raise WrongUsage("an import is many calls, and each depends on the answers before it")
+        raise WrongUsage("--curl is not supported, because an import is a series of dependent requests")
     token = read_token(options.old_token_file) if options.old_token_file else DEV_TOKEN
     url = server_urls(options.url)[0]
     old, node, unread = options.closing.enter_context(closing(Predecessor(url, token))), Node(options), 0
@@ -62,12 +64,12 @@ def run(options: Options) -> int:
         name, _, new_name = text.partition("=")
         unread += _Import(old, node, url, name, new_name or name, options).run()
     if not options.quiet:
-        say("not moved: the times of records, and keys, which that program does not tell")
+        say("record timestamps and keys were not imported, because the old server does not return them")
     return REFUSED if unread else DONE
 
 
 class _Import:
-    """One topic."""
+    """Imports one topic."""
 
     def __init__(self, old: Predecessor, node: Node, source: str, old_name: str, name: str, options: Options) -> None:
         self._old = old
@@ -79,7 +81,7 @@ class _Import:
         self._progress = Progress("records", quiet=options.quiet)
 
     def run(self) -> int:
-        """Returns how many records could not be read."""
+        """Import the topic and return the number of unreadable records."""
         partitions = self._partitions()
         count = max(self._options.partitions or _PARTITIONS, *(partition + 1 for partition in partitions), 1)
         self._create(count)
@@ -90,7 +92,7 @@ class _Import:
         return unread
 
     def _partitions(self) -> list[int]:
-        """Those with records."""
+        """Return the source partitions that contain records."""
         numbers = range(self._options.partitions or MOST_PARTITIONS)
         return [at for at in numbers if next(self._old.read(self._old_name, at, 0), None) is not None]
 
@@ -101,12 +103,12 @@ class _Import:
             self._node.json(json_call("POST", path_of("broker", "topics"), {"name": self._name, "partitions": count}))
             return
         if there < count:
-            raise WrongUsage(f"{self._name} has {there} partitions here, and {count} are needed")
+            raise WrongUsage(f"{self._name} already exists with {there} partitions, but the import needs {count}")
 
     def _move(self, partition: int) -> int:
         place = _Place(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
         unread = 0
-        if place.is_open:  # interrupted: the batch may be stored or not
+        if place.is_open:  # The last run was interrupted, so this batch may or may not be stored.
             found = (one for one in self._old.read(self._old_name, partition, place.first) if isinstance(one, Message))
             self._send(partition, place, list(_up_to(found, place.end)))
         for batch in _batches(self._old.read(self._old_name, partition, place.end)):
@@ -135,7 +137,8 @@ class _Import:
         except Invalid as refused:
             if refused.code != "idempotency_key_reused":
                 raise
-            answer = {"first_offset": refused.details["offset"]}  # stored before, and some of it was deleted there since
+            # The batch was already stored, and the source has since deleted part of it.
+            answer = {"first_offset": refused.details["offset"]}
         place.close(int(answer["first_offset"]))
         self._progress.add(len(batch), len(body))
 
@@ -162,7 +165,7 @@ class _Import:
 
 
 class _Place:
-    """How far the import of a partition has come, kept in the new node."""
+    """The import progress of one partition, persisted in the destination's KV store."""
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = name
@@ -175,22 +178,22 @@ class _Place:
             state = {"first": 0, "end": 0, "open": False, "shifts": []}
         self.first, self.end, self.is_open = int(state["first"]), int(state["end"]), bool(state["open"])
         self._shifts: list[tuple[int, int]] = [tuple(one) for one in state["shifts"]]
-        """Old offset, and what to subtract from it and those behind it to have the new one."""
+        """Pairs of a source offset and the amount to subtract from it, and from later offsets, to get the new offset."""
         self.is_changed = False
 
     def open(self, first: int, end: int) -> None:
-        """These offsets are sent next; those before are stored."""
+        """Record that the offsets from ``first`` up to ``end`` are about to be sent, and that all earlier ones are stored."""
         self.first, self.end, self.is_open = first, end, True
         self.save()
 
     def close(self, new_offset: int | None) -> None:
-        """They are stored, from this offset on; ``None``: they are gone there."""
+        """Record that the open batch is stored at ``new_offset``. ``None`` means that the source no longer has it."""
         self.is_open, self.is_changed = False, True
         if new_offset is not None and (not self._shifts or self._shifts[-1][1] != self.first - new_offset):
             self._shifts.append((self.first, self.first - new_offset))
 
     def here(self, old_offset: int) -> int | None:
-        """The new offset of an old record, or of the last one before it that was moved."""
+        """Return the new offset of a source record, or of the last imported record before it."""
         end = self.end - self._shifts[-1][1] if self._shifts else 0
         for first, shift in reversed(self._shifts):
             if first <= old_offset:
@@ -199,7 +202,7 @@ class _Place:
         return None
 
     def save(self) -> None:
-        """Remember it."""
+        """Write the progress to the KV store."""
         self.is_changed = False
         state = {"first": self.first, "end": self.end, "open": self.is_open, "shifts": self._shifts}
         self._node.ask(Call("PUT", self._path, {}, json.dumps(state).encode(), needs_key=True))
@@ -213,7 +216,7 @@ def _up_to(messages: Iterator[Message], end: int) -> Iterator[Message]:
 
 
 def _batches(found: Iterator[Message | Unreadable]) -> Iterator[list[Message] | Unreadable]:
-    """Messages whose offsets follow each other without a gap, so that one shift holds for all."""
+    """Group messages into batches of consecutive offsets, so that one offset shift applies to a whole batch."""
     waiting: list[Message] = []
     size = 0
     for one in found:

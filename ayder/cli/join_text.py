@@ -1,11 +1,11 @@
-"""Parser of joins in a line of text: ``orders join customers on customer = id select orders.total, customers.name``.
+"""Parses one-line joins such as ``orders join customers on customer = id select orders.total, customers.name``.
 
-Owns: the grammar below. Must not know: calls. The result has the body of ``POST /broker/join``; a file in JSON can say more.
+The result contains the body of ``POST /broker/join``. Joins that this grammar cannot express are written in JSON.
 
     join    TOPIC [left · right · full] join TOPIC on FIELD = FIELD [within TIME] select FIELD, ... [limit NUMBER]
             or as in SQL: select FIELD, ... from TOPIC join ...
-    FIELD   TOPIC.PATH; behind ``on`` the topic may be left out: the first field is of the first one then
-    TIME    10m, 1h, ... between the two records; without it any time may be
+    FIELD   TOPIC.PATH; after ``on`` the topic is optional, and the first field then belongs to the first topic
+    TIME    10m, 1h, ...: the maximum time between the two records (default: unlimited)
 """
 
 from __future__ import annotations
@@ -33,35 +33,37 @@ _IS_JOIN: Final = re.compile(
 _QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MOST: Final = 100_000
-"""Records of a side, and rows."""
+"""Maximum number of records read from each side, and of result rows."""
 _MOST_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"
 
 
 def is_join(text: str) -> bool:
-    """Whether a query joins two topics. Words within quotes do not count."""
+    """Return whether a query is a join. Quoted text is ignored."""
     return _IS_JOIN.match(_QUOTED.sub("''", text.strip())) is not None
 
 
 def parse_join(text: str) -> Question:
-    """Read a join. Raises ``ValueError``."""
+    """Parse a join. Raise ``ValueError`` if it is invalid."""
     found = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
     if found is None:
-        raise ValueError(f"a join is written as `{_EXAMPLE}`, with `within 1h` before `select` if it shall be close in time")
+        raise ValueError(f"invalid join; write it like `{_EXAMPLE}`, optionally with `within 1h` before `select`")
     topics = found["left"], found["right"]
     if topics[0] == topics[1]:
-        raise ValueError("a topic is joined with itself by a file: `ayder docs queries` shows one")
+        raise ValueError("joining a topic with itself requires a JSON file; see `ayder docs queries` for an example")
     one, other = _side(topics, found["one"]), _side(topics, found["other"])
     if one is None:
         one = 0 if other is None else 1 - other
     if one == other:
-        raise ValueError(f"both fields behind `on` are of {topics[one]}")
+        raise ValueError(f"both fields after `on` belong to {topics[one]}; use one field from each topic")
     keys = {one: _path(topics, found["one"]), 1 - one: _path(topics, found["other"])}
     shown: tuple[list[str], list[str]] = ([], [])
     for field in re.split(r"\s*,\s*", found["first"] or found["fields"] or ""):
         side = _side(topics, field)
         if side is None:
-            raise ValueError(f"say which fields are shown, and of which topic: select {topics[0]}.total, {topics[1]}.name")
+            raise ValueError(
+                f"a join must select fields, each with its topic, such as: select {topics[0]}.total, {topics[1]}.name"
+            )
         shown[side].append(_path(topics, field))
     window_ms = duration_ms(found["within"]) if found["within"] else ANY_TIME_MS
     sources = [{"topic": topic, "partitions": "all", "limit": _MOST} for topic in topics]
@@ -78,7 +80,7 @@ def parse_join(text: str) -> Question:
 
 
 def _side(topics: tuple[str, str], field: str) -> int | None:
-    """0 or 1, by the name before the field; one topic may be called as the other one begins. ``None``: no topic is named."""
+    """Return the side (0 or 1) whose topic name prefixes ``field``, or ``None``. The longer name wins if both match."""
     named = [side for side, topic in enumerate(topics) if field.startswith(f"{topic}.")]
     return max(named, key=lambda side: len(topics[side])) if named else None
 

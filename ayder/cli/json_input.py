@@ -1,7 +1,7 @@
-"""Finds the records in JSON that was saved over several lines and is piped into ``ayder produce``.
+"""Extracts records from multi-line JSON that is piped into ``ayder produce``.
 
-Owns: when input is taken for such a document. Must not know: calls, flags, how a document is taken apart. A first line with
-nothing but a bracket begins one; what then is no JSON after all keeps its lines.
+Input is treated as a JSON document if its first line contains only an opening bracket. If it turns out not to be one, each
+line is a record as usual.
 """
 
 from __future__ import annotations
@@ -17,21 +17,24 @@ __all__ = ["BrokenDocument", "begins_document", "read_document", "records_of"]
 _READ_BYTES: Final = 1 << 18
 _MAX_BYTES: Final = 256 << 20
 _SILENCE_S: Final = 1.0
-"""A program that writes no more for so long is still running: its lines are not held back."""
+"""Seconds without input after which the writer is assumed to be streaming, so that its lines are not held back."""
 _OPENINGS: Final = (b"[", b"{", b"[{")
 
 
 class BrokenDocument(ValueError):
-    """JSON over several lines has a mistake, or is too long."""
+    """A multi-line JSON document is invalid or too large."""
 
 
 def begins_document(beginning: bytes) -> bool:
-    """Whether the first line of the input has nothing but a bracket."""
+    """Return whether the first line of the input contains only an opening bracket."""
     return beginning.removeprefix(BOM_UTF8).lstrip().partition(b"\n")[0].strip() in _OPENINGS
 
 
 def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
-    """What was read of the input, and whether that is all of it. Raises ``BrokenDocument`` if there is too much."""
+    """Read until the input ends or pauses, and return the data and whether the input ended.
+
+    Raise ``BrokenDocument`` if the document is too large.
+    """
     pieces, size = [beginning], len(beginning)
     while select.select([descriptor], [], [], _SILENCE_S)[0]:
         data = os.read(descriptor, _READ_BYTES)
@@ -40,12 +43,15 @@ def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
         pieces.append(data)
         size += len(data)
         if size > _MAX_BYTES:
-            raise BrokenDocument(f"JSON over several lines, and more than {_MAX_BYTES >> 20} MiB: make a line of each record")
+            raise BrokenDocument(f"the multi-line JSON input exceeds {_MAX_BYTES >> 20} MiB; put each record on its own line")
     return b"".join(pieces), False
 
 
 def records_of(text: bytes) -> list[bytes] | None:
-    """The elements of an array, or the objects one after the other; ``None`` for lines. Raises ``BrokenDocument``."""
+    """Split a JSON array or concatenated objects into records, or return ``None`` if the input is plain lines.
+
+    Raise ``BrokenDocument`` if the JSON is invalid.
+    """
     from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects  # noqa: PLC0415  (seldom needed)
 
     text = text.removeprefix(BOM_UTF8)
@@ -54,4 +60,4 @@ def records_of(text: bytes) -> list[bytes] | None:
         return take_apart(text, sys.maxsize)
     except BrokenJson as error:
         line, byte = text.count(b"\n", 0, error.at) + 1, error.at - text.rfind(b"\n", 0, error.at)
-        raise BrokenDocument(f"JSON that is broken in line {line}, byte {byte}: {error}") from None
+        raise BrokenDocument(f"invalid JSON in line {line}, byte {byte}: {error}") from None

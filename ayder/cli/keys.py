@@ -1,7 +1,4 @@
-"""How a key is written on the command line: ``NAMESPACE/KEY``, in any bytes that a shell passes on.
-
-Owns: that spelling. Must not know: calls.
-"""
+"""Parses and formats KV keys on the command line: ``NAMESPACE/KEY``, where the key may contain arbitrary bytes."""
 
 from __future__ import annotations
 
@@ -16,21 +13,21 @@ __all__ = ["key_path", "key_text", "split_key"]
 
 
 def split_key(text: str) -> tuple[str, str]:
-    """Namespace and the rest, which may be empty."""
+    """Split ``NAMESPACE/KEY`` into the namespace and the key, which may be empty."""
     namespace, _, key = text.partition("/")
     if not namespace:
-        raise WrongUsage(f"{text!r} begins with a slash: write NAMESPACE/KEY")
+        raise WrongUsage(f"{text!r} has no namespace; expected NAMESPACE/KEY")
     return namespace, key
 
 
 def key_path(text: str) -> str:
-    """The path of a key in the API."""
+    """Return the API path for ``NAMESPACE/KEY``."""
     namespace, key = split_key(text)
     if not key:
-        raise WrongUsage(f"{text!r} names no key: write NAMESPACE/KEY, as app/theme")
+        raise WrongUsage(f"{text!r} has no key; expected NAMESPACE/KEY, such as app/theme")
     return path_of("kv", namespace, os.fsencode(key))
 
 
 def key_text(namespace: str, item: dict[str, Any]) -> str:
-    """The key of an element of the API's lists, as it is written here."""
+    """Format the key of an item from an API response as ``NAMESPACE/KEY``."""
     return f"{namespace}/{item['key'] if 'key' in item else os.fsdecode(b64decode(item['key_b64']))}"

@@ -1,9 +1,4 @@
-"""``ayder kv``: reads, writes, lists and deletes keys, written ``NAMESPACE/KEY``.
-
-Owns: its flags, how a key is written. Must not know: locks and watches (``kv_lock.py``, ``kv_watch.py``).
-
-A value goes in and out byte for byte.
-"""
+"""``ayder kv``: read, write, list and delete KV keys. Values are read and written byte for byte."""
 
 from __future__ import annotations
 
@@ -36,7 +31,7 @@ def _get(options: Options) -> int:
     sys.stdout.buffer.write(value)
     sys.stdout.buffer.flush()
     if is_terminal(error=False) and not value.endswith(b"\n"):
-        print(file=sys.stderr)  # so that the prompt begins a line; the value stays as it is
+        print(file=sys.stderr)  # Put the prompt on a new line without altering the value.
     return DONE
 
 
@@ -46,7 +41,7 @@ def _put(options: Options) -> int:
         value = os.fsencode(options.value)
     else:
         if sys.stdin.isatty() and not options.quiet and not options.curl:
-            say("what you type is the value; Ctrl-D at the beginning of a line ends it")
+            say("type the value, then press Ctrl-D at the start of a line")
         value = STANDARD_INPUT if options.curl else sys.stdin.buffer.read()
     headers = {"Content-Type": "application/octet-stream"}
     answer = node.json(
@@ -61,7 +56,7 @@ def _remove(options: Options) -> int:
     if options.output == "json":
         print_json([answer])
     if not answer["deleted"]:
-        raise Ended(REFUSED, f"there was no key {options.key}")
+        raise Ended(REFUSED, f"key {options.key} does not exist")
     return DONE
 
 
@@ -95,31 +90,33 @@ def _expiry(item: dict[str, Any]) -> str | None:
 
 
 def _key(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("key", metavar="NAMESPACE/KEY", help="as app/theme; the key may have slashes")
+    parser.add_argument("key", metavar="NAMESPACE/KEY", help="such as app/theme; the key may contain slashes")
 
 
 def _put_flags(parser: argparse.ArgumentParser) -> None:
     _key(parser)
-    parser.add_argument("value", metavar="VALUE", nargs="?", help="without it, standard input as it is")
-    parser.add_argument("--cas", metavar="VERSION", type=int, help="only if the key has this version; 0: only if there is none")
-    parser.add_argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="the key expires then, as 30s")
+    parser.add_argument("value", metavar="VALUE", nargs="?", help="value to store (default: read standard input)")
+    parser.add_argument(
+        "--cas", metavar="VERSION", type=int, help="write only if the key has this version; 0 means that it must not exist"
+    )
+    parser.add_argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="expire the key after this time, such as 30s")
 
 
 def _remove_flags(parser: argparse.ArgumentParser) -> None:
     _key(parser)
-    parser.add_argument("--cas", metavar="VERSION", type=int, help="only if the key has this version")
+    parser.add_argument("--cas", metavar="VERSION", type=int, help="delete only if the key has this version")
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]", nargs="?", default="", help="without it, the namespaces")
-    parser.add_argument("-l", "--long", action="store_true", help="a table: version, size, expiry")
+    parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]", nargs="?", default="", help="omit to list the namespaces")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with version, size and expiry")
 
 
 ACTIONS = {
     "get": Action("print the value of a key", _get, _key),
     "put": Action("store a value", _put, _put_flags),
     "rm": Action("delete a key", _remove, _remove_flags),
-    "ls": Action("list keys, or namespaces", _list, _list_flags),
+    "ls": Action("list keys or namespaces", _list, _list_flags),
     "watch": Action("print changes as they happen, or run a program for each", kv_watch.run, kv_watch.add_arguments),
     "lock": Action("run a program while holding a lock", kv_lock.run, kv_lock.add_arguments),
 }

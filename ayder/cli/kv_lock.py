@@ -1,10 +1,7 @@
-"""``ayder kv lock``: runs a program while this machine holds a lock, a key that expires unless it is renewed.
+"""``ayder kv lock``: run a program while holding a lock, which is a KV key that expires unless it is renewed.
 
-Owns: its flags, what happens to the program when the lock is lost. Must not know: how a lock is taken and renewed (the client
-library).
-
-A program that does not end at SIGTERM may outlive the lock; ``AYDER_LOCK_VERSION``, which grows with every holder, tells such a
-one apart.
+If the lock is lost, the program receives SIGTERM. A program that ignores the signal can outlive the lock, so
+``AYDER_LOCK_VERSION`` provides a fencing token that increases with each holder.
 """
 
 from __future__ import annotations
@@ -26,23 +23,23 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder kv lock``."""
+    """Add the arguments of ``ayder kv lock``."""
     parser.add_argument("key", metavar="NAMESPACE/KEY")
     time = value_of(duration_ms)
     parser.add_argument(
-        "--ttl", metavar="TIME", type=time, default=30_000, help="how long it outlives a machine that dies (default 30s)"
+        "--ttl", metavar="TIME", type=time, default=30_000, help="the lock expires this long after its holder dies (default: 30s)"
     )
     parser.add_argument(
-        "--wait", metavar="TIME", type=time, help="give up when others hold it for so long; 0: at once (default: never)"
+        "--wait", metavar="TIME", type=time, help="maximum time to wait for the lock; 0 fails immediately (default: no limit)"
     )
 
 
 def run(options: Options) -> int:
-    """Returns the exit code of the program, or 1 if others kept the lock."""
+    """Run the program under the lock and return its exit code. Exit with 1 if the lock cannot be acquired."""
     if not options.program:
-        raise WrongUsage("a program is needed: ayder kv lock app/import -- ./import.sh")
+        raise WrongUsage("no program given; put it after --, as in: ayder kv lock app/import -- ./import.sh")
     if options.ttl < 1000:
-        raise WrongUsage("--ttl is at least 1s: a lock is renewed three times in it")
+        raise WrongUsage("--ttl must be at least 1s, because the lock is renewed three times per TTL")
     path, node = key_path(options.key), Node(options)
     if options.curl:
         node.print_call(Call("PUT", path, {"cas": 0, "ttl_ms": options.ttl}, b""))
@@ -53,12 +50,12 @@ def run(options: Options) -> int:
         with node.client.kv(namespace).lock(name, ttl=options.ttl / 1000, wait=patience) as lock:
             return _run_program(options.program, lock)
     except LockLost as lost:
-        raise Ended(UNKNOWN, f"{lost.message}; {options.program[0]} was told to end") from None
+        raise Ended(UNKNOWN, f"{lost.message}; {options.program[0]} was sent SIGTERM") from None
     except Conflict:
-        raise Ended(REFUSED, f"{options.key} is held by another") from None
+        raise Ended(REFUSED, f"{options.key} is held by another client") from None
 
 
 def _run_program(program: list[str], lock: Lock[Blocks]) -> int:
     process = start(program, AYDER_LOCK_VERSION=str(lock.token))
-    with signals_to(lambda _: process.terminate(), signal.SIGTERM):  # the lock is released after it, not before
+    with signals_to(lambda _: process.terminate(), signal.SIGTERM):  # Release the lock only after the program has exited.
         return wait(process, lambda: not lock.lost)

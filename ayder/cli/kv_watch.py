@@ -1,7 +1,4 @@
-"""``ayder kv watch``: prints the changes of keys as they happen, or runs a program for each.
-
-Owns: its flags, what the program is told. Must not know: other commands of keys.
-"""
+"""``ayder kv watch``: print changes to KV keys as they happen, or run a program for each change."""
 
 from __future__ import annotations
 
@@ -22,20 +19,23 @@ from ayder.cli.programs import start
 __all__ = ["add_arguments", "changes", "run"]
 
 _WAIT_MS: Final = 8_000
-"""The client library takes a node that is silent for 10 s for dead."""
+"""Long-poll time, in milliseconds. The client library treats a node as dead after 10 seconds of silence."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder kv watch``."""
+    """Add the arguments of ``ayder kv watch``."""
     parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]")
     parser.add_argument(
-        "--since", metavar="VERSION", type=int, help="changes after this one, 0: all that are kept; else new ones"
+        "--since",
+        metavar="VERSION",
+        type=int,
+        help="start after this version; 0 replays all retained changes (default: new changes only)",
     )
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="end after N changes")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N changes")
 
 
 def run(options: Options) -> int:
-    """Print ``VERSION TYPE KEY VALUE``, or run the program with the value as its input."""
+    """Print ``VERSION TYPE KEY VALUE`` for each change, or run the program with the value on its standard input."""
     namespace, prefix = split_key(options.prefix)
     for seen, change in enumerate(changes(Node(options), namespace, prefix, options.since), 1):
         if options.program:
@@ -52,7 +52,7 @@ def run(options: Options) -> int:
 
 
 def changes(node: Node, namespace: str, prefix: str, since: int | None) -> Iterator[dict[str, Any]]:
-    """Every change after the version ``since``, without it from now on; waits for more without end."""
+    """Yield every change after version ``since`` (from now on, if it is ``None``), waiting indefinitely for more."""
     while True:
         query = {"watch": 1, "prefix": prefix or None, "since": since, "wait_ms": _WAIT_MS if since is not None else 0}
         page = node.json(Call("GET", path_of("kv", namespace), query))
@@ -68,4 +68,4 @@ def _run_program(program: list[str], namespace: str, change: dict[str, Any]) -> 
     about = {"AYDER_KEY": key_text(namespace, change), "AYDER_CHANGE": change["type"], "AYDER_VERSION": str(change["revision"])}
     code = start(program, _value(change), **about).wait()
     if code:
-        raise Ended(REFUSED, f"{program[0]} ended with {code} for version {change['revision']} of {about['AYDER_KEY']}")
+        raise Ended(REFUSED, f"{program[0]} exited with status {code} for version {change['revision']} of {about['AYDER_KEY']}")

@@ -1,7 +1,4 @@
-"""How answers are printed: lists, which come page after page, as tables or as the API's own objects; a change as a sentence.
-
-Owns: the columns' width, following ``next_after``. Must not know: what is listed.
-"""
+"""Fetches paginated lists, and prints results as tables, JSON lines or one-line summaries."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ _PAGE: Final = 1000
 
 
 def each(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
-    """The elements of a list that the API gives in pages."""
+    """Yield the items in ``field`` from every page of a list endpoint."""
     after = None
     while True:
         page = node.json(Call("GET", path, {"limit": _PAGE, **query, "after": after}))
@@ -31,13 +28,13 @@ def each(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
 
 
 def print_json(documents: Iterable[Any]) -> None:
-    """An object a line."""
+    """Print one JSON object per line."""
     for document in documents:
         print(json.dumps(document, ensure_ascii=False, separators=(",", ":")))
 
 
 def tell(options: Options, answer: Any, sentence: str) -> None:
-    """What came of a change."""
+    """Report the result of a change: the response with ``-o json``, otherwise ``sentence`` on standard error."""
     if options.output == "json":
         print_json([answer])
     elif not options.quiet:
@@ -45,12 +42,12 @@ def tell(options: Options, answer: Any, sentence: str) -> None:
 
 
 def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Aligned columns under their names."""
+    """Print a table with aligned columns."""
     print("\n".join(table(heads, rows)))
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """The lines of a table; a column of numbers is aligned on the right, ``None`` is a dash."""
+    """Return the lines of a table. Numeric columns are right-aligned, and ``None`` is shown as a dash."""
     texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(heads, *texts, strict=True)]
     numeric = [

@@ -1,7 +1,4 @@
-"""Reader of the text format of Prometheus, as far as ayder writes it.
-
-Owns: names, labels and values of samples. Must not know: what they mean.
-"""
+"""Parses the subset of the Prometheus text format that ayder emits."""
 
 from __future__ import annotations
 
@@ -15,12 +12,12 @@ _LABEL: Final = re.compile(r'(\w+)="((?:[^"\\]|\\.)*)"')
 
 
 def samples(text: str) -> dict[tuple[str, str], float]:
-    """Name and labels, as they are written, to the value."""
+    """Return a mapping from (metric name, unparsed labels) to the sample's value."""
     return {(name, labels): float(value) for name, labels, value in _SAMPLE.findall(text)}
 
 
 def labels_of(labels: str) -> dict[str, str]:
-    """The labels of a sample."""
+    """Parse the labels of a sample into a dictionary."""
     return {
         name: re.sub(r"\\(.)", lambda found: "\n" if found[1] == "n" else found[1], value)
         for name, value in _LABEL.findall(labels)

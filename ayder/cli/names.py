@@ -1,7 +1,6 @@
-"""The names of all commands: what each does in a few words, and in which module it is.
+"""The command registry: each command's name, summary and module.
 
-Owns: that table, and which flags may stand before a command. Must not know: what commands do. It imports nothing, so that
-``ayder --help`` is quick.
+This module imports nothing from ayder, so that ``ayder --help`` is fast.
 """
 
 from __future__ import annotations
@@ -12,47 +11,47 @@ __all__ = ["CLIENT_COMMANDS", "CLIENT_FLAGS", "NODE_COMMANDS", "SYNONYMS", "flag
 
 CLIENT_COMMANDS: Final = {
     "Records": {
-        "produce": "send records: arguments, else lines of standard input",
-        "consume": "read the records of a topic, from the first to the last",
-        "tail": "show the last 10 records of a topic, then new ones",
-        "work": "run a program for each record, shared with other workers",
-        "query": "filter, group and sum up the records of a topic",
+        "produce": "send records from the arguments or from standard input",
+        "consume": "read a topic's records, oldest first",
+        "tail": "show a topic's last 10 records and follow new ones",
+        "work": "consume a topic as a work queue, running a program for each record",
+        "query": "filter, aggregate and join records",
+        "erase": "permanently erase records and KV keys by key",
     },
-    "Names": {
+    "Topics and other resources": {
         "topic": "list, create, show, change, trim and delete topics",
-        "group": "list, show, move and delete consumer groups",
-        "queue": "show and set how workers share a topic, try dead letters again",
-        "kv": "read, write, list, lock and watch keys",
-        "erase": "erase what is stored about somebody, and wait until it is gone",
+        "group": "list, show, reset and delete consumer groups",
+        "queue": "show, configure and purge work queues, and redrive dead letters",
+        "kv": "read, write, list, lock and watch keys in the KV store",
         "schema": "list, show, register, check and delete schemas",
         "stream": "create, try, show, pause and delete continuous queries",
     },
-    "The node": {
-        "status": "show nodes, leader, warnings and disk",
-        "doctor": "look for what an operator should mend, at a node or its machine",
-        "top": "show topics and groups live: records a second, size, lag",
-        "bench": "measure produce, consume, queues and keys; compare two runs",
+    "Monitoring and administration": {
+        "status": "show each node's role, state, warnings and log size",
+        "doctor": "check a node or this machine for problems, and suggest fixes",
+        "top": "show live throughput, size and lag of topics and groups",
+        "bench": "benchmark producing, consuming, queues and the KV store, or compare two runs",
         "backup": "download a backup",
-        "import": "move topics out of the C program of the same name",
-        "api": "make any call of the HTTP API",
+        "import": "copy topics from the original C implementation of ayder",
+        "api": "send any HTTP API request",
     },
-    "This program": {
-        "docs": "show a page of the manual, or list all",
-        "token": "make a token, and print its table for the settings",
+    "Local tools": {
+        "docs": "read or search the manual",
+        "token": "generate a token and print its entry for the configuration file",
         "systemd-unit": "print a systemd unit that runs a node",
-        "context": "keep addresses and tokens under names",
-        "completion": "print the completion script of a shell",
+        "context": "save and switch between named URLs and tokens",
+        "completion": "print a shell completion script",
     },
 }
 NODE_COMMANDS: Final = {
-    "serve": "run a node until it is told to stop (SIGTERM, Ctrl-C)",
-    "cluster": "run a cluster on this machine, for trying things out",
-    "check-config": "print every setting and where it comes from; start nothing",
-    "verify": "check every byte of a backup or of a stopped node's data directory; change nothing",
-    "restore": "make a new data directory from a backup, an archive or a surviving node",
+    "serve": "run a node until it receives SIGTERM or Ctrl-C",
+    "cluster": "run a cluster on this machine, for development and testing",
+    "check-config": "validate the settings, and print each value with its source",
+    "verify": "check a backup or a stopped node's data directory for corruption (read-only)",
+    "restore": "create a data directory from a backup, an archive or a surviving node",
 }
 _MODULES: Final = {"import": "import_topics", "api": "api_call", "bench": "bench.command", "systemd-unit": "systemd_unit"}
-"""Where the module has another name than the command."""
+"""Modules whose names differ from their commands."""
 CLIENT_FLAGS: Final = ("-s", "--server", "--context", "--token-file", "-o", "--output", "--timeout", "-q", "--quiet", "--curl")
 SYNONYMS: Final = {
     "list": ("ls",),
@@ -67,17 +66,20 @@ SYNONYMS: Final = {
     "reset": ("seek",),
     "retry": ("redrive",),
 }
-"""What other programs call the actions of a command, as ``ayder topic list``."""
+"""Synonyms that other tools use for subcommands, so that ``ayder topic list`` works too."""
 _WITHOUT_VALUE: Final = ("-q", "--quiet", "--curl")
 
 
 def module_of(command: str) -> str:
-    """The module of ``ayder.cli`` with a command."""
+    """Return the name of the module in ``ayder.cli`` that implements a command."""
     return _MODULES.get(command, command)
 
 
 def flags_behind_the_command(words: list[str]) -> list[str]:
-    """``-s URL topic ls`` as ``topic -s URL ls``. Words that begin with another flag stay as they are."""
+    """Move leading client flags after the first word: ``-s URL topic ls`` becomes ``topic -s URL ls``.
+
+    Arguments that start with any other flag are returned unchanged.
+    """
     at = 0
     while at < len(words) and words[at].partition("=")[0] in CLIENT_FLAGS:
         at += 1 if words[at] in _WITHOUT_VALUE or "=" in words[at] else 2

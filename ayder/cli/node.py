@@ -1,9 +1,7 @@
-"""The way from a command to its node: makes calls through the client library, or prints them as curl commands.
+"""Sends a command's requests through the Python client, or prints them as curl commands.
 
-Owns: the flags ``-s``, ``--context``, ``--token-file``, ``--timeout`` and ``--curl``. Must not know: redirects, other nodes,
-retries: the client library has those rules.
-
-The library raises its errors by outcome (``ayder.client.errors``), and ``commands.py`` makes exit codes of them.
+This module applies ``-s``, ``--context``, ``--token-file``, ``--timeout`` and ``--curl``. The client handles redirects,
+failover and retries, and ``commands.py`` maps its exceptions to exit codes.
 """
 
 from __future__ import annotations
@@ -42,7 +40,7 @@ class Node:
 
     @cached_property
     def client(self) -> Client:
-        """Made when it is first needed, and closed at the end of the command."""
+        """The client, created on first use and closed when the command finishes."""
         try:
             client = Client(self.target.urls, token=self.target.token, timeout=self._timeout_s)
         except ValueError as error:
@@ -52,7 +50,7 @@ class Node:
         return self._closing.enter_context(client)
 
     def ask(self, call: Call, timeout_s: float | None = None) -> Reply:
-        """Make a call, and others until its outcome is known. With ``--curl`` print it, and end the command."""
+        """Send a request, retrying until its outcome is known. With ``--curl``, print it and end the command instead."""
         if self._is_printing:
             self.print_call(call)
             raise Ended(DONE)
@@ -68,9 +66,9 @@ class Node:
         )
 
     def json(self, call: Call, timeout_s: float | None = None) -> Any:
-        """The answer to a call as JSON."""
+        """Send a request and return the parsed JSON response."""
         return json.loads(self.ask(call, timeout_s).body)
 
     def print_call(self, call: Call) -> None:
-        """The call as a curl command on standard output."""
+        """Print a request as a curl command."""
         print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

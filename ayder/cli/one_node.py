@@ -1,7 +1,7 @@
-"""Calls to one certain node, as it is: what it says about itself, names for the completion of a shell, downloads.
+"""Sends requests to one specific node, without redirects or retries.
 
-Owns: those calls. Must not know: other nodes, retries. Where the client library would ask on until a leader answers, these want
-the answer of this node or none, soon; and an answer may be larger than the memory.
+The Python client retries until a leader responds. Status checks and shell completion need a prompt response from this
+particular node, and a backup may be too large to hold in memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ _PIECE_BYTES: Final = 1 << 18
 
 
 class NoAnswer(Exception):
-    """The node did not answer, or not with what was asked for: ``status`` is not 0 then."""
+    """The request failed. ``status`` is the HTTP status of an unexpected response, or 0 if there was no response."""
 
     def __init__(self, message: str, status: int = 0) -> None:
         super().__init__(message)
@@ -26,7 +26,7 @@ class NoAnswer(Exception):
 
 
 def get(url: str, target: str, token: str = "", *, timeout_s: float) -> tuple[int, bytes]:
-    """Status and body of a GET. Raises ``NoAnswer``."""
+    """Send a GET request and return its status and body. Raise ``NoResponse`` if the connection fails."""
     try:
         with _answer(url, target, token, timeout_s) as answer:
             return answer.status, answer.read()
@@ -35,11 +35,11 @@ def get(url: str, target: str, token: str = "", *, timeout_s: float) -> tuple[in
 
 
 def pieces(url: str, target: str, token: str, *, timeout_s: float) -> Iterator[bytes]:
-    """A body of any size. Raises ``NoAnswer``, also when it breaks off."""
+    """Yield a response body in chunks. Raise ``NoResponse`` if the request fails or the download is interrupted."""
     try:
         with _answer(url, target, token, timeout_s) as answer:
             if answer.status != 200:
-                raise NoAnswer(_message(answer.read()) or f"{url} answered {answer.status}", answer.status)
+                raise NoAnswer(_message(answer.read()) or f"{url} responded with status {answer.status}", answer.status)
             while piece := answer.read(_PIECE_BYTES):
                 yield piece
     except (OSError, http.client.HTTPException) as error:

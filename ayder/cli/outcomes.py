@@ -1,7 +1,4 @@
-"""Exit codes: what a command says to a script about what happened, and the exceptions that carry them.
-
-Owns: their meaning. Must not know: HTTP, the client library.
-"""
+"""The exit codes of client commands, and the exceptions that carry them."""
 
 from __future__ import annotations
 
@@ -11,17 +8,17 @@ __all__ = ["DONE", "INTERRUPTED", "REFUSED", "UNAVAILABLE", "UNKNOWN", "WRONG_US
 
 DONE: Final = 0
 REFUSED: Final = 1
-"""It did not happen: also a key that is absent, a condition that does not hold."""
+"""The operation did not happen. This includes a missing key and a failed condition."""
 WRONG_USAGE: Final = 2
 UNKNOWN: Final = 3
-"""It may have happened."""
+"""The operation may or may not have happened."""
 UNAVAILABLE: Final = 4
-"""No node answered, or none leads: it did not happen, and may be tried again."""
+"""No node responded or there is no leader. The operation did not happen and can be retried."""
 INTERRUPTED: Final = 130
 
 
 class Ended(Exception):
-    """A command is over, with this exit code and this sentence on standard error; an empty one says nothing."""
+    """Ends a command with an exit code. The message, unless it is empty, is printed to standard error."""
 
     def __init__(self, code: int, message: str = "") -> None:
         super().__init__(message)
@@ -30,14 +27,14 @@ class Ended(Exception):
 
 
 class WrongUsage(Ended):
-    """What the user wrote cannot be meant: nothing was sent."""
+    """The command's arguments or input are invalid."""
 
     def __init__(self, message: str) -> None:
         super().__init__(WRONG_USAGE, message)
 
 
 def outcome_of(error: Exception) -> Ended | None:
-    """What an exception means for a script; ``None`` for a mistake of ours."""
+    """Map an exception to an exit code and message. Return ``None`` for an unexpected exception, which is a bug."""
     if isinstance(error, Ended):
         return error
     from ayder.client import AyderError, OutcomeUnknown, Unavailable  # noqa: PLC0415  (if it is one of these, they are loaded)
@@ -50,15 +47,15 @@ def outcome_of(error: Exception) -> Ended | None:
         there = f"the key has version {current}" if current else "there is no such key"
         message = f"{there}{f', not version {expected}' if expected else ''}; nothing was changed"
     elif error.code == "unauthorized":
-        message += ": put the token into AYDER_TOKEN, or name its file with --token-file"
+        message += "; set AYDER_TOKEN or pass --token-file"
     elif error.code == "storage_full":
-        message += ": `ayder docs full-disk` says how to make room"
+        message += "; see `ayder docs full-disk` for how to free space"
     elif "Connection refused" in message:
-        message += ": `ayder serve` runs a node, and -s URL asks another"
+        message += "; start a node with `ayder serve`, or choose another with -s URL"
     elif "CERTIFICATE_VERIFY_FAILED" in message and ("issuer" in message or "self-signed" in message):
-        message += ": if you trust it, have SSL_CERT_FILE name a file with the certificate of its authority"
+        message += "; if you trust this server, set SSL_CERT_FILE to its CA certificate"
     elif "http://" in message and "closed connection without response" in message:
-        message += ": the address of a node with TLS begins with https://"
+        message += "; if the node uses TLS, its URL must start with https://"
     if isinstance(error, OutcomeUnknown):
         return Ended(UNKNOWN, message)
     return Ended(UNAVAILABLE if isinstance(error, Unavailable) else REFUSED, message)

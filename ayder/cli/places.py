@@ -1,7 +1,4 @@
-"""Turns a place in a topic, as "two hours ago", into the offsets of its partitions.
-
-Owns: the calls for that. Must not know: how places are written (``values.py``), how records are read.
-"""
+"""Resolves a position in a topic, such as "two hours ago", to an offset in each partition."""
 
 from __future__ import annotations
 
@@ -13,16 +10,16 @@ from ayder.cli.values import Position
 __all__ = ["Offsets", "offsets_at"]
 
 Offsets = dict[int, int]
-"""Partition to offset."""
+"""Maps each partition to an offset."""
 
 
 def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Position) -> Offsets:
-    """The offset of the first record at or behind ``place``, in each partition or in these."""
+    """Return the offset of the first record at or after ``place`` in each given partition (default: all)."""
     shown = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
     bounds = {one["partition"]: (one["log_start_offset"], one["high_watermark"]) for one in shown}
     absent = set(partitions or ()) - bounds.keys()
     if absent:
-        raise Ended(REFUSED, f"{topic} has no partition {min(absent)}: it has {len(bounds)}, from 0")
+        raise Ended(REFUSED, f"{topic} has no partition {min(absent)}; its partitions are 0 to {len(bounds) - 1}")
     return {at: _offset(node, topic, place, at, *bounds[at]) for at in (partitions or bounds)}
 
 

@@ -1,11 +1,9 @@
-"""Reads topics from a running C program that was also called ayder, around what is wrong with its pages.
+"""Reads topics from the original C implementation of ayder, working around its defects.
 
-Owns: its calls for reading, and their defects. Must not know: where the records go.
-
-That program cuts a page at 32 KB in the middle of its JSON, but counts ``next_offset`` past everything it left out. So a page
-counts only if it is whole; otherwise it is asked for again with half the limit. A record of more than about 24 KB cannot be read
-at all. And it reads no further than a record that its disk damaged, so the offsets behind an end are tried too. Its paths are not
-percent-decoded.
+That server truncates a response at 32 KB, in the middle of the JSON, but advances ``next_offset`` past the omitted records. A
+page is therefore accepted only if it is complete, and is otherwise requested again with half the limit. A record larger than
+about 24 KB cannot be read at all. The server also stops at a record that is corrupt on disk, so offsets after the apparent
+end are probed too. It does not percent-decode paths.
 """
 
 from __future__ import annotations
@@ -26,13 +24,13 @@ _LIMIT: Final = 1000
 _TIMEOUT_S: Final = 10.0
 _TRIES: Final = 30
 _FAR: Final = 2**31 - 1
-"""An offset behind every end, so that no record comes along."""
+"""An offset past the end of any partition, used to get a response without records."""
 _HOLES: Final = (1, 2, 4, 8, 16, 32, 64, 128)
-"""How far behind an end more records are looked for."""
+"""Distances past the apparent end of a partition at which to probe for more records."""
 
 
 class Message(NamedTuple):
-    """A record: value and key in base64, as they came."""
+    """A source record, with its value and key still in base64."""
 
     offset: int
     value: str
@@ -40,7 +38,7 @@ class Message(NamedTuple):
 
 
 class Unreadable(NamedTuple):
-    """Offsets whose records that program does not give out."""
+    """An inclusive range of offsets that the old server cannot return."""
 
     first: int
     last: int
@@ -48,7 +46,7 @@ class Unreadable(NamedTuple):
 
 
 class Predecessor:
-    """One connection: each of its worker processes has records of its own, and a connection stays with one."""
+    """A client for the old server. It uses a single connection, because each worker process has its own records."""
 
     def __init__(self, url: str, token: str) -> None:
         self._url = url
@@ -56,13 +54,13 @@ class Predecessor:
         self._connection: http.client.HTTPConnection | None = None
 
     def close(self) -> None:
-        """Close the connection; the next call opens another."""
+        """Close the connection. The next request opens a new one."""
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
     def read(self, topic: str, partition: int, start: int) -> Iterator[Message | Unreadable]:
-        """Everything from an offset on, in order."""
+        """Yield the records and unreadable ranges from offset ``start`` on, in order."""
         at, limit = start, _LIMIT
         while True:
             page = self._page(topic, partition, at, limit)
@@ -84,29 +82,29 @@ class Predecessor:
             at = behind
 
     def committed(self, topic: str, partition: int, group: str) -> int | None:
-        """The last offset that a group has processed."""
+        """Return the last offset that a group has processed, or ``None``."""
         answer = self._ask(f"/broker/consume/{topic}/{group}/{partition}?limit=1&encoding=b64&offset={_FAR}")
         offset = answer.get("committed_offset") if answer else None
         return offset if isinstance(offset, int) and 0 <= offset < 1 << 62 else None
 
     def _page(self, topic: str, partition: int, offset: int, limit: int) -> list[Message] | None:
-        """The records of a page, ``None`` if it is not whole."""
+        """Return the records of one page, or ``None`` if the page is truncated."""
         page = self._ask(f"/broker/consume/{topic}/ayder-import/{partition}?offset={offset}&limit={limit}&encoding=b64")
         if page is None or len(page["messages"]) != page["count"] or not all("value_b64" in one for one in page["messages"]):
             return None
         return [Message(one["offset"], one["value_b64"], one.get("key_b64", "")) for one in page["messages"]]
 
     def _behind_hole(self, topic: str, partition: int, end: int) -> int | None:
-        """The first offset behind ``end`` that can be read; ``None`` if there is none, as at the true end."""
+        """Return the first readable offset after ``end``, or ``None`` if ``end`` appears to be the real end."""
         low = end
-        for distance in _HOLES if end else _HOLES[:1]:  # most partitions without a record have none
+        for distance in _HOLES if end else _HOLES[:1]:  # Probe only once at offset 0: the partition is probably empty.
             if self._page(topic, partition, end + distance, 1) != []:
                 return next(at for at in range(low + 1, end + distance + 1) if self._page(topic, partition, at, 1) != [])
             low = end + distance
         return None
 
     def _ask(self, target: str) -> dict[str, Any] | None:
-        """An answer, ``None`` if it is not JSON. Raises ``Ended``."""
+        """Send a GET request, with retries, and return its JSON (``None`` if invalid). Raise ``CommandExit`` on failure."""
         problem = ""
         for _ in range(_TRIES):
             try:
@@ -121,9 +119,9 @@ class Predecessor:
                     return None
                 return answer
             if status in (401, 403, 404):
-                raise Ended(REFUSED, f"{self._url} answered {status}: {body[:200].decode(errors='replace')}")
-            problem = problem if status == 0 else f"{self._url} answered {status}"
-            time.sleep(pause_s)  # it allows 50 calls a second unless it is told otherwise
+                raise Ended(REFUSED, f"{self._url} responded with status {status}: {body[:200].decode(errors='replace')}")
+            problem = problem if status == 0 else f"{self._url} responded with status {status}"
+            time.sleep(pause_s)  # The old server allows 50 requests per second by default.
         raise Ended(UNAVAILABLE, problem)
 
     def _get(self, target: str) -> tuple[int, float, bytes]:

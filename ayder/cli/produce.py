@@ -1,13 +1,11 @@
-"""``ayder produce``: sends records, and repeats what is unknown under the same idempotency key.
-
-Owns: its flags, the keys of ``--once``. Must not know: how lines become batches (``record_input.py``).
+"""``ayder produce``: send records. A request whose outcome is unknown is retried with the same idempotency key.
 
 Examples:
-  ayder produce orders hello                        one record
-  ayder produce orders -K : < lines.txt             alice:tea is the value tea with the key alice
-  ayder produce orders --once import-7 < big.json   interrupted? run it again: each line is stored once
-  ayder produce sales --csv < sales.csv             an object for each row
-  ayder produce photos --file *.jpg                 a record for each file
+  ayder produce orders hello                        send one record
+  ayder produce orders -K : < lines.txt             the line alice:tea has the key alice and the value tea
+  ayder produce orders --once import-7 < big.json   safe to rerun after an interruption
+  ayder produce sales --csv < sales.csv             send each row as a JSON object
+  ayder produce photos --file *.jpg                 send each file as a record
 """
 
 from __future__ import annotations
@@ -36,37 +34,59 @@ _MAX_BODY_BYTES: Final = 8 << 20
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder produce``."""
-    parser.add_argument("topic", metavar="TOPIC", help="created if there is none")
+    """Add the arguments of ``ayder produce``."""
+    parser.add_argument("topic", metavar="TOPIC", help="topic to write to; by default it is created if it does not exist")
     parser.add_argument(
-        "values", metavar="VALUE", nargs="*", default=[], help="a record each; without any, lines of standard input"
+        "values", metavar="VALUE", nargs="*", default=[], help="record values (default: one record per line of standard input)"
     )
-    parser.add_argument("-k", "--key", metavar="KEY", default="", help="key of every record; equal keys share a partition")
-    parser.add_argument("-K", "--key-separator", metavar="SEP", default="", help="each line is KEY SEP VALUE; \\t is a tab")
-    parser.add_argument("-H", "--header", metavar="NAME=VALUE", action="append", default=[], help="header of every record")
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="else the key chooses, or they take turns")
-    parser.add_argument("--json", action="store_true", help='lines are objects: {"value":…,"key":…,"headers":…,"partition":…}')
-    parser.add_argument("--csv", action="store_true", help="the input is a CSV file: each row is an object")
     parser.add_argument(
-        "--decimal", choices=("point", "comma", "json"), help="with --csv: the sign that begins a fraction; json: 12,50 is text"
+        "-k", "--key", metavar="KEY", default="", help="key for all records; records with the same key go to the same partition"
     )
-    parser.add_argument("--file", metavar="FILE", nargs="+", default=[], help="each file is a record")
-    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="most records a call (default %(default)s)")
+    parser.add_argument(
+        "-K",
+        "--key-separator",
+        metavar="SEP",
+        default="",
+        help="split each line into key and value at the first SEP; \\t means a tab",
+    )
+    parser.add_argument(
+        "-H", "--header", metavar="NAME=VALUE", action="append", default=[], help="header for all records (repeatable)"
+    )
+    parser.add_argument(
+        "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
+    )
+    parser.add_argument(
+        "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
+    )
+    parser.add_argument("--csv", action="store_true", help="read CSV and send each row as a JSON object")
+    parser.add_argument(
+        "--decimal",
+        choices=("point", "comma", "json"),
+        help="decimal separator for --csv; json accepts only JSON numbers, so 12,50 stays text",
+    )
+    parser.add_argument("--file", metavar="FILE", nargs="+", default=[], help="send each file as one record")
+    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="maximum records per request (default: %(default)s)")
     parser.add_argument(
         "--linger",
         metavar="TIME",
         type=value_of(duration_ms),
         default=5,
-        help="how long records wait for others when lines come slowly (default 5ms)",
+        help="how long to wait for more input before sending a partial batch (default: 5ms)",
     )
-    parser.add_argument("--ack", choices=("leader", "majority", "all"), help="copies to wait for; else as the topic says")
-    parser.add_argument("--once", metavar="NAME", help="run it again after an interruption: what is there is not stored twice")
+    parser.add_argument(
+        "--ack",
+        choices=("leader", "majority", "all"),
+        help="nodes that must store a write before it is acknowledged (default: the topic's setting)",
+    )
+    parser.add_argument(
+        "--once", metavar="NAME", help="make the command safe to rerun: the same input with the same NAME is stored only once"
+    )
 
 
 def run(options: Options) -> int:
-    """Send everything; the last line on standard error says how much."""
+    """Send all records and print a summary to standard error."""
     if not 1 <= options.batch <= 10_000:
-        raise WrongUsage("--batch is 1 to 10000")
+        raise WrongUsage("--batch must be between 1 and 10000")
     form = _form(options)
     sender = _Sender(options)
     if options.curl and not options.values and not options.file:
@@ -89,20 +109,20 @@ def run(options: Options) -> int:
     except (AyderError, Ended) as error:
         sender.stop()
         if sender.has_stored:
-            hint = "; run the command again to go on" if options.once and not isinstance(error, Refused | Ended) else ""
+            hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | Ended) else ""
             say(f"{sender.stored()}{hint}")
         raise
     except KeyboardInterrupt:
         sender.stop()
         if options.once:
-            say(f"{sender.stored()}; run the command again to go on")
+            say(f"{sender.stored()}; run the command again to resume")
         raise
     sender.end()
     return DONE
 
 
 class _Sender:
-    """Makes the calls one after the other, so that records keep their order."""
+    """Sends requests one at a time, so that records stay in order."""
 
     def __init__(self, options: Options) -> None:
         self._node = Node(options)
@@ -145,11 +165,12 @@ class _Sender:
         if refused.code != "idempotency_key_reused" or not self._options.once:
             return refused
         return Ended(
-            REFUSED, f"the input is not that of the first run: call {self._calls} had other records; choose another --once"
+            REFUSED,
+            f"the input differs from the first run with this --once name, in request {self._calls}; choose another --once name",
         )
 
     def _send(self, call: Call, count: int, skipped: int) -> None:
-        """``skipped`` is the number of records of the same batch that come before these."""
+        """Send ``count`` records. ``skipped`` is the number of records that precede them in the same batch."""
         if self._options.once:
             key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
             call = call._replace(headers={**call.headers, "Idempotency-Key": key})
@@ -161,46 +182,46 @@ class _Sender:
 
     @property
     def has_stored(self) -> bool:
-        """Whether any call succeeded."""
+        """Whether any request has succeeded."""
         return self._progress.count > 0
 
     def stop(self) -> None:
-        """Nothing more will be sent."""
+        """Clear the progress line after a failure or an interruption."""
         self._progress.clear()
 
     def stored(self) -> str:
-        """For the message of a command that did not end well."""
-        return f"{records_text(self._progress.count)} stored before"
+        """Describe how many records were stored, for use in an error message."""
+        return f"{records_text(self._progress.count)} stored so far"
 
     def end(self) -> None:
-        """Say what was stored."""
+        """Print a summary of what was stored."""
         count = self._progress.count
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:
             text += f", partition {self._last['partition']}, offset {self._last['offset']}"
         if self._repeated:
-            text += f"; {'it was' if count == 1 else f'{amount(self._repeated)} of them were'} there already"
+            text += f"; {'it was' if count == 1 else f'{amount(self._repeated)} of them were'} already stored"
         self._progress.end(text)
 
 
 def _form(options: Options) -> RecordForm:
     if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
-        raise WrongUsage("--csv reads a table from standard input: values, --file, --json, -K and --curl have no place beside it")
+        raise WrongUsage("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
     if options.decimal and not options.csv:
-        raise WrongUsage("--decimal is for --csv")
+        raise WrongUsage("--decimal requires --csv")
     headers = dict[str, str]()
     for text in options.header:
         name, found, value = text.partition("=")
         if not name or not found:
-            raise WrongUsage(f"--header {text}: write NAME=VALUE")
+            raise WrongUsage(f"--header {text}: expected NAME=VALUE")
         headers[name] = value
     separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()
     if options.json and (options.key or separator or headers):
-        raise WrongUsage("--json: key and headers stand in the lines")
+        raise WrongUsage('with --json, set "key" and "headers" in each input line instead of passing them as flags')
     if options.key and separator:
-        raise WrongUsage("--key and --key-separator both say what the key is")
+        raise WrongUsage("--key cannot be combined with --key-separator")
     if options.file and (options.values or separator or options.json):
-        raise WrongUsage("--file: the records are the files; values and --json have no place beside them")
+        raise WrongUsage("--file cannot be combined with values, --key-separator or --json")
     return RecordForm(options.key, separator, headers, options.json)
 
 
@@ -209,7 +230,7 @@ def _parameters(options: Options) -> dict[str, Any]:
 
 
 def _single(options: Options, form: RecordForm, value: bytes) -> Call:
-    """One record as it stands, of any bytes."""
+    """Build the request for a single record, whose value is sent unchanged."""
     headers = {"Content-Type": "application/octet-stream"}
     headers |= {f"Ayder-Header-{name}": text for name, text in form.headers.items()}
     return Call(
@@ -234,7 +255,7 @@ def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
     if sys.stdin.isatty() and not options.quiet:
-        say("each line is a record; Ctrl-D ends")
+        say("type one record per line, then press Ctrl-D")
     read = batches if options.json or form.separator else input_batches
     return read(sys.stdin.fileno(), options.batch, None if options.once else options.linger / 1000)
 
@@ -250,7 +271,7 @@ def _files(options: Options, form: RecordForm) -> Iterator[Call]:
 
 
 def _whole_input(options: Options, form: RecordForm) -> Call:
-    """What curl would have to send; it cannot add keys to lines."""
+    """Build the request with which curl would send all of standard input."""
     if form.separator or form.key or form.headers:
-        raise WrongUsage("--curl with keys or headers: give the value as an argument, curl cannot add them to lines")
+        raise WrongUsage("curl cannot add keys or headers to input lines; with --curl, pass the value as an argument")
     return _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson")

@@ -1,7 +1,6 @@
-"""The command line as a whole: picks the module of a command, parses its words and turns what happened into the exit code.
+"""The entry point of the command line: prints the top-level help and dispatches to a command.
 
-Owns: ``ayder --help``. Must not know: what a command does; its module is imported only when it runs.
-``serving.py`` has the commands that run a node, with exit codes of their own.
+A command's module is imported only when the command runs. The server commands in ``serving.py`` have their own exit codes.
 """
 
 from __future__ import annotations
@@ -23,16 +22,16 @@ ayder: an HTTP-native durable event log and message bus.
     ayder consume greetings           read it back
 """
 _LAST_WORDS: Final = """\
-`ayder COMMAND --help` shows the flags of a command. AYDER_URL and AYDER_TOKEN, or a context, say which node is asked.
-Exit status: 0 done, 1 refused, 2 wrong usage, 3 unknown: it may have happened, 4 no node answered, 130 Ctrl-C.
+Run `ayder COMMAND --help` for a command's options. Choose a node with AYDER_URL and AYDER_TOKEN, or with a context.
+Exit status: 0 success, 1 rejected, 2 usage error, 3 outcome unknown, 4 no node available, 130 interrupted.
 """
 
 
 def main(argv: Sequence[str] | None = None) -> int:
-    """Run one command; returns the exit code."""
+    """Run one command and return its exit code."""
     words = flags_behind_the_command(list(sys.argv[1:] if argv is None else argv))
     if not words:
-        print(overview(), end="", file=sys.stderr)  # an empty variable in a script must not look like success
+        print(overview(), end="", file=sys.stderr)  # An empty variable in a script must not look like success.
         return 2
     if words[0] == "help" and len(words) > 1:
         words = [*words[1:], "--help"]
@@ -44,9 +43,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         print(version())
         return 0
     if name.partition("=")[0] in CLIENT_FLAGS:
-        print("ayder: a command is needed, as in `ayder -s URL topic ls`; `ayder --help` lists all", file=sys.stderr)
+        print("ayder: no command given, as in `ayder -s URL topic ls`; `ayder --help` lists all commands", file=sys.stderr)
         return 2
-    if name.startswith("-") or name in NODE_COMMANDS:  # the predecessor was started with flags only
+    if name.startswith("-") or name in NODE_COMMANDS:  # The C implementation was started with flags only.
         from ayder.cli import serving  # noqa: PLC0415  (imports the settings)
 
         return serving.main(words)
@@ -62,16 +61,16 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def version() -> str:
-    """What ``ayder --version`` prints. Figures of speed name it: compiled modules need less time for a small record."""
+    """Return the text of ``ayder --version``. It says whether the build is compiled, which affects benchmarks."""
     from ayder.model import runs  # noqa: PLC0415
 
     return f"ayder {__version__}" if runs.__file__.endswith(".py") else f"ayder {__version__}, compiled"
 
 
 def overview() -> str:
-    """What ``ayder --help`` prints."""
+    """Return the text of ``ayder --help``."""
     lines = [_FIRST_STEPS]
-    for title, commands in (*CLIENT_COMMANDS.items(), ("Run a node", NODE_COMMANDS)):
+    for title, commands in (*CLIENT_COMMANDS.items(), ("Server", NODE_COMMANDS)):
         lines += [title, *(f"    {name:<14}{summary}" for name, summary in commands.items()), ""]
     return "\n".join([*lines, _LAST_WORDS])
 
@@ -82,5 +81,5 @@ def _unknown(name: str) -> int:
     known = [*NODE_COMMANDS, *(name for commands in CLIENT_COMMANDS.values() for name in commands)]
     near = get_close_matches(name, known, n=1)
     hint = f"did you mean `ayder {near[0]}`?" if near else "`ayder --help` lists all commands"
-    print(f"ayder: there is no command {name!r}: {hint}", file=sys.stderr)
+    print(f"ayder: unknown command {name!r}; {hint}", file=sys.stderr)
     return 2

@@ -1,7 +1,4 @@
-"""Runs a program of the user's for as long as it may go on: while a lock or a lease is held.
-
-Owns: waiting, and telling a program to end. Must not know: what is held.
-"""
+"""Runs a user's program while a lock or lease is held, and terminates the program if the lock or lease is lost."""
 
 from __future__ import annotations
 
@@ -23,7 +20,7 @@ _LOOK_S: Final = 0.1
 
 @contextmanager
 def signals_to(handle: Callable[[int], object], *numbers: signal.Signals) -> Iterator[None]:
-    """Hand these signals over meanwhile, instead of ending for them."""
+    """Call ``handle`` for the given signals inside the ``with`` block, then restore the previous handlers."""
     before = {number: signal.signal(number, lambda got, _: handle(got)) for number in numbers}
     try:
         yield
@@ -33,23 +30,25 @@ def signals_to(handle: Callable[[int], object], *numbers: signal.Signals) -> Ite
 
 
 def start(program: Sequence[str], value: bytes | None = None, **variables: str) -> subprocess.Popen[bytes]:
-    """Start it with these environment variables, and ``value`` as its input; ``None``: that of this process."""
+    """Start a program with extra environment variables. ``value`` is its standard input; ``None`` inherits ours."""
     try:
         if value is None:
             return subprocess.Popen(program, env=environment(**variables))  # noqa: S603  (the user's own)
-        with tempfile.TemporaryFile() as file:  # a pipe would block as long as the program does not read
+        with tempfile.TemporaryFile() as file:  # A pipe would block if the program did not read it.
             file.write(value)
             file.seek(0)
             return subprocess.Popen(program, stdin=file, env=environment(**variables))  # noqa: S603
     except OSError as error:
         reason = error.strerror
         if isinstance(error, FileNotFoundError) and os.path.isfile(program[0]):
-            reason = "the interpreter in its first line does not exist; that line must not end as in Windows (CR LF)"
+            reason = (
+                "the interpreter in its #! line does not exist; check that the file does not have Windows (CR LF) line endings"
+            )
         raise WrongUsage(f"{program[0]}: {reason}") from None
 
 
 def wait(process: subprocess.Popen[bytes], may_go_on: Callable[[], bool]) -> int:
-    """Until it ends, or is told to because it may not go on; returns its exit code as a shell has it."""
+    """Wait for a process and return its shell-style exit code. Terminate it when ``may_go_on`` returns false."""
     while True:
         try:
             code = process.wait(_LOOK_S)
@@ -57,5 +56,5 @@ def wait(process: subprocess.Popen[bytes], may_go_on: Callable[[], bool]) -> int
         except subprocess.TimeoutExpired:
             if not may_go_on():
                 process.terminate()
-        except KeyboardInterrupt:  # the program got it too, and may have something to finish
+        except KeyboardInterrupt:  # The program received the signal too; let it clean up.
             pass

@@ -1,7 +1,4 @@
-"""Progress of a long command on standard error, where that is a terminal, and the summary at its end.
-
-Owns: how numbers are written for people. Must not know: what is counted.
-"""
+"""Shows progress and summaries on standard error, and formats numbers for display."""
 
 from __future__ import annotations
 
@@ -14,17 +11,17 @@ from ayder.cli.environment import is_terminal
 __all__ = ["Progress", "amount", "bytes_text", "records_text", "say"]
 
 _SILENT_S: Final = 1.0
-"""A command that ends sooner shows no progress."""
+"""Seconds before progress is first shown."""
 _STEP_S: Final = 0.2
 
 
 def amount(number: float) -> str:
-    """``1,204,000``."""
+    """Format a number with thousands separators, such as ``1,204,000``."""
     return f"{number:,.0f}"
 
 
 def bytes_text(size: float) -> str:
-    """``76 MB``: thousands, as disks and networks are sold."""
+    """Format a size in decimal units, such as ``76 MB``."""
     for unit in ("B", "kB", "MB", "GB"):
         if size < 999.5:
             return f"{size:.0f} {unit}" if unit == "B" or size >= 99.5 else f"{size:.3g} {unit}"
@@ -33,17 +30,17 @@ def bytes_text(size: float) -> str:
 
 
 def records_text(number: int) -> str:
-    """``1 record``, ``2,500 records``."""
+    """Format a record count, such as ``1 record`` or ``2,500 records``."""
     return f"{amount(number)} record{'' if number == 1 else 's'}"
 
 
 def say(text: str) -> None:
-    """A line for people."""
+    """Print a message to standard error."""
     print(f"ayder: {text}", file=sys.stderr, flush=True)
 
 
 class Progress:
-    """Counts records and bytes; writes over one line of the terminal after the first second."""
+    """Counts items and bytes. On a terminal, it shows a progress line after the first second."""
 
     def __init__(self, what: str, *, quiet: bool) -> None:
         self.count = 0
@@ -56,7 +53,7 @@ class Progress:
         self._width = 0
 
     def add(self, count: int, size: int) -> None:
-        """So many more."""
+        """Add ``count`` items and ``size`` bytes, and update the progress line if it is due."""
         self.count += count
         self.size += size
         if self._shows and (now := time.monotonic()) >= self._next:
@@ -66,14 +63,14 @@ class Progress:
             self._width = len(line)
 
     def end(self, summary: str) -> None:
-        """Replace the line by a summary, to which the rate is added if it took long enough for one."""
+        """Replace the progress line with a summary, adding the rate and size if the command ran for a second or more."""
         self.clear()
         if not self._quiet:
             elapsed = time.monotonic() - self._began
             print(" · ".join([summary, *self._facts(time.monotonic())[1:]]) if elapsed >= _SILENT_S else summary, file=sys.stderr)
 
     def clear(self) -> None:
-        """Leave nothing of the line."""
+        """Erase the progress line."""
         if self._width:
             print(f"\r{'':<{self._width}}\r", end="", file=sys.stderr, flush=True)
             self._width = 0

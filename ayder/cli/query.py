@@ -1,6 +1,4 @@
-"""``ayder query``: filters, groups and sums up the records of a topic, or pairs those of two.
-
-Owns: its flags, reading on where one answer ends. Must not know: the grammar of queries in a line (``query_text.py``).
+"""``ayder query``: filter and aggregate the records of a topic, or join two topics.
 
 Examples:
   ayder query 'orders where n > 3'
@@ -8,7 +6,7 @@ Examples:
   ayder query 'scores group by player select max(score) as best order by best desc' -n 10
   ayder query 'requests window 1m group by path select p95(ms)'
   ayder query 'orders join customers on orders.customer = customers.id select orders.total, customers.name'
-  ayder query -F query.json                     the body of POST /broker/query or /broker/join
+  ayder query -F query.json                     send the body of POST /broker/query or /broker/join
 """
 
 from __future__ import annotations
@@ -36,14 +34,14 @@ __all__ = ["add_arguments", "run"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MOST_RECORDS: Final = 100_000
-"""What a node reads for one query."""
+"""Maximum number of records that a node reads for one query."""
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
-"""Numbers come out as they were stored: 12.50 is not 12.5."""
+"""Encodes JSON with numbers exactly as they were stored, so that 12.50 does not become 12.5."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder query``."""
+    """Add the arguments of ``ayder query``."""
     parser.add_argument(
         "query",
         metavar="QUERY",
@@ -51,14 +49,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="TOPIC [where …] [group by …] [select …] [window TIME] [order by …] [limit N]",
     )
-    parser.add_argument("-F", "--file", metavar="FILE", help="a query or join in JSON instead; -: standard input")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="at most N rows or groups")
+    parser.add_argument("-F", "--file", metavar="FILE", help="read a JSON query or join from this file (- for standard input)")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="print at most N rows or groups")
 
 
 def run(options: Options) -> int:
-    """Print rows as JSON, a line each, and groups as a table."""
+    """Run the query. Print rows as JSON lines and groups as a table."""
     if bool(options.query) == bool(options.file):
-        raise WrongUsage("either a query or --file is needed: ayder query 'orders where n > 3'")
+        raise WrongUsage("give either a query or --file, as in: ayder query 'orders where n > 3'")
     if options.file:
         body = read_request(options.file)
         is_pair = isinstance(body, dict) and "left" in body
@@ -80,7 +78,10 @@ def run(options: Options) -> int:
         if not options.quiet:
             _tell_empty_columns(answer["aggregates"])
         if answer["truncated"]:
-            say(f"only the first {amount(answer['source']['consumed'])} records are in it; a continuous query has no such limit")
+            say(
+                f"the result covers only the first {amount(answer['source']['consumed'])} records; a continuous query has "
+                "no such limit"
+            )
     else:
         _all_rows(body, options)
     return DONE
@@ -99,7 +100,8 @@ def _join(text: str, options: Options) -> int:
     _show(answer, options, {})
     if answer["truncated"] and len(answer["rows"]) < most:
         say(
-            f"there is more: a join reads {amount(_MOST_RECORDS)} records of each topic, and stops before its answer is too large"
+            f"the result is incomplete: a join reads up to {amount(_MOST_RECORDS)} records per topic, and its response "
+            "size is limited"
         )
     return DONE
 
@@ -109,7 +111,7 @@ def _ask(node: Node, body: dict[str, Any], what: str = "query") -> Any:
 
 
 def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]:
-    """The groups by these columns: numbers, then texts, and last those that have nothing there."""
+    """Sort groups by the given columns: numbers before strings in ascending order, and missing values always last."""
     for name, is_descending in reversed(order):
         columns = [
             one["window"]["start_ms"] if name == "window" and name in one else {**one, **one["group"]}.get(name) for one in groups
@@ -123,7 +125,7 @@ def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]
 
 
 def _rank(value: Any) -> tuple[bool, Any]:
-    """As filters compare: a text that is written as a number is that number."""
+    """Return a sort key that matches how filters compare values, so a numeric string sorts as a number."""
     from ayder.streams.comparisons import comparable  # noqa: PLC0415  (most queries order nothing)
 
     compared = comparable(value)
@@ -131,7 +133,7 @@ def _rank(value: Any) -> tuple[bool, Any]:
 
 
 def _all_rows(body: dict[str, Any], options: Options) -> None:
-    """Ask again where an answer ended, until all records were looked at."""
+    """Print all matching rows, sending further requests until the topic or the row limit is exhausted."""
     node, left = Node(options), options.count
     while left is None or left > 0:
         body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MOST_RECORDS, left or _MOST_RECORDS)}
@@ -161,13 +163,13 @@ def _show(answer: dict[str, Any], options: Options, body: dict[str, Any]) -> Non
 def _moment(time_ms: int, zone: tzinfo) -> str:
     try:
         moment = (_EPOCH + timedelta(milliseconds=time_ms)).astimezone(zone)
-    except OverflowError:  # beyond the year 9999
+    except OverflowError:  # After the year 9999.
         return str(time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _tell_empty_columns(groups: list[dict[str, Any]]) -> None:
-    """A field without any value is likely to be misspelt."""
+    """Warn about each ``group by`` field that never has a value, because it is probably misspelt."""
     for name in groups[0]["group"] if groups else ():
         if all(one["group"][name] is None for one in groups):
             say(f"no record has a value in {name}")
@@ -179,7 +181,7 @@ def _print(documents: Iterable[Any]) -> None:
 
 
 def _zone(name: str | None) -> tzinfo:
-    """The time zone of the query, in which its days begin at midnight; UTC if this machine does not know it."""
+    """Return the query's time zone, or UTC if it has none or this machine does not know the zone."""
     try:
         return UTC if name is None else ZoneInfo(name)
     except (KeyError, ValueError, OSError):

@@ -1,14 +1,13 @@
-"""Parser of queries in a line of text: ``orders where n > 3 and item in (tea, milk) group by item select sum(n) as total``.
+"""Parses one-line queries such as ``orders where n > 3 group by item select sum(n) as total``.
 
-Owns: the grammar below. Must not know: calls. The result is the body of ``POST /broker/query``; what the text cannot say, a file
-in JSON can.
+The result contains the body of ``POST /broker/query``. Queries that this grammar cannot express are written in JSON.
 
     query     TOPIC clause ... · or as in SQL: select ITEM, ... from TOPIC clause ...
     clause    where CONDITION · group by FIELD, ... · select ITEM, ... · window TIME [in ZONE] [on FIELD [in UNIT]]
-              order by NAME [desc], ... of groups, or sum(FIELD) and the like · limit NUMBER
-    TIME      10m, 1h, ... · minute, hour · day, week, month: of the calendar, in a zone as Europe/Berlin · all
-    UNIT      of a FIELD with numbers: s, ms, us, ns, or ymd for days such as 20260301
-    CONDITION comparisons with and, or, not, ( )
+              order by NAME [desc], ... (groups only; NAME may be an aggregate such as sum(FIELD)) · limit NUMBER
+    TIME      10m, 1h, ... · minute, hour · day, week, month (calendar periods in a ZONE such as Europe/Berlin) · all
+    UNIT      for a numeric FIELD: s, ms, us, ns, or ymd for dates such as 20260301
+    CONDITION comparisons combined with and, or, not, ( )
     ITEM      * · FIELD · count · sum(FIELD), avg, min, max, first, last, distinct, p50, p95, p99 · with "as NAME"
     compare   = != > >= < <= · in (a, b) · contains · prefix · exists · missing · since TIME · before TIME
 """
@@ -38,24 +37,24 @@ _CALENDAR: Final = ("day", "week", "month", "all")
 _CLAUSES: Final = ("where", "group", "select", "window", "order", "limit")
 _END: Final = ""
 _MAX_DEPTH: Final = 100
-"""Of parentheses and ``not``: more than a node accepts, and well below the recursion limit."""
+"""Maximum nesting of parentheses and ``not``. It is above the node's limit and well below the recursion limit."""
 Order = list[tuple[str, bool]]
-"""Names of columns, and whether the largest comes first."""
+"""A sort order, as pairs of a column name and whether it is descending."""
 
 
 class Question(NamedTuple):
-    """What the text says."""
+    """A parsed query: the request body, and the clauses that the command line applies itself."""
 
     body: dict[str, Any]
-    """The query as the API takes it."""
+    """The request body."""
     order: Order
-    """In which groups are shown; the API knows no order."""
+    """The sort order of the groups. The API does not sort them."""
     limit: int | None
-    """How many rows or groups are shown."""
+    """Maximum number of rows or groups to show."""
 
 
 def parse_query(text: str) -> Question:
-    """Read a query. Raises ``ValueError`` with what was expected."""
+    """Parse a query. Raise ``ValueError``, saying what was expected, if it is invalid."""
     parser = _Parser(text.rstrip().removesuffix(";"))
     return Question(parser.query(), parser.order, parser.limit)
 
@@ -72,7 +71,7 @@ class _Parser:
 
     @property
     def order(self) -> Order:
-        """``sum(n)`` is the column of that measure, whatever it is called."""
+        """The sort order, with aggregates such as ``sum(n)`` resolved to their column names."""
         called = {(one["op"], one.get("field")): one.get("as", "count") for one in self._measures}
         return [
             (one if isinstance(one, str) else called.get((one["op"], one.get("field")), one.get("as", "count")), is_descending)
@@ -83,7 +82,7 @@ class _Parser:
 
     @property
     def _word(self) -> str:
-        """The next token in lower case; a quoted text keeps its quotes, so that it is no word of the grammar."""
+        """The next token in lower case. A string keeps its quotes, so that it never matches a keyword."""
         return self._tokens[self._at][1].lower() if self._at < len(self._tokens) else _END
 
     def _take(self, *expected: str) -> str:
@@ -103,18 +102,18 @@ class _Parser:
         return ValueError(f"the query {found} where {expected} is expected")
 
     def _put_the_topic_first(self) -> None:
-        """``select item from orders where …`` becomes ``orders select item where …``."""
+        """Rewrite ``select item from orders where …`` as ``orders select item where …``."""
         words = [text.lower() for _, text in self._tokens]
         if words[:1] != ["select"]:
             return
         if "from" not in words:
-            raise ValueError("the query selects from no topic: write `select item from orders`, or `orders select item`")
+            raise ValueError("the query names no topic; write `select item from orders` or `orders select item`")
         at = words.index("from")
         topic = self._tokens[at + 1 : at + 2]
         self._tokens = topic + self._tokens[:at] + self._tokens[at + 2 :] if topic else []
 
     def _name(self, what: str) -> str:
-        """A field or topic; quotes let it have blanks, or be a word of the grammar."""
+        """Consume a field or topic name. A quoted name may contain spaces or equal a keyword."""
         if self._word == _END or self._tokens[self._at][0] in ("sign", "bad"):
             raise self._mistake(what)
         return _unquoted(self._take())
@@ -154,12 +153,12 @@ class _Parser:
                     (measures if isinstance(item, dict) else fields).append(item)
         if groups or measures or "window" in body:
             if fields and not set(fields) <= set(groups):
-                raise ValueError("the query selects fields and sums: a field stands in `group by` then")
-            # Every group has its count, but without a group there has to be a measure.
+                raise ValueError("a query with aggregates can select only fields that are listed in `group by`")
+            # Groups always include a count, but a query without `group by` needs at least one explicit measure.
             told = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
             body["aggregate"] = {"group_by": groups, "measures": told}
         elif self._ordering:
-            raise ValueError("the query orders records: only groups can be ordered, add `group by`")
+            raise ValueError("`order by` can sort only groups, not records; add `group by`")
         elif fields:
             body["transform"] = {"left_fields": fields}
         return body
@@ -176,7 +175,7 @@ class _Parser:
         if self._word in _CALENDAR:
             window: dict[str, Any] = {"type": self._take().lower()}
         else:
-            size = self._name("a time as 1m, or hour, day, week, month, all")
+            size = self._name("a window size (such as 1m, hour, day, week, month or all)")
             window = {"type": "tumbling", "size_ms": duration_ms(_SPANS.get(size.lower(), size))}
         if self._takes("in"):
             window["time_zone"] = self._name("a time zone")
@@ -188,7 +187,7 @@ class _Parser:
 
     def _item(self) -> str | dict[str, str]:
         if self._word not in _MEASURES:
-            return self._name("a field, or sum(field)")
+            return self._name("a field or an aggregate such as sum(field)")
         op = self._take().lower()
         field = ""
         if self._takes("("):
@@ -238,17 +237,17 @@ class _Parser:
         if self._word not in _COMPARE:
             raise self._mistake("= != > >= < <=, in, contains, prefix, exists, missing, since or before")
         op, value = _COMPARE[self._take().lower()], self._value()
-        if value is None and op in ("eq", "ne"):  # null equals nothing
+        if value is None and op in ("eq", "ne"):  # No value compares equal to null, so test for a missing field.
             return {"field": field, "op": "missing", "value": op == "eq"}
         return {"field": field, "op": op, "value": value}
 
     def _value(self) -> Any:
-        """A number, ``true``, ``false``, ``null``, else text, with or without quotes."""
+        """Consume a literal: a number, ``true``, ``false``, ``null``, or a string with or without quotes."""
         word = self._word
         if word in ("true", "false", "null"):
             self._at += 1
             return {"true": True, "false": False, "null": None}[word]
-        if re.fullmatch(r"-?(0|[1-9]\d*)", word):  # 007 is a text, as in JSON
+        if re.fullmatch(r"-?(0|[1-9]\d*)", word):  # 007 is a string, because JSON numbers have no leading zeros.
             return int(self._take())
         if re.fullmatch(r"-?\d*\.\d+(e-?\d+)?|-?\d+e-?\d+", word):
             try:

@@ -1,7 +1,4 @@
-"""``ayder queue``: how the workers of a group share a topic, what failed, and trying dead letters again.
-
-Owns: its flags. Must not know: who gets which record. ``ayder work`` is a worker.
-"""
+"""``ayder queue``: show, configure and purge a work queue, and redrive its dead letters. See also ``ayder work``."""
 
 from __future__ import annotations
 
@@ -42,15 +39,15 @@ def _show(options: Options) -> int:
 def _settings(answer: dict[str, Any]) -> str:
     pauses = ", ".join(map(duration_text, answer["backoff_ms"])) if any(answer["backoff_ms"]) else ""
     most = answer["max_attempts"]
-    dead = f"goes to {answer['dead_letter']} after {most} attempt{'s' if most != 1 else ''}" if answer["dead_letter"] else ""
-    again = f"tried again after {pauses}" if pauses else "tried again at once"
-    order = "" if answer["order"] == "none" else f"; in order by {answer['order']}"
-    return f"a failed record is {again}{f', and {dead}' if dead else ', for ever'}{order}"
+    dead = f"moves to {answer['dead_letter']} after {most} attempt{'s' if most != 1 else ''}" if answer["dead_letter"] else ""
+    again = f"retried after {pauses}" if pauses else "retried immediately"
+    order = "" if answer["order"] == "none" else f"; ordered by {answer['order']}"
+    return f"a failed record is {again}{f', and {dead}' if dead else ', with no limit on attempts'}{order}"
 
 
 def _set(options: Options) -> int:
     if options.attempts is not None and options.dead_letter is None:
-        raise WrongUsage("--attempts needs --dead-letter, the topic that takes a record after the last one")
+        raise WrongUsage("--attempts requires --dead-letter, the topic that receives a record after its last attempt")
     asked = {
         "order": options.order,
         "dead_letter": options.dead_letter,
@@ -71,15 +68,15 @@ def _redrive(options: Options) -> int:
         answer = node.json(json_call("POST", f"{_path(options)}/redrive", body if left is None else {**body, "limit": left}))
         given += answer["redriven"]
         left = None if left is None else left - answer["redriven"]
-        if not answer["more"] or answer["redriven"] == 0:  # it looks at the same ones again where none was chosen
+        if not answer["more"] or answer["redriven"] == 0:  # If nothing matched, another request would scan the same dead letters.
             break
-    tell(options, {"redriven": given}, f"{records_text(given)} given back to the queue")
+    tell(options, {"redriven": given}, f"{records_text(given)} returned to the queue")
     return DONE
 
 
 def _purge(options: Options) -> int:
     answer = Node(options).json(json_call("POST", f"{_path(options)}/purge", {}))
-    tell(options, answer, f"{options.group} is done with {records_text(answer['purged'])}")
+    tell(options, answer, f"{records_text(answer['purged'])} purged from the queue of {options.group}")
     return DONE
 
 
@@ -89,36 +86,42 @@ def _path(options: Options) -> str:
 
 def _queue(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", metavar="TOPIC")
-    parser.add_argument("group", metavar="GROUP", help="of the workers")
+    parser.add_argument("group", metavar="GROUP", help="consumer group of the workers")
 
 
 def _show_flags(parser: argparse.ArgumentParser) -> None:
     _queue(parser)
-    parser.add_argument("-n", "--count", metavar="N", type=int, default=20, help="show so many records (default %(default)s)")
+    parser.add_argument("-n", "--count", metavar="N", type=int, default=20, help="maximum records to list (default: %(default)s)")
 
 
 def _set_flags(parser: argparse.ArgumentParser) -> None:
     _queue(parser)
-    parser.add_argument("--order", choices=("none", "key", "partition"), help="which records follow each other (default none)")
-    parser.add_argument("--dead-letter", metavar="TOPIC", help="takes a record after its last attempt (default: tried for ever)")
-    parser.add_argument("--attempts", metavar="N", type=int, help="how often a record is tried (default 5)")
+    parser.add_argument(
+        "--order", choices=("none", "key", "partition"), help="deliver records in order per key or per partition (default: none)"
+    )
+    parser.add_argument(
+        "--dead-letter", metavar="TOPIC", help="topic that receives a record after its last attempt (default: retry forever)"
+    )
+    parser.add_argument(
+        "--attempts", metavar="N", type=int, help="maximum delivery attempts; requires --dead-letter (default: 5)"
+    )
     parser.add_argument(
         "--backoff",
         metavar="TIME[,TIME]",
         type=value_of(lambda text: [duration_ms(one) for one in text.split(",")]),
-        help="pauses after the first, second, … attempt (default 1s,10s,1m)",
+        help="retry delays after the first, second and later attempts (default: 1s,10s,1m)",
     )
 
 
 def _redrive_flags(parser: argparse.ArgumentParser) -> None:
     _queue(parser)
-    parser.add_argument("--reason", metavar="TEXT", help="only those whose reason has this text")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="at most N")
+    parser.add_argument("--reason", metavar="TEXT", help="redrive only dead letters whose reason contains this text")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="redrive at most N records")
 
 
 ACTIONS = {
-    "show": Action("show settings, what is in flight and what waits", _show, _show_flags),
-    "set": Action("set order, attempts, dead letters; what is left out gets its default", _set, _set_flags),
-    "redrive": Action("try dead letters again", _redrive, _redrive_flags),
-    "purge": Action("be done with everything that is in the topic now", _purge, _queue),
+    "show": Action("show a queue's settings and its in-flight and delayed records", _show, _show_flags),
+    "set": Action("configure ordering, retries and dead letters; omitted options are reset to their defaults", _set, _set_flags),
+    "redrive": Action("return dead letters to the queue", _redrive, _redrive_flags),
+    "purge": Action("mark every record now in the topic as processed by this group", _purge, _queue),
 }

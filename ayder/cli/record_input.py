@@ -1,9 +1,7 @@
-"""Turns what is piped into ``ayder produce`` into batches: lines become records, byte for byte.
+"""Splits the input of ``ayder produce`` into batches and encodes them. Each line becomes a record, byte for byte.
 
-Owns: where a line ends, keys within lines, which body says exactly that. Must not know: topics, calls, flags.
-
-Invariant: ``batches`` cuts by number and size alone when it may not wait, so the same input gives the same batches again; that is
-what ``--once`` stands on.
+Without a linger time, ``batches`` splits only by count and size, so the same input always gives the same batches. ``--once``
+depends on this.
 """
 
 from __future__ import annotations
@@ -26,37 +24,37 @@ if TYPE_CHECKING:
 __all__ = ["Batch", "NoCsv", "NoKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
 
 MAX_BATCH_BYTES: Final = 4 << 20
-"""Half of what a request may have: base64 and JSON make some records longer."""
+"""Maximum batch size: half of the default body limit, because base64 and JSON escaping enlarge some records."""
 _READ_BYTES: Final = 1 << 18
 _LINES: Final = "application/x-ndjson"
 _NOT_AS_IT_STANDS: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
-"""Where the API would read a line as something else than itself: a JSON string, blanks, JSON over several lines."""
+"""Matches input that the API would not store verbatim: JSON strings, leading whitespace, BOMs, multi-line JSON."""
 
 
 class NoKey(ValueError):
-    """A record without the separator that ends its key."""
+    """An input line lacks the key separator."""
 
     def __init__(self, number: int) -> None:
-        super().__init__(f"record {number} has no key: the separator is not in its line")
+        super().__init__(f"record {number} has no key, because its line does not contain the separator")
 
 
 class NoCsv(ValueError):
-    """What should be a CSV file is none, or leaves open what its numbers mean."""
+    """The input is not valid CSV, or its decimal separator is ambiguous."""
 
 
 class RecordForm(NamedTuple):
-    """What is said about each record beside its value."""
+    """How input lines become records: their key, headers and format."""
 
     key: str = ""
     separator: bytes = b""
-    """Ends the key at the beginning of a line; empty: lines have none."""
+    """Separates the key from the value in each line. It is empty if lines have no key."""
     headers: Mapping[str, str] = {}
     is_typed: bool = False
-    """The lines are those of a typed batch already."""
+    """Whether the lines are already JSON objects in the typed batch format."""
 
 
 class Batch(NamedTuple):
-    """Records that are sent in one call. ``first`` is the number of the first one, from 1."""
+    """Records to send in one request. ``first`` is the 1-based position of the first record in the input."""
 
     lines: list[bytes]
     first: int
@@ -68,7 +66,7 @@ class Batch(NamedTuple):
 
 
 def input_batches(descriptor: int, most: int, linger_s: float | None) -> Iterator[Batch]:
-    """The lines of a file or pipe, see ``batches``, or the records of JSON over several lines. Raises ``BrokenDocument``."""
+    """Batch the lines of a file or pipe, or the records of a multi-line JSON document. May raise ``BrokenDocument``."""
     beginning = os.read(descriptor, _READ_BYTES)
     if begins_document(beginning):
         beginning, is_all = read_document(descriptor, beginning)
@@ -79,11 +77,10 @@ def input_batches(descriptor: int, most: int, linger_s: float | None) -> Iterato
 
 
 def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
-    """The lines of a file or pipe, at most ``most`` at a time; empty lines are skipped, CRLF ends a line too.
+    """Yield the non-empty lines (ending in LF or CRLF) of a file or pipe, in batches of at most ``limit``.
 
-    ``beginning`` was read already.
-
-    With ``linger_s`` a batch that is not full is given out when nothing more came for so long; without, only at the end.
+    ``beginning`` is data that was already read. A partial batch is yielded after ``linger_s`` seconds without input or, if
+    that is ``None``, only at the end.
     """
     waiting: list[bytes] = []
     rest, size, number = b"", 0, 1
@@ -110,14 +107,14 @@ def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes
 
 
 def csv_batches(data: bytes, most: int, decimals: Decimals | None) -> Iterator[Batch]:
-    """The rows of a CSV file as JSON objects, at most ``most`` at a time. Raises ``NoCsv`` before the first batch."""
+    """Batch the rows of a CSV file as JSON objects. Invalid input raises ``InvalidCsv`` before the first batch."""
     from ayder.model.csv_text import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
         rows = csv_objects(data, sys.maxsize, decimals)
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
-        raise NoCsv(f"not a CSV file: {said}") from None
+        raise NoCsv(f"cannot read the input as CSV: {said}") from None
     return _cut(rows, most)
 
 
@@ -135,7 +132,7 @@ def _cut(rows: Iterable[bytes], most: int) -> Iterator[Batch]:
 
 
 def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
-    """The body of the call and its content type. Raises ``NoKey``."""
+    """Return the request body and content type for a batch. Raise ``MissingKey`` if a line lacks the separator."""
     if form.is_typed:
         return b"\n".join(batch.lines), RECORDS
     if not (form.key or form.separator or form.headers):
@@ -146,9 +143,9 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 
 def _is_plain(body: bytes, count: int) -> bool:
-    """Whether the API stores exactly these lines if they are sent as they are, which costs both sides less."""
+    """Return whether the API would store these lines verbatim as plain NDJSON, which is cheaper than a typed batch."""
     if not body or body.count(b"\n") != count - 1:
-        return False  # a value from the command line may hold line feeds
+        return False  # A value given as an argument may contain line feeds.
     if body.startswith(b"{") and body.count(b"\n{") == count - 1 and b"}{" not in body:
         return b"\r" not in body and _is_utf8(body)
     return _NOT_AS_IT_STANDS.search(body) is None and b"\r" not in body

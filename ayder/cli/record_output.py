@@ -1,7 +1,4 @@
-"""Prints records: their values, a line each, a format of one's own, or the message objects of the API.
-
-Owns: the letters of ``--format``. Must not know: where records come from.
-"""
+"""Formats records for output: as bare values, as the API's JSON messages, or with a ``--format`` template."""
 
 from __future__ import annotations
 
@@ -32,17 +29,17 @@ Printer = Callable[[Sequence[Record]], bytes]
 
 
 def values_in_lines(records: Sequence[Record]) -> bytes:
-    """Each value with a line feed behind it."""
+    """Return the values, each followed by a line feed."""
     return b"".join([value for record in records for value in (record.value, b"\n")])
 
 
 def messages(records: Sequence[Record]) -> bytes:
-    """Each record as the API has it in JSON, a line each."""
+    """Return the records as JSON lines in the API's message format."""
     return b"".join([_json(as_message(record)) + b"\n" for record in records])
 
 
 def formatter(output: str, format: str | None) -> Printer:
-    """What prints records under these flags. Raises ``ValueError`` for a letter that means nothing."""
+    """Return the formatter for ``--output`` and ``--format``. Raise ``ValueError`` for an unknown placeholder."""
     if format is None:
         return messages if output == "json" else values_in_lines
     parts = [_part(*found.groups()) for found in _PARTS.finditer(format)]
@@ -55,12 +52,12 @@ def _part(letter: str | None, escaped: str | None, text: str | None, alone: str 
     if escaped is not None and escaped in _ESCAPES:
         return _ESCAPES[escaped]
     if text is None:
-        raise ValueError(f"--format: {'%' if letter else chr(92)}{letter or escaped or ''} means nothing; there are {LETTERS}")
+        raise ValueError(f"--format: unknown placeholder {'%' if letter else chr(92)}{letter or escaped or ''}; use {LETTERS}")
     return text.encode()
 
 
 def as_message(record: Record) -> dict[str, Any]:
-    """The object that a page in JSON has for a record."""
+    """Return a record as the API represents it in a JSON page."""
     message: dict[str, Any] = {"offset": record.offset, "partition": record.partition}
     message |= _text_or_base64("key", record.key) | {"timestamp_ms": record.timestamp_ms} | _text_or_base64("value", record.value)
     if record.headers:

@@ -1,7 +1,6 @@
-"""``ayder restore``: makes a data directory from a backup, or from an archive at any moment that it keeps.
+"""``ayder restore``: create a data directory from a backup, or from an archive at a point in time.
 
-Owns: the flags, what a source looks like, the progress. Must not know: how either is read. Those modules are imported when they
-are needed, because other commands must start quickly.
+The restore code is imported lazily, so that other commands start quickly.
 """
 
 from __future__ import annotations
@@ -18,32 +17,40 @@ __all__ = ["add_arguments", "restore"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder restore``, besides the settings."""
+    """Add the arguments of ``ayder restore``, other than the settings flags."""
     parser.add_argument(
         "source",
         metavar="BACKUP|DIR|URL",
         help="a backup file, a stopped node's data directory, or an archive: s3://… or file:///…",
     )
-    parser.add_argument("--until", metavar="TIME", help="of an archive: the state at that time, as 2026-01-31T12:00:00Z")
     parser.add_argument(
-        "--history", metavar="NAME", help="the history to restore, if the archive has several; a refusal lists them"
+        "--until",
+        metavar="TIME",
+        help="restore an archive to this point in time, such as 2026-01-31T12:00:00Z (default: the latest)",
+    )
+    parser.add_argument(
+        "--history", metavar="NAME", help="the history to restore if the archive has several; the error message lists them"
     )
     parser.add_argument(
         "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"
     )
-    parser.add_argument("--new-cluster", action="store_true", help="start a new cluster from it, with the configured nodes")
+    parser.add_argument(
+        "--new-cluster", action="store_true", help="use the restored data to start a new cluster of the configured nodes"
+    )
 
 
 def restore(options: argparse.Namespace, config: Config) -> list[str]:
-    """Restore into the data directory of ``config``; returns sentences about what was found.
+    """Restore into the data directory of ``config`` and return the lines of a report.
 
-    Raises ``ConfigError``, and whatever else keeps the directory from being made.
+    Raise ``ConfigError`` for invalid flags. Errors from the restore itself propagate.
     """
     incarnation = time.time_ns() // 1000
     if "://" in options.source:
         return _restore_moment(options, config, incarnation)
     if options.until is not None:
-        raise ConfigError(["flag --until: a backup is of one moment; an archive (s3://… or file:///…) has many"])
+        raise ConfigError(
+            ["flag --until applies only to an archive (s3://… or file:///…); a backup holds a single point in time"]
+        )
     if options.history is not None or options.allow_unencrypted:
         raise ConfigError(["flags --history and --allow-unencrypted apply only to an archive (s3://… or file:///…)"])
     from ayder.node import restore as backups  # noqa: PLC0415  (slow, and only needed here)
@@ -76,4 +83,4 @@ def _time(text: str) -> int:
     try:
         return parse_time(text)
     except ValueError as error:
-        raise ConfigError([f"flag --until {text!r}: not a time as 2026-01-31T12:00:00Z: {error}"]) from None
+        raise ConfigError([f"flag --until {text!r}: expected a time such as 2026-01-31T12:00:00Z: {error}"]) from None

@@ -1,7 +1,4 @@
-"""``ayder schema``: lists, shows, registers, checks and deletes schemas.
-
-Owns: its flags, what the name of a file says about the type. Must not know: Avro, Protobuf.
-"""
+"""``ayder schema``: list, show, register, check and delete schemas."""
 
 from __future__ import annotations
 
@@ -45,9 +42,9 @@ def _show(options: Options) -> int:
 def _body(options: Options) -> dict[str, Any]:
     kind = options.type or _TYPES.get(PurePath(options.file).suffix.lower())
     if kind is None and options.file.lower().endswith(".avdl"):
-        raise WrongUsage(f"{options.file} is Avro IDL: `avro-tools idl2schemata` writes the .avsc files that ayder reads")
+        raise WrongUsage(f"{options.file} is Avro IDL; convert it to .avsc files with `avro-tools idl2schemata`")
     if kind is None:
-        raise WrongUsage(f"--type avro or --type proto: the name of {options.file} does not say it")
+        raise WrongUsage(f"cannot tell the schema type from the name {options.file}; pass --type avro or --type proto")
     body = {"type": kind, "schema": read_text(options.file), "message": options.message, "compatibility": options.compatibility}
     return {name: value for name, value in body.items() if value is not None}
 
@@ -55,7 +52,7 @@ def _body(options: Options) -> dict[str, Any]:
 def _put(options: Options) -> int:
     answer = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
     known = "now" if answer["created"] else "already"
-    tell(options, answer, f"{options.name} has {known} this as version {answer['version']}, id {answer['id']}")
+    tell(options, answer, f"the schema is {known} registered as {options.name} version {answer['version']}, id {answer['id']}")
     return DONE
 
 
@@ -64,9 +61,9 @@ def _check(options: Options) -> int:
     if options.output == "json":
         print_json([answer])
     if not answer["compatible"]:
-        raise Ended(REFUSED, f"{options.name} would refuse it: {'; '.join(answer['reasons'])}")
+        raise Ended(REFUSED, f"the schema is not compatible with {options.name}: {'; '.join(answer['reasons'])}")
     if not options.quiet:
-        say(f"{options.name} would take it")
+        say(f"the schema is compatible with {options.name}")
     return DONE
 
 
@@ -77,7 +74,7 @@ def _remove(options: Options) -> int:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="a table: latest version, id, compatibility")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with latest version, id and compatibility")
 
 
 def _name(parser: argparse.ArgumentParser) -> None:
@@ -86,21 +83,27 @@ def _name(parser: argparse.ArgumentParser) -> None:
 
 def _show_flags(parser: argparse.ArgumentParser) -> None:
     _name(parser)
-    parser.add_argument("--version", metavar="N", type=int, help="else the latest")
+    parser.add_argument("--version", metavar="N", type=int, help="version to show (default: the latest)")
 
 
 def _file_flags(parser: argparse.ArgumentParser) -> None:
     _name(parser)
-    parser.add_argument("file", metavar="FILE", help="-: standard input")
-    parser.add_argument("--type", choices=("avro", "proto"), help="else by the name: .avsc, .proto")
-    parser.add_argument("--message", metavar="NAME", help="of a .proto with several messages")
-    parser.add_argument("--compatibility", choices=("backward", "forward", "full", "none"), help="what later versions must keep")
+    parser.add_argument("file", metavar="FILE", help="schema file, or - for standard input")
+    parser.add_argument(
+        "--type", choices=("avro", "proto"), help="schema type (default: inferred from the extension, .avsc or .proto)"
+    )
+    parser.add_argument("--message", metavar="NAME", help="message to use if the .proto file defines several")
+    parser.add_argument(
+        "--compatibility",
+        choices=("backward", "forward", "full", "none"),
+        help="compatibility rule that new versions must satisfy",
+    )
 
 
 ACTIONS = {
-    "ls": Action("list the names of schemas", _list, _list_flags),
+    "ls": Action("list schemas", _list, _list_flags),
     "show": Action("print the text of a schema", _show, _show_flags),
-    "put": Action("register a version", _put, _file_flags),
-    "check": Action("say whether a new version would be taken", _check, _file_flags),
-    "rm": Action("delete a schema with all versions", _remove, _name),
+    "put": Action("register a schema or a new version of it", _put, _file_flags),
+    "check": Action("check whether a new version is compatible, without registering it", _check, _file_flags),
+    "rm": Action("delete a schema and all its versions", _remove, _name),
 }

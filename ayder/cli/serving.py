@@ -1,7 +1,7 @@
-"""The commands that run a node or look at its files: ``ayder serve``, ``cluster``, ``restore``, ``verify``, ``check-config``.
+"""The server commands: ``ayder serve``, ``cluster``, ``restore``, ``verify`` and ``check-config``.
 
-Owns: their flags, exit codes (0 clean stop, 1 the node failed, 2 the settings are wrong) and what is printed for people. Must not
-know: how a node works. Its modules are imported only when a node is started, so that other commands and wrong settings are quick.
+They exit with 0 on success or a clean stop, 1 on failure and 2 for invalid settings. The node's modules are imported only
+when needed, so that other commands start quickly and invalid settings are reported at once.
 """
 
 import argparse
@@ -34,14 +34,14 @@ EXIT_FAILED = 1
 EXIT_MISCONFIGURED = 2
 EXIT_INTERRUPTED = 130
 _ENOUGH_PROCESSORS = 4
-"""From so many on, front processes have processors of their own."""
+"""Minimum CPU count at which ``--workers`` starts frontend processes, so that they do not compete with the node."""
 
 
 def main(argv: Sequence[str]) -> int:
-    """Run one command; returns the exit code. Flags without a command start a node, as the predecessor was started."""
+    """Run a server command and return its exit code. Flags alone mean ``serve``, as in the C implementation."""
     arguments = ["serve", *argv] if argv[0].startswith("-") else list(argv)
     options, unknown = _parser().parse_known_args(arguments)
-    if unknown:  # the parser of the command prints its own flags with the error
+    if unknown:  # Use the subcommand's parser, so that the error shows its usage.
         options.parser.error(f"unrecognized arguments: {' '.join(_without_secrets(unknown))}")
     try:
         launch.refuse_optimised()
@@ -54,7 +54,7 @@ def main(argv: Sequence[str]) -> int:
 
 
 def _without_secrets(arguments: Sequence[str]) -> list[str]:
-    """The arguments as they may be printed: without the value of a flag whose name speaks of a secret."""
+    """Return the arguments with the value of every secret-looking flag redacted."""
     shown: list[str] = []
     hides = False
     for argument in arguments:
@@ -67,7 +67,7 @@ def _without_secrets(arguments: Sequence[str]) -> list[str]:
 
 
 def _configured(options: argparse.Namespace) -> Config:
-    """Load the settings of a command line and print their warnings. Raises ``ConfigError``."""
+    """Load the settings for a command and print their warnings. Raise ``ConfigError`` if they are invalid."""
     flags, warnings = _settings_of(options)
     config = launch.config_from_process(flags, config_path=options.config)
     if config.http.workers and not platform.has_packet_sockets():
@@ -83,8 +83,8 @@ def _configured(options: argparse.Namespace) -> Config:
 
 
 def flags_of(command: str) -> list[str]:
-    """The long flags of ``ayder serve`` and the like."""
-    words = [command, "-"] if command in ("verify", "restore") else [command]  # these need to know of what
+    """Return the long flags of a server command."""
+    words = [command, "-"] if command in ("verify", "restore") else [command]  # These require a positional argument.
     return sorted(set(re.findall(r"--[\w-]+", _parser().parse_args(words).parser.format_help())))
 
 
@@ -103,60 +103,71 @@ def _parser() -> argparse.ArgumentParser:
     serve.add_argument(
         "--stop-with-stdin",
         action="store_true",
-        help="stop when standard input ends: who runs a node through a pipe leaves none behind, even when killed",
+        help="stop when standard input is closed, so that the node cannot outlive a parent that holds the pipe",
     )
     back = command("restore", _restore)
     restoring.add_arguments(back)
     for one in (serve, check, back):
         _add_setting_flags(one)
-        _add_old_flags(one)
+        _add_legacy_flags(one, hidden=one is back)
     whole = command("verify", _verify)
-    whole.add_argument("path", metavar="DIR|ARCHIVE", help="a data directory, or what GET /admin/backup gave")
+    whole.add_argument("path", metavar="DIR|ARCHIVE", help="a stopped node's data directory, or a backup file")
     _add_cluster(command("cluster", _cluster))
     return parser
 
 
 def _add_cluster(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--nodes", metavar="N", type=int, default=3, help="1, 3 (default), 5 or 7")
-    command.add_argument("--data", metavar="DIR", default="./cluster-data", help="directory of all nodes (default %(default)s)")
+    command.add_argument("--nodes", metavar="N", type=int, default=3, help="number of nodes: 1, 3, 5 or 7 (default: 3)")
+    command.add_argument(
+        "--data", metavar="DIR", default="./cluster-data", help="parent directory for the nodes' data (default: %(default)s)"
+    )
     ports = command.add_mutually_exclusive_group()
     ports.add_argument(
-        "--port", "-p", metavar="PORT", type=int, help="clients on PORT, +1, +2 ...; peers on the ports that follow"
+        "--port", "-p", metavar="PORT", type=int, help="serve clients on PORT, PORT+1, ...; peer ports follow them"
     )
     ports.add_argument(
         "--base-port",
         metavar="PORT",
         type=int,
         default=11090,
-        help="peers on PORT, +2, +4 ...; clients one above (default 11090)",
+        help="use PORT, PORT+2, ... for peers, and the next port after each for clients (default: 11090)",
     )
-    command.add_argument("--config", metavar="FILE.toml", help="settings of every node")
-    command.add_argument("--set", metavar="SECTION.KEY=VALUE", action="append", default=[], help="a setting of every node")
+    command.add_argument("--config", metavar="FILE.toml", help="configuration file for all nodes")
+    command.add_argument(
+        "--set", metavar="SECTION.KEY=VALUE", action="append", default=[], help="override a setting on all nodes (repeatable)"
+    )
 
 
 def _add_setting_flags(command: argparse.ArgumentParser) -> None:
-    command.add_argument("--bind", metavar="HOST:PORT", help="address to listen on (default 127.0.0.1:1109)")
-    command.add_argument("--data", metavar="DIR", help="directory that holds everything (default ./data)")
-    command.add_argument("--config", metavar="FILE.toml", help="settings file; environment and flags override it")
+    command.add_argument("--bind", metavar="HOST:PORT", help="address to listen on (default: 127.0.0.1:1109)")
+    command.add_argument("--data", metavar="DIR", help="data directory (default: ./data)")
+    command.add_argument("--config", metavar="FILE.toml", help="configuration file; environment variables and flags override it")
     command.add_argument(
         "--set",
         metavar="SECTION.KEY=VALUE",
         action="append",
         default=[],
-        help="any setting of docs/configuration.md; may be repeated",
+        help="override a setting (repeatable); `ayder docs configuration` lists them",
     )
 
 
-def _add_old_flags(command: argparse.ArgumentParser) -> None:
-    old = command.add_argument_group("flags of the predecessor")
-    old.add_argument("--port", "-p", metavar="N", help="port to listen on")
-    old.add_argument("--http", metavar="[HOST]:N", help="address to listen on")
-    old.add_argument("--workers", metavar="N", help="at most N front processes, where there are four processors or more")
-    old.add_argument("--aof", metavar="MODE", help="accepted; a record is always on disk before its answer")
+def _add_legacy_flags(command: argparse.ArgumentParser, *, hidden: bool) -> None:
+    """Add the C implementation's flags. With ``hidden``, they are accepted but left out of ``--help``."""
+    group = command.add_argument_group("options compatible with the C implementation")
+    for flags, metavar, text in (
+        (("--port", "-p"), "N", "port to listen on"),
+        (("--http",), "[HOST]:N", "address to listen on"),
+        (("--workers",), "N", "start up to N frontend processes to serve event streams; needs at least 4 CPUs"),
+        (("--aof",), "MODE", "ignored; records are always written to disk before they are acknowledged"),
+    ):
+        group.add_argument(*flags, metavar=metavar, help=argparse.SUPPRESS if hidden else text)
 
 
 def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]]:
-    """Flags as ``section.key`` → text, and warnings. Precedence: ``--set``, ``--bind``, ``--port``, ``--http``."""
+    """Return the settings given by flags, keyed by ``section.key``, and any warnings.
+
+    From highest to lowest, the precedence is ``--set``, ``--bind``, ``--port``, ``--http``.
+    """
     flags: dict[str, str] = {}
     if options.http is not None:
         flags |= _address("--http", options.http, host_required=False)
@@ -169,7 +180,7 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
     for text in options.set:
         path, equals, value = text.partition("=")
         if not equals:
-            name = re.match(r"[a-z_]*(\.[a-z_]+)?", text)  # the rest may be a token
+            name = re.match(r"[a-z_]*(\.[a-z_]+)?", text)  # Print only the name; the rest may be a token.
             raise ConfigError([f"flag --set {name[0] if name else ''}: expected SECTION.KEY=VALUE"])
         flags[path.strip()] = value
     fronts = _front_processes(options.workers)
@@ -177,7 +188,7 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
 
 
 def _front_processes(workers: str | None) -> int:
-    """What ``--workers N`` means here: N is an upper limit, because old scripts pass any number."""
+    """Return the number of frontend processes for ``--workers N``. N is only a maximum: old scripts pass any number."""
     processors = platform.cpu_count()
     wanted = int(workers) if workers is not None and workers.isdecimal() else 0
     return min(wanted, processors - 1, 64) if wanted > 1 and processors >= _ENOUGH_PROCESSORS else 0
@@ -194,10 +205,10 @@ def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
 def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
     warnings = []
     if options.workers not in (None, "0", "1") and not _front_processes(options.workers):
-        reason = f"with fewer than {_ENOUGH_PROCESSORS} processors a single process is the fastest"
-        warnings.append(f"--workers {options.workers}: {reason}; the flag changes nothing")
+        reason = f"frontend processes need at least {_ENOUGH_PROCESSORS} CPUs"
+        warnings.append(f"--workers {options.workers} is ignored: {reason}")
     if options.aof not in (None, "always"):
-        warnings.append(f"--aof {options.aof}: a record is always on disk before its answer; the flag changes nothing")
+        warnings.append(f"--aof {options.aof} is ignored: records are always written to disk before they are acknowledged")
     return warnings
 
 
@@ -206,7 +217,7 @@ def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
 
 def _check_config(options: argparse.Namespace) -> int:
     config = _configured(options)
-    if config.auth.skip_prefixes:  # a starting node logs the same warnings
+    if config.auth.skip_prefixes:  # A node logs the same warnings at start-up.
         from ayder.http import exposure, routes  # noqa: PLC0415  (slow, and only needed here)
 
         for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
@@ -290,7 +301,7 @@ def _cluster(options: argparse.Namespace) -> int:
     ]
     data_dir = os.path.abspath(options.data)
     flags = local_cluster.serve_flags(members[0], members, data_dir)
-    config = _configured(_parser().parse_args(["serve", *flags, *more]))  # reports wrong settings before a node is started
+    config = _configured(_parser().parse_args(["serve", *flags, *more]))  # Report invalid settings before any node starts.
     nodes = local_cluster.local_nodes(members, data_dir, more)
     cluster = local_cluster.LocalCluster(nodes, functools.partial(print, flush=True), cluster_greeting(config, data_dir))
     try:
@@ -301,7 +312,7 @@ def _cluster(options: argparse.Namespace) -> int:
 
 
 async def _run_and_announce(run_node: Callable[..., Awaitable[None]], config: Config, generated: str | None) -> None:
-    """Run the node, and print how to call it once it listens (``task_status.started``)."""
+    """Run the node, and print the start-up banner once it is listening."""
     import trio  # noqa: PLC0415
 
     async with trio.open_nursery() as nursery:
@@ -310,7 +321,7 @@ async def _run_and_announce(run_node: Callable[..., Awaitable[None]], config: Co
 
 
 def _first_url(urls: Any, config: Config) -> str:
-    """The first URL that the node reported, with an address that can be called; without one, that of the settings."""
+    """Return the node's first URL, with a wildcard address replaced by loopback. Fall back to the configured address."""
     if isinstance(urls, (list, tuple)) and urls:
         urls = urls[0]
     if isinstance(urls, str) and "://" in urls:
@@ -321,7 +332,7 @@ def _first_url(urls: Any, config: Config) -> str:
 
 
 def greeting(config: Config, generated: str | None, url: str) -> list[str]:
-    """The lines printed at start: the URL, the other members, the token (or where it is), the console, three calls to paste."""
+    """Return the start-up banner: the URL, other members, token, console URL and three sample curl commands."""
     token, description = _token_of(config, generated)
     lines = [
         f"ayder {__version__} listens on {url}",
@@ -341,11 +352,11 @@ def _console(config: Config, url: str) -> list[str]:
 
 def _membership(config: Config) -> str:
     others = [f"{member.id} {member.client_url}" for member in config.cluster.nodes if member.id != config.raft.node_id]
-    return f"{config.raft.node_id} of cluster {config.cluster.name}, with {', '.join(others) or 'nobody else'}"
+    return f"{config.raft.node_id} of cluster {config.cluster.name}, with {', '.join(others) or 'no other members'}"
 
 
 def cluster_greeting(config: Config, data_dir: str) -> list[str]:
-    """The lines that ``ayder cluster`` prints once its nodes listen; ``config`` is that of one of them."""
+    """Return the start-up banner of ``ayder cluster``. ``config`` is the configuration of any one of its nodes."""
     token, description = _token_of(config, None)
     return [
         f"ayder {__version__}: a cluster of {len(config.cluster.nodes)}, everything in {data_dir}",
@@ -359,19 +370,19 @@ def cluster_greeting(config: Config, data_dir: str) -> list[str]:
 
 
 def _token_of(config: Config, generated: str | None) -> tuple[str, str]:
-    """The token as a shell command writes it, and a description. A configured token is never shown."""
+    """Return a shell expression for the token and a description of it. A configured token is never shown."""
     if generated is not None:
         return f"$(cat {shlex.quote(launch.token_path(config))})", f"{generated} (kept in {launch.token_path(config)})"
     if any(one.sha256 == token_hash(DEV_TOKEN) for one in config.auth.tokens):
         return DEV_TOKEN, DEV_TOKEN
     return (
         "$TOKEN",
-        f"configured: {', '.join(one.name for one in report.printable_tokens(config.auth.tokens))} (put yours into TOKEN)",
+        f"configured: {', '.join(one.name for one in report.printable_tokens(config.auth.tokens))} (set TOKEN to yours)",
     )
 
 
 def _limit_of_dev(config: Config) -> str:
-    """The line between the facts and the calls: empty where any token works everywhere."""
+    """Return the banner's note that ``dev`` is limited to this machine, or an empty line if that does not apply."""
     if not config.dev_is_local:
         return ""
     return f"{DEV_TOKEN} works on this machine only: behind a reverse proxy, clients need tokens of their own (auth.tokens)"
@@ -393,14 +404,14 @@ def _calls(config: Config, token: str, url: str) -> list[str]:
 
 
 def _causes_in(error: BaseException) -> list[BaseException]:
-    """The exceptions in nested groups."""
+    """Flatten nested exception groups into a list of exceptions."""
     if isinstance(error, BaseExceptionGroup):
         return [cause for part in error.exceptions for cause in _causes_in(part)]
     return [error]
 
 
 def _print_causes(causes: Sequence[BaseException], config: Config | None) -> None:
-    """Print a line for each cause. An exception that is neither ayder's own nor an ``OSError`` is a bug: it gets a traceback."""
+    """Print one line per exception, and a traceback for any that is neither an ayder error nor an ``OSError``."""
     for cause in causes:
         expected = isinstance(cause, OSError) or type(cause).__module__.partition(".")[0] == "ayder"
         if not expected:
@@ -411,22 +422,22 @@ def _print_causes(causes: Sequence[BaseException], config: Config | None) -> Non
 
 
 def _describe(cause: OSError, config: Config | None) -> str:
-    """An ``OSError`` as a sentence that begins with the file or address. ``config`` is set for commands with a data directory."""
+    """Describe an ``OSError``, starting with its file or address. ``config`` is given if there is a data directory."""
     if cause.filename is None or cause.strerror is None:
         return str(cause)
     if cause.errno == errno.EADDRINUSE:
-        return f"{cause.filename} is taken: another process listens there; {_other_address(cause.filename, config)}"
+        return f"{cause.filename} is already in use by another process; {_other_address(cause.filename, config)}"
     if config is not None and isinstance(cause, FileExistsError | NotADirectoryError):
-        return f"{cause.filename}: a directory is needed here, and there is a file"
+        return f"{cause.filename}: expected a directory, but found a file"
     if config is not None and isinstance(cause, PermissionError) and os.path.isabs(cause.filename):
-        return f"{cause.filename}: {cause.strerror}; --data DIR chooses another directory"
+        return f"{cause.filename}: {cause.strerror}; choose another directory with --data DIR"
     return f"{cause.filename}: {cause.strerror}"
 
 
 def _other_address(taken: str, config: Config | None) -> str:
-    """What chooses another address than one that is taken: that of clients, of peers, or of a node of ``ayder cluster``."""
+    """Suggest how to avoid an address in use: the client address, the peer address, or a port of ``ayder cluster``."""
     if config is None:
-        return "--port PORT chooses other ports"
+        return "choose other ports with --port PORT"
     if taken == f"{config.http.host}:{config.http.port}":
-        return "--bind HOST:PORT chooses another address"
+        return "choose another address with --bind HOST:PORT"
     return "stop it, or give this node another port in cluster.nodes on every node"

@@ -1,7 +1,4 @@
-"""``ayder status``: nodes, leader, warnings and disk; 0 if every node serves, 1 if something is wrong.
-
-Owns: what counts as wrong. Must not know: how the members came to be.
-"""
+"""``ayder status``: show the state of each node. Exits with 0 if all nodes are ready without warnings and one leads."""
 
 from __future__ import annotations
 
@@ -25,11 +22,11 @@ _PATIENCE_S: Final = 2.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """``ayder status`` has no flags of its own."""
+    """Add nothing: ``ayder status`` takes only the common options."""
 
 
 class Member(NamedTuple):
-    """A node as the cluster knows it."""
+    """A cluster member, as listed by the membership endpoint."""
 
     name: str
     url: str
@@ -37,19 +34,19 @@ class Member(NamedTuple):
 
 
 def members(node: Node) -> list[Member]:
-    """The members, if the token may know them; else the addresses that were given."""
+    """Return the cluster's members, or the configured URLs if the token may not list the members."""
     try:
         known = node.json(Call("GET", path_of("ha", "membership")))["membership"]["nodes"]
     except Refused:
         return [Member("", url) for url in node.target.urls]
-    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # a removed one may still be in `cluster.nodes`
-    if len(shown) == 1:  # it may be reached by another address than it knows
+    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # A removed member may still be in `cluster.nodes`.
+    if len(shown) == 1:  # A standalone node may not know the address that reaches it.
         return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
     return [Member(one["node_id"], one["http_url"], one["is_leader"]) for one in shown]
 
 
 def run(options: Options) -> int:
-    """Print a line for each node, then what is wrong."""
+    """Print a table of the nodes, followed by their warnings and errors."""
     found = [_facts(member) for member in members(Node(options))]
     if all("error" in facts for facts in found):
         raise Ended(UNAVAILABLE, "; ".join(facts["error"] for facts in found))
@@ -66,7 +63,7 @@ def run(options: Options) -> int:
 
 
 def _facts(member: Member) -> dict[str, Any]:
-    """What a node says about itself; ``error`` if it says nothing."""
+    """Return a node's self-reported status, or a dictionary with ``error`` if the node does not respond."""
     about = {"node": member.name or member.url, "url": member.url}
     try:
         state = json.loads(get(member.url, "/ready", timeout_s=_PATIENCE_S)[1])

@@ -1,7 +1,4 @@
-"""``ayder stream``: continuous queries, from a line of text or a file with their definition.
-
-Owns: its flags, where the rows of a query in a line go. Must not know: what a definition says (``query_text.py``).
-"""
+"""``ayder stream``: manage continuous queries, defined by a one-line query or a JSON file."""
 
 from __future__ import annotations
 
@@ -47,7 +44,7 @@ def _show(options: Options) -> int:
 
 def _put(options: Options) -> int:
     answer = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
-    tell(options, answer, f"{options.name} {'runs' if answer['created'] else 'was there already'}")
+    tell(options, answer, f"{options.name} {'is running' if answer['created'] else 'already exists'}")
     return DONE
 
 
@@ -56,27 +53,29 @@ def _try(options: Options) -> int:
     rows = answer["rows"] or answer.get("table", [])
     print_json([answer] if options.output == "json" else [row["value"] for row in rows])
     if not rows:
-        say(f"{records_text(answer['records_in'])} read, and no row: a window gives its rows when it has ended")
+        say(f"{records_text(answer['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
     if answer["truncated"]:
-        say("there is more: a trial reads 10,000 records and shows 1,000 rows")
+        say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
     return DONE
 
 
 def _definition(options: Options) -> Any:
-    """As the API takes it: a file says where rows go; those of a query in a line go to the topic of its own name."""
+    """Return the query's definition for the API. By default, a one-line query writes to a topic with the query's name."""
     text = " ".join(options.query)
     if text == "-" or os.path.exists(text) or not text.strip().count(" "):
         if options.into or options.table:
-            raise WrongUsage("--into and --table belong to a query in a line: a file says in `into` where its rows go")
+            raise WrongUsage("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
     try:
         body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
     except ValueError as error:
         raise WrongUsage(str(error)) from None
     if order or limit is not None:
-        raise WrongUsage("a continuous query has no end: leave out `order by` and `limit`")
+        raise WrongUsage("a continuous query never ends, so it cannot use `order by` or `limit`")
     if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
-        raise WrongUsage("a continuous join cannot remember all records: say `within 1h`, or how far apart two may be")
+        raise WrongUsage(
+            "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
+        )
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
     return {**body, "into": {name: value for name, value in into.items() if value}}
 
@@ -92,7 +91,7 @@ def _control(verb: str, method: str, *names: str) -> Action:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="a table: state, lag")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with state and lag")
 
 
 def _name(parser: argparse.ArgumentParser) -> None:
@@ -105,23 +104,25 @@ def _definition_flags(parser: argparse.ArgumentParser) -> None:
         "query",
         metavar="QUERY",
         nargs="+",
-        help="as `ayder query` takes it, or a file with the definition in JSON; -: standard input",
+        help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
     )
-    parser.add_argument("--into", metavar="TOPIC", help="rows become its records (default: the topic called as the query)")
-    parser.add_argument("--table", metavar="NAMESPACE", help="rows become values of keys, always the latest")
+    parser.add_argument(
+        "--into", metavar="TOPIC", help="write result rows to this topic (default: a topic with the query's name)"
+    )
+    parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
 
 
 def _resume_flags(parser: argparse.ArgumentParser) -> None:
     _name(parser)
-    parser.add_argument("--skip-lost", action="store_true", help="pass over records that were deleted before it read them")
+    parser.add_argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
 
 
 ACTIONS = {
-    "ls": Action("list the names of continuous queries", _list, _list_flags),
-    "show": Action("show state and progress of one", _show, _name),
-    "put": Action("create one", _put, _definition_flags),
-    "try": Action("print what one would write; create nothing", _try, _definition_flags),
-    "pause": _control("pause one", "POST", "pause"),
-    "resume": _control("let one go on that was paused or failed", "POST", "resume"),
-    "rm": _control("delete one; what it wrote stays", "DELETE"),
+    "ls": Action("list continuous queries", _list, _list_flags),
+    "show": Action("show a continuous query's state and progress", _show, _name),
+    "put": Action("create a continuous query", _put, _definition_flags),
+    "try": Action("print what a continuous query would write, without creating it", _try, _definition_flags),
+    "pause": _control("pause a continuous query", "POST", "pause"),
+    "resume": _control("resume a paused or failed continuous query", "POST", "resume"),
+    "rm": _control("delete a continuous query, but keep its output", "DELETE"),
 }

@@ -1,6 +1,4 @@
-"""``ayder systemd-unit``: prints ``deploy/ayder.service`` with the paths of this installation.
-
-Owns: its flags, which directives depend on them. Must not know: the rest of the unit.
+"""``ayder systemd-unit``: print ``deploy/ayder.service`` with the paths of this installation filled in.
 
 Examples:
   useradd --system ayder
@@ -29,16 +27,20 @@ __all__ = ["IS_LOCAL", "add_arguments", "run"]
 IS_LOCAL = True
 _STATE: Final = "/var/lib/"
 _HOMES: Final = ("/home/", "/root/", "/run/user/")
-"""What ``ProtectHome=yes`` hides."""
+"""Directories that ``ProtectHome=yes`` hides from the service."""
 _TEMPORARY: Final = ("/tmp/", "/var/tmp/")  # noqa: S108
-"""What ``PrivateTmp=yes`` hides."""
+"""Directories that ``PrivateTmp=yes`` hides from the service."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder systemd-unit``."""
-    parser.add_argument("--data", metavar="DIR", default=f"{_STATE}ayder", help="data directory (default %(default)s)")
-    parser.add_argument("--config", metavar="FILE.toml", help="settings file; a directory archive named in it is made writable")
-    parser.add_argument("--user", metavar="NAME", default="ayder", help="who the node runs as (default %(default)s)")
+    """Add the arguments of ``ayder systemd-unit``."""
+    parser.add_argument("--data", metavar="DIR", default=f"{_STATE}ayder", help="data directory (default: %(default)s)")
+    parser.add_argument(
+        "--config",
+        metavar="FILE.toml",
+        help="configuration file; if it names an archive directory, the unit allows writing to it",
+    )
+    parser.add_argument("--user", metavar="NAME", default="ayder", help="user that runs the node (default: %(default)s)")
 
 
 def run(options: Options) -> int:
@@ -54,7 +56,7 @@ def run(options: Options) -> int:
     text = _with(text, "User", options.user)
     if data.startswith(_STATE):
         text = _with(text, "StateDirectory", _quoted(data.removeprefix(_STATE)))
-    else:  # systemd makes directories below /var/lib only
+    else:  # systemd creates state directories only under /var/lib.
         text = _with(text, "StateDirectoryMode", None)
         text = _with(text, "StateDirectory", None, f"ReadWritePaths={_quoted(data)}\n")
     paths = [f"{word}/" for word in (*command, archive or "")]
@@ -67,7 +69,7 @@ def run(options: Options) -> int:
 
 
 def _archive_directory(config: str) -> str | None:
-    """The directory in the file's ``archive.url``; ``None`` if there is none. The file need not exist yet."""
+    """Return the directory in the file's ``archive.url``, or ``None``. An unreadable file only causes a warning."""
     try:
         with open(config, "rb") as file:
             section = tomllib.loads(decode_text(file.read())).get("archive")
@@ -79,13 +81,13 @@ def _archive_directory(config: str) -> str | None:
 
 
 def _program() -> Sequence[str]:
-    """This program, as it was called."""
+    """Return the command that starts this installation of ayder."""
     called = os.path.abspath(sys.argv[0])
     return (called,) if os.path.basename(called) == "ayder" else (sys.executable, "-P", "-m", "ayder")
 
 
 def _with(unit: str, directive: str, value: str | None, instead: str = "") -> str:
-    """The unit with another value of a directive, or with another line."""
+    """Return the unit with a directive set to ``value`` or, if that is ``None``, with its line replaced by ``instead``."""
     line = instead if value is None else f"{directive}={value}\n"
     changed, count = re.subn(rf"^{directive}=.*\n", lambda _: line, unit, flags=re.MULTILINE)
     assert count == 1, directive
@@ -93,6 +95,6 @@ def _with(unit: str, directive: str, value: str | None, instead: str = "") -> st
 
 
 def _quoted(word: str) -> str:
-    """A word as units write it: ``%`` begins a specifier, and blanks separate words. Only command lines expand ``$``."""
+    """Quote a word for a unit file. ``$`` is left to the caller, because systemd expands it only in command lines."""
     word = word.replace("\\", "\\\\").replace("%", "%%").replace("\n", "\\n")
     return word if re.fullmatch(r"[^\s\"';]+", word) else '"' + word.replace('"', '\\"') + '"'

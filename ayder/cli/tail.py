@@ -1,7 +1,4 @@
-"""``ayder tail``: the last records of a topic, then new ones as they come: ``ayder consume --from -10 -f``.
-
-Owns: its flags. Must not know: how it is done (``consume.py``).
-"""
+"""``ayder tail``: show a topic's last records and follow new ones, like ``ayder consume --from -10 -f``."""
 
 from __future__ import annotations
 
@@ -15,9 +12,11 @@ __all__ = ["add_arguments", "run"]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder tail``."""
+    """Add the arguments of ``ayder tail``."""
     consume.add_reading_arguments(parser)
-    parser.add_argument("-n", "--lines", metavar="N", type=int, default=10, help="how many old ones (default %(default)s)")
+    parser.add_argument(
+        "-n", "--lines", metavar="N", type=int, default=10, help="number of existing records to show (default: %(default)s)"
+    )
 
 
 def run(options: Options) -> int:

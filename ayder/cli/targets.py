@@ -1,9 +1,7 @@
-"""Says which node a command asks, and with which token: flags, environment variables, a context, else the node of this machine.
+"""Chooses a command's node and token: from flags, environment variables or a context, or else the local node.
 
-Owns: the precedence, the file of contexts. Must not know: HTTP, commands.
-
-Invariants: a context's address and token go together, so ``-s`` and ``AYDER_URL`` never get the token of a context; the file is
-readable by its owner only and is replaced as a whole.
+A context's token is used only with that context's URL, never with ``-s`` or ``AYDER_URL``. The contexts file is readable only
+by its owner and is replaced atomically.
 """
 
 from __future__ import annotations
@@ -20,19 +18,19 @@ __all__ = ["DEFAULT_URL", "DEV_TOKEN", "Context", "Contexts", "Target", "find_ta
 
 DEFAULT_URL: Final = "http://127.0.0.1:1109"
 DEV_TOKEN: Final = "dev"
-"""What a node on loopback accepts from its own machine while no token is configured."""
+"""The token that a node on loopback accepts from local clients when no tokens are configured."""
 _LOOPBACK: Final = ("localhost", "::1")
 
 
 class Target(NamedTuple):
-    """The nodes of one cluster, in the order in which they are asked, and the token for all of them."""
+    """The URLs of one cluster's nodes, in the order in which they are tried, and their token."""
 
     urls: tuple[str, ...]
     token: str
 
 
 class Context(NamedTuple):
-    """An address with its token, kept under a name. At most one of ``token`` and ``token_file`` is set."""
+    """A saved URL and its token. At most one of ``token`` and ``token_file`` is set."""
 
     url: str
     token: str = ""
@@ -40,7 +38,7 @@ class Context(NamedTuple):
 
 
 class Contexts:
-    """The file of contexts. What it lacks is empty; a file that cannot be read is a mistake of the user's."""
+    """The saved contexts. A missing file counts as empty, and an unreadable one raises ``UsageError``."""
 
     def __init__(self) -> None:
         self.path = settings_path("contexts.json")
@@ -55,13 +53,15 @@ class Contexts:
             raise WrongUsage(f"{self.path} cannot be read: {error}") from None
 
     def named(self, name: str) -> Context:
-        """The context of this name."""
+        """Return the named context, or raise ``UsageError``."""
         if name not in self.all:
-            raise WrongUsage(f"there is no context {name!r}: `ayder context ls` lists them, `ayder context set` makes one")
+            raise WrongUsage(
+                f"there is no context {name!r}; list contexts with `ayder context ls`, or create one with `ayder context set`"
+            )
         return self.all[name]
 
     def save(self) -> None:
-        """Replace the file."""
+        """Write the contexts file atomically."""
         os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)
         fields = {name: {key: value for key, value in one._asdict().items() if value} for name, one in self.all.items()}
         aside = f"{self.path}.{os.getpid()}"
@@ -72,7 +72,7 @@ class Contexts:
 
 
 def find_target(server: str | None, context_name: str | None, token_file: str | None) -> Target:
-    """The target of a command, from its flags ``-s``, ``--context``, ``--token-file`` and what surrounds it."""
+    """Resolve the URLs and token from ``-s``, ``--context``, ``--token-file``, the environment and the contexts file."""
     token = read_token(token_file) if token_file else ""
     address = server or ("" if context_name else variable("AYDER_URL"))
     if not address:
@@ -87,7 +87,7 @@ def find_target(server: str | None, context_name: str | None, token_file: str | 
 
 
 def server_urls(text: str) -> tuple[str, ...]:
-    """The addresses in ``URL[,URL]``; without a scheme they are http."""
+    """Parse ``URL[,URL]``. The scheme defaults to http."""
     urls = []
     for part in filter(None, map(str.strip, text.split(","))):
         url = (part if "://" in part else f"http://{part}").rstrip("/")
@@ -100,25 +100,26 @@ def server_urls(text: str) -> tuple[str, ...]:
             wrong = True
         if wrong or parts.username is not None:
             raise WrongUsage(
-                f"{part if '@' not in part else 'an address with a user'} is not the URL of a node, as {DEFAULT_URL} is"
+                f"{part if '@' not in part else 'an address with a user'} is not a valid node URL; expected one like "
+                f"{DEFAULT_URL}"
             )
         urls.append(url)
     if not urls:
-        raise WrongUsage("an address of a node is needed")
+        raise WrongUsage("no node URL given")
     return tuple(urls)
 
 
 def read_token(path: str) -> str:
-    """The token in a file: its only line."""
+    """Read a token from a file that contains nothing else."""
     from ayder.model.saved_text import decode_text  # noqa: PLC0415  (most commands read no file)
 
     try:
         with open(path, "rb") as file:
             token = decode_text(file.read(4096)).strip()
     except (OSError, ValueError) as error:
-        raise WrongUsage(f"--token-file {path}: {getattr(error, 'strerror', None) or 'it holds no token'}") from None
+        raise WrongUsage(f"--token-file {path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
     if not token or len(token.split()) != 1 or not token.isprintable():
-        raise WrongUsage(f"--token-file {path}: it does not hold a token in one line")
+        raise WrongUsage(f"--token-file {path}: expected a single token on one line")
     return token
 
 

@@ -1,6 +1,4 @@
-"""``ayder token``: makes a token for clients, and prints its table for the settings of the nodes.
-
-Owns: its flags, the file that holds the token. Must not know: how a node checks tokens. The table has only the SHA-256.
+"""``ayder token``: generate a client token and print its ``[[auth.tokens]]`` entry, which holds only its SHA-256.
 
 Examples:
   ayder token operator --file ~/.ayder-token >> /etc/ayder/ayder.toml
@@ -25,15 +23,15 @@ IS_LOCAL = True
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder token``."""
-    parser.add_argument("name", metavar="NAME", help="its name in logs and metrics")
-    scope = "what it may do, as consume:orders, produce:*, kv:app or admin (default: everything)"
+    """Add the arguments of ``ayder token``."""
+    parser.add_argument("name", metavar="NAME", help="name of the token in logs and metrics")
+    scope = "scopes to grant, such as consume:orders, produce:*, kv:app or admin (default: all)"
     parser.add_argument("scopes", metavar="SCOPE", nargs="*", default=[], help=scope)
-    parser.add_argument("--file", metavar="FILE", help="where to keep the token; if it is there, it is taken as it is")
+    parser.add_argument("--file", metavar="FILE", help="save the token in this file; if the file exists, reuse the token in it")
 
 
 def run(options: Options) -> int:
-    """The table goes to standard output, the token into the file, else to standard error."""
+    """Print the entry to standard output, and write the token to ``--file`` or else to standard error."""
     from ayder.config.loading import ConfigError, load_config, token_hash  # noqa: PLC0415  (after the flags are read)
 
     kept = _kept(options.file)
@@ -48,20 +46,20 @@ def run(options: Options) -> int:
         _keep(Path(options.file), token)
     print("\n".join(lines))
     if not options.file:
-        say(f"the token of {options.name} is {token}\nayder: it is kept nowhere: note it now")
+        say(f"the token of {options.name} is {token}\nayder: save it now, because it is not stored anywhere")
     return DONE
 
 
 def _kept(file: str | None) -> str:
-    """The token in the file; empty if there is none."""
+    """Return the token in ``file``, or an empty string if there is no such file."""
     try:
         token = Path(file).read_text(encoding="utf-8").strip() if file else ""
     except FileNotFoundError:
         return ""
     except (OSError, UnicodeDecodeError) as error:
-        raise WrongUsage(f"--file {file}: {getattr(error, 'strerror', None) or 'this is no text'}") from None
+        raise WrongUsage(f"--file {file}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
     if file and not token:
-        raise WrongUsage(f"--file {file} is empty: delete it, and a token is made")
+        raise WrongUsage(f"--file {file} is empty; delete it to generate a new token")
     return token
 
 

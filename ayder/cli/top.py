@@ -1,6 +1,6 @@
-"""``ayder top``: the topics and groups with the most traffic, live.
+"""``ayder top``: a live view of the busiest topics and the groups with the most lag.
 
-Owns: the screen, rates from two looks at the metrics. Must not know: what else the metrics have.
+Rates are computed from two consecutive samples of the leader's metrics.
 """
 
 from __future__ import annotations
@@ -31,16 +31,18 @@ Look = tuple[float, dict[tuple[str, str], float]]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder top``."""
+    """Add the arguments of ``ayder top``."""
     parser.add_argument(
-        "-i", "--interval", metavar="TIME", type=value_of(duration_ms), default=2000, help="between two looks (default 2s)"
+        "-i", "--interval", metavar="TIME", type=value_of(duration_ms), default=2000, help="refresh interval (default: 2s)"
     )
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="end after N looks")
-    parser.add_argument("-t", "--topics", metavar="N", type=int, default=15, help="most topics and groups (default %(default)s)")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N refreshes")
+    parser.add_argument(
+        "-t", "--topics", metavar="N", type=int, default=15, help="maximum topics, and groups, to show (default: %(default)s)"
+    )
 
 
 def run(options: Options) -> int:
-    """Draw until Ctrl-C."""
+    """Refresh the display until Ctrl-C or until ``--count`` is reached."""
     node = Node(options)
     before, shown = _look(node), 0
     while shown != options.count:
@@ -56,7 +58,7 @@ def run(options: Options) -> int:
 
 
 def _look(node: Node) -> Look:
-    """The metrics of the leader, through which all records go."""
+    """Sample the metrics of the leader, which handles all records."""
     known = members(node)
     leader = next((one for one in known if one.is_leader), known[0])
     try:
@@ -79,7 +81,7 @@ def _topics(node: Node, before: Look, now: Look, most: int) -> list[dict[str, An
 def _size(node: Node, topic: str) -> dict[str, int]:
     try:
         parts = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
-    except AyderError:  # deleted since, or the sum of all others
+    except AyderError:  # The topic was deleted, or this label aggregates all remaining topics.
         return {}
     return {
         "records": sum(one["high_watermark"] - one["log_start_offset"] for one in parts),

@@ -1,7 +1,4 @@
-"""``ayder topic``: lists, creates, shows, changes, trims and deletes topics.
-
-Owns: its flags. Must not know: how positions become offsets (``places.py``).
-"""
+"""``ayder topic``: list, create, show, change, trim and delete topics."""
 
 from __future__ import annotations
 
@@ -42,7 +39,7 @@ def _list(options: Options) -> int:
 
 
 def _sums(topic: dict[str, Any]) -> tuple[int, str]:
-    """Records and bytes that are kept."""
+    """Return a topic's retained record count and its formatted size."""
     parts = topic["partitions"]
     count = sum(one["high_watermark"] - one["log_start_offset"] for one in parts)
     return count, bytes_text(sum(one["bytes"] for one in parts))
@@ -65,7 +62,7 @@ def _create(options: Options) -> int:
         "schema": {"name": options.schema} if options.schema else None,
     }
     answer = Node(options).json(json_call("POST", _TOPICS, {name: value for name, value in body.items() if value is not None}))
-    made = "created" if answer["created"] else "was there already"
+    made = "created" if answer["created"] else "already exists"
     tell(options, answer, f"{options.topic} {made}, with {_partitions_text(answer['partitions'])}")
     return DONE
 
@@ -100,7 +97,7 @@ def _show(options: Options) -> int:
 def _set(options: Options) -> int:
     retention, node = _retention(options), Node(options)
     if not retention and not options.schema and not options.no_schema and options.partitions is None:
-        raise WrongUsage("say what to change: --keep, --max-size, --partitions, --schema or --no-schema")
+        raise WrongUsage("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
     if options.partitions is not None:
         answer = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
         if answer["changed"] and not options.quiet:
@@ -119,14 +116,14 @@ def _set(options: Options) -> int:
 
 
 def _changes(options: Options) -> list[str]:
-    """What holds from now on."""
+    """Describe each setting that the command changed."""
     changes = [_partitions_text(options.partitions)] if options.partitions is not None else []
     if options.keep is not None:
-        changes.append(f"records are kept {duration_text(options.keep)}" if options.keep else "records are kept for ever")
+        changes.append(f"records are kept for {duration_text(options.keep)}" if options.keep else "records are kept forever")
     if options.max_size is not None:
-        changes.append(f"at most {bytes_text(options.max_size)} a partition" if options.max_size else "no limit of size")
+        changes.append(f"at most {bytes_text(options.max_size)} per partition" if options.max_size else "no size limit")
     if options.schema or options.no_schema:
-        changes.append(f"values are checked by {options.schema}" if options.schema else "values are not checked")
+        changes.append(f"values are validated against {options.schema}" if options.schema else "values are not validated")
     return changes
 
 
@@ -135,7 +132,7 @@ def _trim(options: Options) -> int:
     path = path_of("broker", "delete-before")
     if options.curl:
         if options.before.kind != "offset" or options.partition is None:
-            raise WrongUsage("--curl needs --partition and an offset: anything else takes several calls")
+            raise WrongUsage("--curl requires --partition and an offset, because any other trim takes several requests")
         node.json(
             json_call(
                 "POST", path, {"topic": options.topic, "partition": options.partition, "before_offset": options.before.value}
@@ -165,8 +162,8 @@ def _remove(options: Options) -> int:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only names that begin with it")
-    parser.add_argument("-l", "--long", action="store_true", help="a table: partitions, records, size, retention")
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with partitions, records, size and retention")
 
 
 def _topic(parser: argparse.ArgumentParser) -> None:
@@ -174,33 +171,43 @@ def _topic(parser: argparse.ArgumentParser) -> None:
 
 
 def _retention_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--keep", metavar="TIME", type=value_of(age_ms), help="delete records older than that, as 7d; 0: never")
-    parser.add_argument("--max-size", metavar="SIZE", type=value_of(size_bytes), help="of a partition, as 10G; 0: no limit")
-    parser.add_argument("--schema", metavar="NAME", help="refuse values that this schema does not allow")
+    parser.add_argument(
+        "--keep", metavar="TIME", type=value_of(age_ms), help="delete records older than this, such as 7d; 0 keeps them forever"
+    )
+    parser.add_argument(
+        "--max-size", metavar="SIZE", type=value_of(size_bytes), help="maximum size per partition, such as 10G; 0 means no limit"
+    )
+    parser.add_argument("--schema", metavar="NAME", help="reject values that do not match this schema")
 
 
 def _create_flags(parser: argparse.ArgumentParser) -> None:
     _topic(parser)
-    parser.add_argument("-p", "--partitions", metavar="N", type=int, help="1 to 1024 (default: as the node is configured, 8)")
+    parser.add_argument(
+        "-p", "--partitions", metavar="N", type=int, help="1 to 1024 (default: topics.default_partitions, normally 8)"
+    )
     _retention_flags(parser)
-    parser.add_argument("--ack", choices=tuple(_ACK), help="copies that a producer waits for")
+    parser.add_argument("--ack", choices=tuple(_ACK), help="nodes that must store a write before it is acknowledged")
     parser.add_argument("--rocket", action="store_true", help="keep records in memory only")
 
 
 def _set_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("topic", metavar="TOPIC", help="'*': the default of all topics")
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="retention of this one only")
-    parser.add_argument("--partitions", metavar="N", type=int, help="how many there are from now on: more, never fewer")
+    parser.add_argument("topic", metavar="TOPIC", help="topic name, or '*' to set the default retention of all topics")
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="change the retention of this partition only")
+    parser.add_argument("--partitions", metavar="N", type=int, help="new number of partitions; it can only increase")
     _retention_flags(parser)
-    parser.add_argument("--encoding", choices=("json", "binary"), default="json", help="of values under --schema (default json)")
-    parser.add_argument("--no-schema", action="store_true", help="check values no more")
+    parser.add_argument(
+        "--encoding", choices=("json", "binary"), default="json", help="value encoding for --schema (default: json)"
+    )
+    parser.add_argument("--no-schema", action="store_true", help="stop validating values")
 
 
 def _trim_flags(parser: argparse.ArgumentParser) -> None:
     _topic(parser)
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="only this one")
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="trim only this partition")
     place = value_of(lambda text: position(text, time.time()))
-    parser.add_argument("--before", metavar="PLACE", type=place, required=True, help="1042, latest, -10, @2h, @2026-12-01T08:00Z")
+    parser.add_argument(
+        "--before", metavar="POSITION", type=place, required=True, help="an offset, latest, -10, @2h or @2026-12-01T08:00Z"
+    )
 
 
 def _remove_flags(parser: argparse.ArgumentParser) -> None:
@@ -208,10 +215,10 @@ def _remove_flags(parser: argparse.ArgumentParser) -> None:
 
 
 ACTIONS = {
-    "ls": Action("list the names of topics", _list, _list_flags),
-    "new": Action("create a topic, unless it is there", _create, _create_flags),
-    "show": Action("show partitions, offsets and size of a topic", _show, _topic),
-    "set": Action("change how long records are kept, the schema, the number of partitions", _set, _set_flags),
-    "trim": Action("delete the records before a place", _trim, _trim_flags),
-    "rm": Action("delete topics with all their records", _remove, _remove_flags),
+    "ls": Action("list topics", _list, _list_flags),
+    "new": Action("create a topic if it does not exist", _create, _create_flags),
+    "show": Action("show a topic's partitions, offsets and size", _show, _topic),
+    "set": Action("change a topic's retention, schema or number of partitions", _set, _set_flags),
+    "trim": Action("delete the records before a position", _trim, _trim_flags),
+    "rm": Action("delete topics and all their records", _remove, _remove_flags),
 }

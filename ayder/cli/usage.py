@@ -1,7 +1,6 @@
-"""Parser of the words behind a command, with mistakes in one sentence: what is wrong, and what was probably meant.
+"""An argument parser that reports an error in one sentence and suggests the flag that was probably meant.
 
-Owns: how wrong words are explained. Must not know: any command. ``argparse`` prints all flags before the mistake; they are a
-``--help`` away, and would push it out of sight.
+Plain ``argparse`` prints the full usage first, which makes the error hard to spot.
 """
 
 from __future__ import annotations
@@ -18,26 +17,26 @@ __all__ = ["WordParser"]
 _WORDS: Final = {
     r"^argument (?=\S+: )": "",
     r"the following arguments are required: ": "missing: ",
-    r"invalid (?:int|float) value: (.+)": r"\1 is no number",
-    r"invalid choice: (.+) \(choose from (.+)\)": r"\1 is none of \2",
+    r"invalid (?:int|float) value: (.+)": r"\1 is not a number",
+    r"invalid choice: (.+) \(choose from (.+)\)": r"\1 is not one of \2",
     r"expected one argument": "a value is missing",
 }
 
 
 class WordParser(argparse.ArgumentParser):
-    """Raises ``WrongUsage``. ``takes_program``: the command runs one, whose words stand behind ``--``."""
+    """A parser that raises ``UsageError`` instead of exiting. Set ``takes_program`` if a program follows ``--``."""
 
     takes_program = False
 
     def error(self, message: str) -> NoReturn:
-        """Say it without the words of ``argparse`` for people who know ``argparse``."""
+        """Raise ``UsageError`` with a simplified version of argparse's message."""
         for theirs, ours in _WORDS.items():
             message = re.sub(theirs, ours, message)
         end = "" if message.endswith("?") else "."
-        raise WrongUsage(f"{message}{end} `{self.prog} --help` shows how it is written")
+        raise WrongUsage(f"{message}{end} See `{self.prog} --help`")
 
     def parse_flags(self, words: Sequence[str]) -> argparse.Namespace:
-        """Flags may stand between and behind the other words."""
+        """Parse the arguments, allowing flags between and after positional arguments."""
         options, unknown = self.parse_known_intermixed_args(words)
         if unknown:
             self.error(self._explained(unknown[0]))
@@ -46,10 +45,10 @@ class WordParser(argparse.ArgumentParser):
     def _explained(self, word: str) -> str:
         if not word.startswith("-"):
             if self.takes_program:
-                return f"a program stands behind --, as in `-- {word}`"
-            return f"{word!r} is one word too many: a text with blanks needs quotes"
+                return f"put the program after --, as in `-- {word}`"
+            return f"unexpected argument {word!r}; quote values that contain spaces"
         from difflib import get_close_matches  # noqa: PLC0415  (only mistakes need it)
 
         flag = word.partition("=")[0]
         near = get_close_matches(flag, self._option_string_actions, n=1, cutoff=0.8)
-        return f"there is no flag {flag}" + (f": did you mean {near[0]}?" if near else "")
+        return f"unknown flag {flag}" + (f"; did you mean {near[0]}?" if near else "")

@@ -1,7 +1,6 @@
-"""Parsers of what people write as values of flags: durations, sizes, and positions in a topic.
+"""Parses and formats flag values: durations, sizes, and positions in a topic.
 
-Owns: their spelling. Must not know: which flag has which; clocks: the present is handed in. Each raises ``ValueError`` with a
-sentence that ends the usage message of the command.
+Each parser raises ``ValueError`` with a message that is shown to the user.
 """
 
 from __future__ import annotations
@@ -15,17 +14,17 @@ __all__ = ["Position", "age_ms", "duration_ms", "duration_text", "position", "rf
 _MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 _CLEARLY_SECONDS: Final = 3600
 _POWERS: Final = " KMGT"
-_EPOCH: Final = datetime(1970, 1, 1)  # in UTC, as all times here
+_EPOCH: Final = datetime(1970, 1, 1)  # Naive, and in UTC like all times in this module.
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d(?:\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
 
 
 def duration_ms(text: str) -> int:
-    """``30s``, ``1h30m``, ``250ms``, ``7d``; a number alone is seconds."""
+    """Parse a duration such as ``250ms``, ``1h30m`` or ``7d`` into milliseconds. A bare number means seconds."""
     if re.fullmatch(r"\d+(\.\d+)?", text):
         return _whole_ms(float(text) * 1000, text)
     parts = re.findall(r"(\d+(?:\.\d+)?)(ms|[smhdw])", text)
     if not parts or "".join(map("".join, parts)) != text:
-        raise ValueError(f"{text!r} is no duration: write 250ms, 30s, 5m, 2h, 7d or 1h30m")
+        raise ValueError(f"{text!r} is not a duration; use a value such as 250ms, 30s, 5m, 2h, 7d or 1h30m")
     return _whole_ms(sum(float(number) * _MS[unit] for number, unit in parts), text)
 
 
@@ -37,37 +36,40 @@ def _whole_ms(milliseconds: float, text: str) -> int:
 
 
 def age_ms(text: str) -> int:
-    """A duration that decides what is deleted, so a small one needs a unit: who writes 7 and means days would lose a topic."""
+    """Parse a retention time. A number below 3600 needs a unit, because reading 7 days as 7 seconds would lose data."""
     if re.fullmatch(r"\d+(\.\d+)?", text) and 0 < float(text) < _CLEARLY_SECONDS:
         raise ValueError(f"{text!r} has no unit: write {text}d, {text}h or {text}s")
     return duration_ms(text)
 
 
 def size_bytes(text: str) -> int:
-    """``1000000``, ``64K``, ``1.5GB``: thousands, as they are shown everywhere; ``64KiB``: 1024 each."""
+    """Parse a size such as ``1000000``, ``64K`` or ``1.5GB`` (powers of 1000) or ``64KiB`` (powers of 1024)."""
     found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(?:([KMGT])(i?)B?|B)?", text, re.IGNORECASE)
     if found is None:
-        raise ValueError(f"{text!r} is no size: write 1000000, 64K, 1.5GB or 64MiB")
+        raise ValueError(f"{text!r} is not a size; use a value such as 1000000, 64K, 1.5GB or 64MiB")
     unit: int = (1024 if found[3] else 1000) ** _POWERS.index((found[2] or " ").upper())
     return round(float(found[1]) * unit)
 
 
 class Position(NamedTuple):
-    """A place in every partition of a topic, in the words of the HTTP API."""
+    """A position that applies to each partition of a topic, in the terms of the HTTP API."""
 
     kind: str
-    """``offset``, ``earliest``, ``latest``, ``tail`` or ``time``."""
+    """One of ``offset``, ``earliest``, ``latest``, ``tail`` and ``time``."""
     value: int | str = 0
     """The offset, the number of records, or the time as RFC 3339."""
 
     @property
     def word(self) -> str:
-        """As the API takes it in ``from`` and ``to``; an offset has a parameter of its own there."""
+        """The value for the API's ``from`` and ``to`` parameters. Offsets use a separate parameter."""
         return self.kind if self.kind in ("earliest", "latest") else f"{self.kind}:{self.value}"
 
 
 def position(text: str, now_s: float) -> Position:
-    """``1042``, ``earliest``, ``latest``, ``-10`` (the last 10), ``@2h`` (ago), ``@2026-12-01T08:00Z``; UTC without a zone."""
+    """Parse a position: ``1042``, ``earliest``, ``latest``, ``-10``, ``@2h`` or ``@2026-12-01T08:00Z``.
+
+    ``-10`` means the last 10 records and ``@2h`` means two hours before ``now_s``. A time without a zone is in UTC.
+    """
     if text in ("earliest", "latest"):
         return Position(text)
     if re.fullmatch(r"\d+", text):
@@ -80,17 +82,17 @@ def position(text: str, now_s: float) -> Position:
             return Position("time", rfc3339(now_s - duration_ms(text[1:]) / 1000))
         day, minutes, seconds, zone = moment.groups()
         return Position("time", f"{day}T{minutes or '00:00'}{seconds or ':00'}{zone or 'Z'}")
-    raise ValueError(f"{text!r} is no position: write 1042, earliest, latest, -10, @2h or @2026-12-01T08:00Z")
+    raise ValueError(f"{text!r} is not a position; use a value such as 1042, earliest, latest, -10, @2h or @2026-12-01T08:00Z")
 
 
 def rfc3339(moment_s: float) -> str:
-    """A Unix time in UTC, to the millisecond."""
+    """Format a Unix time as RFC 3339 in UTC, with milliseconds."""
     moment = _EPOCH + timedelta(milliseconds=max(0, round(moment_s * 1000)))
     return f"{moment.isoformat(timespec='milliseconds')}Z"
 
 
 def duration_text(ms: float) -> str:
-    """The largest unit that says it without a fraction: ``7d``, ``90m``, ``1500ms``."""
+    """Format a duration in the largest unit that needs no fraction, such as ``7d``, ``90m`` or ``1500ms``."""
     unit = max(
         (size, name) for name, size in _MS.items() if name != "w" and (ms % size == 0 or name == "ms") and size <= max(ms, 1)
     )

@@ -1,6 +1,6 @@
-"""Tells the user of a terminal that a command waits for a node, and why: otherwise it would be silent until its ``--timeout``.
+"""Tells an interactive user why a command is retrying, instead of staying silent until ``--timeout``.
 
-Owns: when that is said. Must not know: when the client library waits; it notes each pause in its log.
+Retries are detected from the client library's debug log.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from ayder.cli.progress import say
 __all__ = ["waits_are_told"]
 
 _SILENT_S: Final = 0.5
-"""A leader that is just being elected is there sooner."""
+"""Seconds of retrying before the user is told. A leader election usually finishes sooner."""
 
 
 @contextmanager
 def waits_are_told(limit: str) -> Iterator[None]:
-    """While this is open. ``limit`` is how long the command tries, as the user wrote it."""
+    """Report retries inside the ``with`` block. ``limit`` is the ``--timeout`` value as the user wrote it."""
     logger, teller = logging.getLogger("ayder.client"), _Teller(limit)
     before = logger.level
     logger.addHandler(teller)
@@ -50,4 +50,4 @@ class _Teller(logging.Handler):
         self._waited_s += pause
         if self._waited_s >= _SILENT_S and not self._has_told:
             self._has_told = True
-            say(f"{problem}. Trying again for up to {self._limit}; Ctrl-C ends it")
+            say(f"{problem}. Retrying for up to {self._limit}; press Ctrl-C to cancel")

@@ -1,15 +1,12 @@
-"""``ayder work``: runs a program for each record of a topic that several workers share.
+"""``ayder work``: consume a topic as a work queue, running a program for each record.
 
-Owns: the flags, what a program is told, what its exit status means for the record. Must not know: which record comes next: the
-queue of the node decides that (docs/http/queues.md).
-
-A record belongs to a worker for its lease, which is renewed while the program runs. If this process dies, the record goes to
-another worker when the lease ends.
+Each record is leased to one worker, and the lease is renewed while the program runs. If this process dies, the record is
+redelivered when its lease expires.
 
 Examples:
-  ayder work mails sender -- ./send-mail             the value is the input of the program
-  ayder work photos resize -c 4 -- ./resize.sh       four at a time; start it on other machines too
-  ayder work mails sender --drain -- ./send-mail     end when nothing is left
+  ayder work mails sender -- ./send-mail             the program reads the value from standard input
+  ayder work photos resize -c 4 -- ./resize.sh       run four at a time; other machines can join in
+  ayder work mails sender --drain -- ./send-mail     exit when no record is available
 """
 
 from __future__ import annotations
@@ -36,34 +33,40 @@ from ayder.client import AyderError, Conflict, NotFound
 __all__ = ["add_arguments", "run"]
 
 _DRAINED_MS: Final = 500
-"""With ``--drain``, how long no record may come before there is none."""
+"""With ``--drain``, the time in milliseconds to wait for a record before exiting."""
 _LOOK_S: Final = 0.5
 _WAIT_MS: Final = 2_000
-"""How long Ctrl-C may take while there is nothing to do."""
+"""Long-poll time, in milliseconds. It bounds how long an idle worker takes to react to Ctrl-C."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder work``."""
+    """Add the arguments of ``ayder work``."""
     parser.add_argument("topic", metavar="TOPIC")
-    parser.add_argument("group", metavar="GROUP", help="workers of one group share the records")
-    parser.add_argument("-c", "--concurrency", metavar="N", type=int, default=1, help="programs at a time (default 1)")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="end after N records")
-    parser.add_argument("--drain", action="store_true", help="end when there is no record to work on")
+    parser.add_argument("group", metavar="GROUP", help="consumer group; workers in the same group share the records")
+    parser.add_argument(
+        "-c", "--concurrency", metavar="N", type=int, default=1, help="number of programs to run at once (default: 1)"
+    )
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records")
+    parser.add_argument("--drain", action="store_true", help="exit when no record is available")
     time_of = value_of(duration_ms)
     parser.add_argument(
-        "--lease", metavar="TIME", type=time_of, default=30_000, help="when others get it if this dies (default 30s)"
+        "--lease",
+        metavar="TIME",
+        type=time_of,
+        default=30_000,
+        help="lease duration; if this worker dies, the record is redelivered when its lease expires (default: 30s)",
     )
     parser.add_argument(
-        "--delay", metavar="TIME", type=time_of, help="before a failed record is tried again; else as the queue says"
+        "--delay", metavar="TIME", type=time_of, help="delay before a failed record is redelivered (default: the queue's backoff)"
     )
 
 
 def run(options: Options) -> int:
-    """Work until Ctrl-C, or as the flags say."""
+    """Process records until a signal arrives, or until ``--count`` or ``--drain`` ends the run."""
     if not options.program:
-        raise WrongUsage("a program is needed: ayder work mails sender -- ./send-mail")
+        raise WrongUsage("no program given; put it after --, as in: ayder work mails sender -- ./send-mail")
     if options.lease < 1000:
-        raise WrongUsage("--lease is at least 1s: it is renewed three times in it")
+        raise WrongUsage("--lease must be at least 1s, because the lease is renewed three times per period")
     workers = _Workers(Node(options), options)
     threads = [threading.Thread(target=partial(workers.work, number)) for number in range(options.concurrency)]
     with signals_to(workers.stop, signal.SIGINT, signal.SIGTERM):
@@ -71,16 +74,16 @@ def run(options: Options) -> int:
             thread.start()
         for thread in threads:
             while thread.is_alive():
-                thread.join(_LOOK_S)  # not for ever: a signal that comes just before a wait is handled after it
+                thread.join(_LOOK_S)  # Use a timeout: a signal that arrives just before the wait is handled only after it.
     if workers.error is not None:
         raise workers.error
     if not options.quiet:
-        say(f"{records_text(workers.done)} done, {workers.failed} given back")
+        say(f"{records_text(workers.done)} done, {workers.failed} failed")
     return INTERRUPTED if workers.stopped_by == signal.SIGINT else DONE
 
 
 class _Workers:
-    """What the threads share."""
+    """The worker loop and the state that its threads share."""
 
     def __init__(self, node: Node, options: Options) -> None:
         self.done = 0
@@ -96,14 +99,14 @@ class _Workers:
         self._path = path_of("broker", "queue", options.topic, options.group)
         self._name = f"{socket.gethostname()}-{os.getpid()}"
         if not options.curl:
-            _ = node.client  # before the threads need it
+            _ = node.client  # Create the client before the threads race to do so.
 
     def stop(self, signal_number: int) -> None:
-        """Take no more records. Ctrl-C reaches the programs too; what they work on is settled before the end."""
+        """Stop receiving records. Records in progress are still acknowledged or nacked when their programs exit."""
         self.is_stopping, self.stopped_by = True, signal_number
 
     def work(self, number: int) -> None:
-        """One thread: a record at a time."""
+        """Receive and process records one at a time. This is the body of each thread."""
         try:
             while self._may_take():
                 message = self._receive(number)
@@ -142,7 +145,7 @@ class _Workers:
         return messages[0] if messages else None
 
     def _await_topic(self, error: NotFound) -> None:
-        """A worker may start before the first record is sent."""
+        """Pause until the next attempt, reporting once that the topic is missing. A worker may start before its producer."""
         with self._lock:
             is_told, self._awaits_topic = self._awaits_topic, True
         if not is_told:
@@ -150,7 +153,7 @@ class _Workers:
         time.sleep(_LOOK_S)
 
     def _run(self, message: dict[str, Any]) -> None:
-        """Acknowledge the record if the program ends with 0, else give it back."""
+        """Run the program for a record. Acknowledge the record if the program exits with 0, and nack it otherwise."""
         place = f"partition {message['partition']}, offset {message['offset']}"
         lease = _Lease(self._node, self._path, message["receipt"], self._options.lease)
         program = self._options.program
@@ -160,11 +163,11 @@ class _Workers:
             if code == 0:
                 self._settle("ack", {"receipts": [lease.receipt]})
             else:
-                say(f"{program[0]} ended with {code} for {place}, attempt {message['attempt']}")
+                say(f"{program[0]} exited with status {code} for {place}, attempt {message['attempt']}")
                 delay = {} if self._options.delay is None else {"delay_ms": self._options.delay}
                 self._settle("nack", {"receipts": [lease.receipt], "reason": f"{program[0]} ended with {code}", **delay})
         except Conflict as lost:
-            say(f"{place} is another worker's by now: {lost.message}")
+            say(f"lost the lease on {place}: {lost.message}")
             return
         with self._lock:
             self.done += code == 0
@@ -175,7 +178,7 @@ class _Workers:
 
 
 class _Lease:
-    """The time for which a record belongs to this worker."""
+    """This worker's lease on one record."""
 
     def __init__(self, node: Node, path: str, receipt: str, lease_ms: int) -> None:
         self.receipt = receipt
@@ -186,7 +189,7 @@ class _Lease:
         self._is_lost = False
 
     def is_held(self) -> bool:
-        """Whether the record is still this worker's; begins the lease anew each time a third of it is over."""
+        """Return whether the lease is still held, renewing it whenever a third of its duration has passed."""
         began = time.monotonic()
         if began >= self._renew_at and not self._is_lost:
             body = {"receipts": [self.receipt], "lease_ms": self._lease_ms}
@@ -199,7 +202,7 @@ class _Lease:
 
 
 def _about(options: Options, message: dict[str, Any]) -> dict[str, str]:
-    """What a program is told beside the value."""
+    """Return the environment variables that describe a record to the program."""
     return {
         "AYDER_TOPIC": options.topic,
         "AYDER_PARTITION": str(message["partition"]),

@@ -1,4 +1,9 @@
-"""The settings of a node: which there are, and how their sources become one ``Config``."""
+"""Node settings.
+
+``settings.py`` and the ``*_settings.py`` modules declare them. ``loading.py`` merges the TOML file, environment variables and
+flags into a ``Config`` without doing I/O, ``launch.py`` supplies those inputs from the running process, and ``report.py``
+prints the result.
+"""
 
 from ayder.deprecated_imports import hand_on_old_names
 

@@ -15,7 +15,7 @@ _SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, kv:NAMESPACE, schema
 
 def _scopes(values: tuple[str, ...]) -> str | None:
     wrong = [value for value in values if not SCOPE.fullmatch(value)]
-    return f"not a scope ({_SCOPES}): {', '.join(map(shown_scope, wrong))}" if wrong else None
+    return f"invalid scope (expected {_SCOPES}): {', '.join(map(shown_scope, wrong))}" if wrong else None
 
 
 def _sha256(value: str) -> str | None:
@@ -23,39 +23,41 @@ def _sha256(value: str) -> str | None:
 
 
 def _limit(value: int | None) -> str | None:
-    return None if value is None or value > 0 else "must be at least 1; leave it out for no limit"
+    return None if value is None or value > 0 else "must be at least 1; omit it for no limit"
 
 
 @attrs.frozen(kw_only=True)
 class TokenConfig:
-    """One bearer token: what it may do, and how often. The token itself is not kept."""
+    """A bearer token's scopes and rate limits. The token itself is not stored."""
 
-    name: str = setting(attrs.NOTHING, "its name in logs and metrics", check=not_empty)
+    name: str = setting(attrs.NOTHING, "name of the token in logs and metrics", check=not_empty)
     sha256: str = setting(attrs.NOTHING, "SHA-256 of the token, in hex", check=_sha256, shown=False)
     scopes: tuple[str, ...] = setting(
-        ("*",), "what it may do: `*`, `admin`, `metrics`, `produce:orders.*`, `consume:*`, `kv:app`", check=_scopes
+        ("*",), "scopes granted, such as `*`, `admin`, `metrics`, `produce:orders.*`, `consume:*` or `kv:app`", check=_scopes
     )
-    requests_per_second: int | None = setting(None, "refill of its bucket; none: no limit", check=_limit)
-    burst: int | None = setting(None, "size of its bucket; none: as requests_per_second", check=_limit)
-    daily: int | None = setting(None, "requests in one UTC day; none: no limit", check=_limit)
+    requests_per_second: int | None = setting(None, "sustained request rate; omit for no limit", check=_limit)
+    burst: int | None = setting(None, "maximum burst of requests; defaults to `requests_per_second`", check=_limit)
+    daily: int | None = setting(None, "maximum requests per UTC day; omit for no limit", check=_limit)
 
 
 def _unique_tokens(tokens: tuple[TokenConfig, ...]) -> str | None:
     if len({token.name for token in tokens}) < len(tokens):
-        return "two tokens have one name"
-    return "two entries are one token" if len({token.sha256 for token in tokens}) < len(tokens) else None
+        return "two tokens have the same name"
+    return "two entries have the same sha256" if len({token.sha256 for token in tokens}) < len(tokens) else None
 
 
 @attrs.frozen(kw_only=True)
 class AuthConfig:
-    """Who may call. In a loaded configuration ``tokens`` is what the node accepts, the token of a node without any included."""
+    """Authentication and rate limits. If no tokens are configured, loading adds `dev` or a generated token to `tokens`."""
 
-    tokens: tuple[TokenConfig, ...] = setting((), "tables with name, sha256, scopes and limits", check=_unique_tokens)
+    tokens: tuple[TokenConfig, ...] = setting(
+        (), "accepted tokens, one table each, with name, sha256, scopes and limits", check=_unique_tokens
+    )
     anonymous_scopes: tuple[str, ...] = setting(
         (), "scopes of requests that carry no token, such as `consume:news`; reloaded like tokens", check=_scopes
     )
     skip_prefixes: tuple[str, ...] = setting(
-        (), "requests whose path starts with one of these have all rights; prefer `anonymous_scopes`", check=path_prefixes
+        (), "path prefixes that bypass authentication and have full access; prefer `anonymous_scopes`", check=path_prefixes
     )
-    insecure_dev: bool = setting(False, "accept the token `dev` with full rights on any address")
-    rate_limits: bool = setting(True, "enforce the limits of the tokens")
+    insecure_dev: bool = setting(False, "accept the token `dev`, with full access, from any address")
+    rate_limits: bool = setting(True, "enforce the tokens' rate limits")

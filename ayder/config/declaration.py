@@ -1,6 +1,6 @@
-"""Declares one setting: its default, its limits, its help text.
+"""Helpers that declare a setting with its default, limits and help text, and validators that settings share.
 
-Owns: the limits that settings share. Must not know: which settings there are (``settings.py``).
+A validator returns an error message, or ``None`` if the value is valid.
 """
 
 import math
@@ -33,7 +33,7 @@ ONE_DAY_MS = 24 * 3600 * 1000
 
 
 class RefusedValue(ValueError):
-    """What is wrong with a value, and apart from it the value, which is left out where it may be a secret."""
+    """An invalid setting value. ``complaint`` is the message without the value, for settings that may be secret."""
 
     def __init__(self, complaint: str, value: object, why: str = "") -> None:
         super().__init__(f"{complaint} got {value!r}{why}")
@@ -51,7 +51,7 @@ def setting(
     check: Callable[[Any], str | None] | None = None,
     shown: bool = True,
 ) -> Any:
-    """Declare a setting. Limits are inclusive; ``check`` returns what is wrong with a value; ``shown=False`` for a secret."""
+    """Declare a setting. Limits are inclusive, ``check`` is a validator, and ``shown=False`` marks a secret."""
 
     def validate(_instance: object, attribute: "attrs.Attribute[Any]", value: Any) -> None:
         if isinstance(value, float) and not math.isfinite(value):
@@ -70,44 +70,48 @@ def setting(
 
 
 def milliseconds(default: int, help: str, *, at_least: int = 1, at_most: int = ONE_DAY_MS) -> Any:
-    """A duration."""
+    """Declare a duration in milliseconds."""
     return setting(default, help, unit="ms", at_least=at_least, at_most=at_most)
 
 
 def size(default: int, help: str, *, at_least: int = 1, at_most: int = 1 << 40) -> Any:
-    """A size."""
+    """Declare a size in bytes."""
     return setting(default, help, unit="bytes", at_least=at_least, at_most=at_most)
 
 
 def count(default: int, help: str, *, at_least: int = 1, at_most: int = 1_000_000) -> Any:
-    """A number of things."""
+    """Declare a count."""
     return setting(default, help, at_least=at_least, at_most=at_most)
 
 
 def not_empty(value: str) -> str | None:
-    """What is wrong with an empty value."""
+    """Validate that a string is not empty."""
     return None if value else "must not be empty"
 
 
 def origins(values: tuple[str, ...]) -> str | None:
-    """What is wrong with a list of origins."""
+    """Validate a list of CORS origins."""
     wrong = [value for value in values if value != "*" and not re.fullmatch(r"https?://[^/\s]+", value)]
     return f"not an origin (scheme://host[:port]): {', '.join(wrong)}" if wrong else None
 
 
 def path_prefixes(values: tuple[str, ...]) -> str | None:
-    """What is wrong with a list of path prefixes."""
+    """Validate a list of path prefixes. The error gives positions, not values, which might be secrets."""
     wrong = [str(number) for number, value in enumerate(values, start=1) if not value.startswith("/")]
-    return f"a path prefix starts with /; not so number {', '.join(wrong)}" if wrong else None
+    return f"each path prefix must start with /; check entry {', '.join(wrong)}" if wrong else None
 
 
 def node_name(value: str) -> str | None:
-    """What is wrong with a name."""
-    return None if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", value) else f"not a name: {value!r}"
+    """Validate a node or cluster name."""
+    return (
+        None
+        if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", value)
+        else f"not a name: {value!r}; use up to 128 letters, digits, '.', '_' or '-', starting with a letter or digit"
+    )
 
 
 def server_url(value: str) -> str | None:
-    """The URL goes into redirects, so it must be scheme, host and port only: no path, user, space or line end."""
+    """Validate a node URL. It is used in redirects, so it may contain only a scheme, a host and a port."""
     if not value:
         return None
     try:

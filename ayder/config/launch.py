@@ -1,10 +1,7 @@
-"""Reads the settings of the process, and makes a token for a node that has none.
+"""Loads the settings of the running process, and generates a token for a node that has none.
 
-Owns: access to the configuration file, the process environment and the token file of a data directory. Must not know: Trio, the
-node. Both launches use it, ``ayder serve`` and ASGI.
-
-Invariants: the token file is readable by its owner only and appears whole or not at all; a node that a network can reach never
-accepts the token that the documentation prints.
+Both ``ayder serve`` and the ASGI application use this module. The token file is readable only by its owner and is created
+atomically. A node that is reachable from the network never accepts the documented ``dev`` token by default.
 """
 
 import os
@@ -28,9 +25,11 @@ _MAX_TOKEN_FILE_CHARACTERS = 1024
 
 
 def refuse_optimised() -> None:
-    """Raise ``ConfigError`` under ``python -O``: it removes the assertions that check invariants."""
+    """Raise ``ConfigError`` under ``python -O``, which removes the assertions that check invariants."""
     if not __debug__ or sys.flags.optimize:
-        raise ConfigError(["python -O (or PYTHONOPTIMIZE) strips the checks that keep data safe: start without it"])
+        raise ConfigError(
+            ["python -O (or PYTHONOPTIMIZE) disables the assertions that protect your data; start ayder without it"]
+        )
 
 
 def module_command(module: str) -> tuple[str, ...]:
@@ -47,11 +46,12 @@ def module_command(module: str) -> tuple[str, ...]:
 def config_from_process(
     argv_settings: Mapping[str, str] | None = None, *, config_path: str | None = None, bind_known: bool = True
 ) -> Config:
-    """Load the settings from flags, ``os.environ``, and the file ``config_path`` or else ``$AYDER_CONFIG``.
+    """Load the settings from flags, ``os.environ``, and the file ``config_path`` (default: ``$AYDER_CONFIG``).
 
-    For ``bind_known`` see ``load_config``. Raises ``ConfigError``.
+    See ``load_config`` for ``bind_known``. Raise ``ConfigError`` if the settings are invalid.
     """
-    path = (os.environ.get(CONFIG_FILE_VARIABLE) or None) if config_path is None else config_path  # --config "" is a mistake
+    # --config "" is an error, not a default.
+    path = (os.environ.get(CONFIG_FILE_VARIABLE) or None) if config_path is None else config_path
     text = None if path is None else _read_config_file(path)
     flags = argv_settings or {}
     config = load_config(flags, os.environ, text, bind_known=bind_known, host_name=os.uname().nodename)
@@ -59,7 +59,7 @@ def config_from_process(
 
 
 def read_again(started: StartedWith) -> Config:
-    """The settings of this process as its file and its data directory have them now. Blocks on them. Raises ``ConfigError``."""
+    """Reload the settings from the configuration file and the token file. Blocks, and may raise ``ConfigError``."""
     config = config_from_process(started.flags, config_path=started.file, bind_known=started.bind_known)
     return with_token(config)[0]
 
@@ -77,15 +77,15 @@ def _read_config_file(path: str) -> str:
 
 
 def token_path(config: Config) -> str:
-    """The path of the file that keeps the generated token."""
+    """Return the path of the file that stores the generated token."""
     return os.path.join(os.path.abspath(config.storage.data_dir), TOKEN_FILE)
 
 
 def with_token(config: Config) -> tuple[Config, str | None]:
-    """Have a configuration without tokens accept the token of its data directory, which is generated at the first start.
+    """If no tokens are configured, add the data directory's token, generating it on first start.
 
-    Returns the configuration and the generated token, ``None`` where tokens are configured. Blocks on a small file. Raises
-    ``ConfigError`` when the file cannot be written or read.
+    Return the configuration and that token, or ``None`` for the token if tokens are configured. This does blocking file I/O,
+    and raises ``ConfigError`` if the token file cannot be read or written.
     """
     if config.auth.tokens:
         return config, None
@@ -94,7 +94,9 @@ def with_token(config: Config) -> tuple[Config, str | None]:
         os.makedirs(os.path.dirname(path), exist_ok=True)
         token = _read_token(path) or _make_token(path)
     except OSError as exc:
-        raise ConfigError([f"no token is configured (auth.tokens) and none can be kept in {path}: {exc}"]) from exc
+        raise ConfigError(
+            [f"no token is configured (auth.tokens), and a generated one cannot be stored in {path}: {exc}"]
+        ) from exc
     generated = TokenConfig(name="data-directory", sha256=token_hash(token))
     return attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=(generated,))), token
 
@@ -107,13 +109,13 @@ def _read_token(path: str) -> str | None:
         return None
     if len(token) < _MIN_TOKEN_CHARACTERS:
         raise ConfigError(
-            [f"{path} does not hold a token of at least {_MIN_TOKEN_CHARACTERS} characters; delete it to have a new one made"]
+            [f"{path} does not hold a token of at least {_MIN_TOKEN_CHARACTERS} characters; delete it to generate a new one"]
         )
     return token
 
 
 def _make_token(path: str) -> str:
-    """Write a new token, or return that of another process which was faster: a hard link is made by one of them only."""
+    """Store and return a new token. If processes race, only one can create the hard link, and all return its token."""
     token = secrets.token_urlsafe(24)
     aside = f"{path}.{os.getpid()}"
     descriptor = os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)

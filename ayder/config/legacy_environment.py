@@ -1,11 +1,8 @@
-"""Translates the environment variables of the predecessor (``PORT``, ``RF_*``, ``BP_*``, ``RL_*``) into settings.
+"""Translates the C implementation's environment variables (``PORT``, ``RF_*``, ``BP_*``, ``RL_*``) into settings.
 
-Owns: the old names, their grammar and their precedence. Must not know: files, the process environment, which settings there are
-beyond those it sets. The grammar is the predecessor's, with corners that deployments rely on: numbers of any size, text after a
-number ignored, ``dev@scope:token2`` one token.
-
-Invariants: a variable that is set is honoured, refused, or named in a warning. One that is set to the empty string counts as not
-set.
+The grammar keeps the quirks that deployments rely on: numbers may have any size, text after a number is ignored, and
+``dev@scope:token2`` is a single token. Every variable that is set is applied, rejected or named in a warning. An empty
+variable counts as unset.
 """
 
 import hashlib
@@ -20,7 +17,7 @@ MAX_TOKENS = 128
 MAX_TOKEN_BYTES = 127
 
 RATE_DEFAULTS = (("RL_DEFAULT_RPS", 50), ("RL_DEFAULT_BURST", 100), ("RL_DEFAULT_DAILY", 100_000))
-"""Limits of a token that names none: requests a second, burst, requests a day."""
+"""Variables and defaults for a token's limits: requests per second, burst and requests per day."""
 
 LEVELS = {"debug": "debug", "info": "info", "warn": "warning", "warning": "warning", "error": "error", "fatal": "critical"}
 
@@ -38,10 +35,10 @@ TLS_FILES = {
 MEMBER_NUMBERS = {"RF_HA_REDIRECT_STATUS": "cluster.redirect_status", "RF_HA_RETRY_AFTER": "http.retry_after_s"}
 
 MEMBER_NAMES = {"RF_HA_NODES", "RF_HA_SYNC_MODE", "RF_HA_TLS", *TLS_FILES, *MEMBER_NUMBERS}
-"""Variables that count only where ``RF_HA_ENABLED`` is 1."""
+"""Variables that apply only if ``RF_HA_ENABLED`` is 1."""
 
 WHOLE_NUMBERS = {
-    # later entries win where two names mean one setting
+    # If two variables map to the same setting, the later entry wins.
     "RF_HTTP_RETRY_AFTER": "http.retry_after_s",
     "BP_RETRY_AFTER_SEC": "http.retry_after_s",
     "BP_MAX_ACTIVE_CONNS": "http.max_connections",
@@ -65,12 +62,12 @@ HONOURED = {
 }
 
 WITHOUT_MEANING = re.compile(r"RF_.+|RAMFORGE_.+|RL_DEFAULT_.+|BP_MAX_SEALED_Q|LOG_TIMESTAMP")
-"""Variables of the predecessor; those that are not in ``HONOURED`` have no meaning here."""
+"""Matches the C implementation's variables. Those that are not in ``HONOURED`` are ignored with a warning."""
 
 
 @attrs.define
 class LegacySettings:
-    """The settings that the old variables give, by path, each with the variable it came from; warnings and mistakes."""
+    """The result of ``translate``. ``settings`` maps each setting's path to its value and its source variable."""
 
     settings: dict[str, tuple[object, str]] = attrs.Factory(dict)
     warnings: list[str] = attrs.Factory(list)
@@ -78,9 +75,9 @@ class LegacySettings:
 
 
 def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings:
-    """Translate all old variables in ``environ``. Mistakes are collected, not raised.
+    """Translate all legacy variables in ``environ``. Errors are collected, not raised.
 
-    The node id of a member of a cluster is ``RF_HA_NODE_ID``, else ``host_name``, else ``HOSTNAME``.
+    A cluster member's node id is the first that is set of ``RF_HA_NODE_ID``, ``host_name`` and ``HOSTNAME``.
     """
     present = {name: value for name, value in environ.items() if value}
     found = LegacySettings()
@@ -99,10 +96,10 @@ def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings
 
 
 def parse_tokens(text: str, defaults: tuple[int, int, int]) -> list[tuple[str, tuple[int, int, int]]]:
-    """Parse ``token[@rps[:burst[:daily]]]``, separated by commas, into (token, (rps, burst, daily)).
+    """Parse comma-separated ``token[@rps[:burst[:daily]]]`` entries into (token, (rps, burst, daily)) pairs.
 
-    Of two equal tokens the first counts; a number that is missing, zero or no number is the default. Raises ``ValueError`` for
-    more than ``MAX_TOKENS`` and for longer ones than ``MAX_TOKEN_BYTES``: the predecessor dropped those silently.
+    If a token is repeated, the first entry wins. A missing, zero or invalid number takes its default. Raise ``ValueError``
+    for more than ``MAX_TOKENS`` tokens or one longer than ``MAX_TOKEN_BYTES``, which the C implementation silently dropped.
     """
     tokens: dict[str, tuple[int, int, int]] = {}
     for entry in text.split(","):
@@ -125,17 +122,17 @@ def _leading_number(text: str) -> int:
 
 
 def _rocket(present: Mapping[str, str], found: LegacySettings) -> None:
-    """``RF_ROCKET`` turned off the log of the predecessor. Here each topic has its storage, so it sets the default, and warns."""
+    """Translate ``RF_ROCKET``, which used to disable the log, into the default topic storage, and add a warning."""
     if not present.get("RF_ROCKET", "0").startswith("0"):
         found.settings["topics.default_storage"] = ("rocket", "RF_ROCKET")
         found.warnings.append(
-            "environment RF_ROCKET: topics created from now on without a storage are kept in memory only, and lost at a restart "
-            "or a change of leader; topics that exist keep theirs"
+            "environment RF_ROCKET: new topics are kept in memory only by default, and are lost on a restart or "
+            "leader change; existing topics keep their storage"
         )
 
 
 def _listener(present: Mapping[str, str], found: LegacySettings) -> None:
-    """Precedence: ``RF_HTTP_PORT``, ``PORT``, ``RF_HTTP_ADDR``. Only the last one can set the host."""
+    """Translate the first that is set of ``RF_HTTP_PORT``, ``PORT`` and ``RF_HTTP_ADDR``. Only the last has a host."""
     name = next((name for name in ("RF_HTTP_PORT", "PORT", "RF_HTTP_ADDR") if name in present), None)
     if name is None:
         return
@@ -159,7 +156,7 @@ def _numbers(present: Mapping[str, str], names: Mapping[str, str], found: Legacy
 
 
 def _member(present: Mapping[str, str], host_name: str, found: LegacySettings) -> None:
-    """Settings of a member of a cluster. Missing nodes are a mistake: a node alone would acknowledge unreplicated writes."""
+    """Translate the cluster variables. ``RF_HA_NODES`` is required, or the node would acknowledge unreplicated writes."""
     if "RF_HA_NODES" not in present:
         found.mistakes.append("environment RF_HA_ENABLED=1: RF_HA_NODES must name the nodes (id:host:raft_port[:priority],...)")
         return
@@ -180,7 +177,7 @@ def _member(present: Mapping[str, str], host_name: str, found: LegacySettings) -
 
 
 def parse_nodes(text: str) -> list[dict[str, object]]:
-    """Parse ``id:host:raft_port[:priority]``, separated by commas, into tables of ``cluster.nodes``. Raises ``ValueError``."""
+    """Parse comma-separated ``id:host:raft_port[:priority]`` entries for ``cluster.nodes``, or raise ``ValueError``."""
     tables = []
     for entry in filter(None, (part.strip() for part in text.split(","))):
         parts = NODE.fullmatch(entry)
@@ -189,12 +186,12 @@ def parse_nodes(text: str) -> list[dict[str, object]]:
         table: dict[str, object] = {"id": parts[1], "host": parts[2].strip("[]"), "raft_port": int(parts[3])}
         tables.append(table | ({"priority": int(parts[4])} if parts[4] else {}))
     if not tables:
-        raise ValueError("names no node")
+        raise ValueError("must list at least one node")
     return tables
 
 
 def _member_tls(present: Mapping[str, str], found: LegacySettings) -> None:
-    """``RF_HA_TLS=1`` requires the three files, ``0`` ignores them; without it those that are set are used."""
+    """Translate the peer TLS files. ``RF_HA_TLS=1`` requires all three, ``0`` ignores them, and unset uses any given."""
     switch = present.get("RF_HA_TLS", "").strip()
     if switch == "0":
         return
@@ -231,7 +228,7 @@ def _token_table(name: str, token: str, limits: tuple[int, int, int]) -> dict[st
 
 
 def _log_level(present: Mapping[str, str], found: LegacySettings) -> None:
-    """Many programs read ``LOG_LEVEL``, so an unknown level is a warning, not a mistake."""
+    """Translate ``LOG_LEVEL``. An unknown level is only a warning, because other programs read this variable too."""
     if "LOG_LEVEL" not in present:
         return
     level = LEVELS.get(present["LOG_LEVEL"].strip().lower())
@@ -244,6 +241,6 @@ def _log_level(present: Mapping[str, str], found: LegacySettings) -> None:
 def _warn_of_ignored(present: Mapping[str, str], honoured: set[str], found: LegacySettings) -> None:
     rest = sorted(name for name in present if WITHOUT_MEANING.fullmatch(name) and name not in honoured)
     if "RF_HA_NODES" in rest or present.get("RF_HA_ENABLED", "0") not in ("0", "1"):
-        found.warnings.append("RF_HA_ENABLED is not exactly 1: this node is alone, not a member of a cluster")
+        found.warnings.append("RF_HA_ENABLED is not exactly 1, so this node runs standalone, not as a cluster member")
     if rest:
-        found.warnings.append(f"these variables of the predecessor have no meaning here and are ignored: {', '.join(rest)}")
+        found.warnings.append(f"these variables of the C implementation are not supported and are ignored: {', '.join(rest)}")

@@ -1,11 +1,7 @@
-"""Joins the sources of settings into one ``Config``: defaults < TOML < environment < flags.
+"""Merges the sources of settings into one ``Config``, with the precedence defaults < TOML < environment < flags.
 
-Owns: the precedence, the spelling of names in each source, the list of mistakes. Must not know: files, the process environment,
-sockets: ``load_config`` is a pure function (``launch.py`` reads the real process). ``settings.py`` declares the settings,
-``legacy_environment.py`` translates the variables of the predecessor.
-
-Invariants: an unknown name is a mistake; all mistakes are reported at once, each with its path and its source; the source of each
-value is kept.
+``load_config`` is a pure function; ``launch.py`` reads the real file and environment. An unknown setting is an error. All
+errors are reported together, each with its path and source, and the source of every value is recorded.
 """
 
 import difflib
@@ -35,21 +31,21 @@ from ayder.config.settings import (
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
 
 CONFIG_FILE_VARIABLE = "AYDER_CONFIG"
-"""Environment variable that names the TOML file where there is no command line (the hypercorn launch)."""
+"""Environment variable that names the TOML file when there is no ``--config`` flag, as under Hypercorn."""
 
 DEV_TOKEN = "dev"
-"""The token of a node that listens on loopback and has no other. It works for requests made on this machine only."""
+"""The token of a node that listens on loopback and has no configured tokens. Only local requests may use it."""
 
 PREFIX = "AYDER_"
 
 SERVICE_LINK = re.compile(r"AYDER_(SERVICE_(HOST|PORT)|PORT)(_.*)?")
-"""Variables that Kubernetes sets in every pod of a namespace with a service called ``ayder``: no settings."""
+"""Matches the variables that Kubernetes injects for a service named ``ayder``. They are not settings."""
 
 LISTS_OF_TEXT = tuple[str, ...]
 
 
 class ConfigError(Exception):
-    """The settings are wrong. ``mistakes`` has a sentence for each mistake, which begins with the path of the setting."""
+    """The settings are invalid. ``mistakes`` has one message per error, starting with the setting's path."""
 
     def __init__(self, mistakes: list[str]) -> None:
         super().__init__("\n".join(mistakes))
@@ -61,21 +57,21 @@ class Sources:
     """The raw values of the sources read so far; a later source overwrites the values of earlier ones."""
 
     values: dict[str, Any] = attrs.Factory(dict)
-    """Section → setting → raw value, as the TOML file would have it."""
+    """Raw values by section and setting, in the structure of the TOML file."""
     origins: dict[str, str] = attrs.Factory(dict)
     mistakes: list[str] = attrs.Factory(list)
     near_settings: list[tuple[str, str, str]] = attrs.Factory(list)
-    """Variables that would be a setting with one more underscore: variable, path, text."""
+    """Variables that lack one underscore to be a setting, as (variable, path, text)."""
 
     def put(self, path: str, value: object, origin: str) -> None:
         section, _, name = path.partition(".")
         table = self.values.setdefault(section, {})
-        if isinstance(table, dict):  # else the file has no table here, which is reported when the values are structured
+        if isinstance(table, dict):  # Otherwise the file's section is not a table, which structuring reports later.
             table[name] = value
         self.origins[path] = origin
 
     def put_text(self, path: str, text: str, origin: str) -> None:
-        """Put a value that is given as text, in the environment or a flag. Text that cannot be read is a mistake."""
+        """Store a value given as text in the environment or a flag, or record an error if it cannot be parsed."""
         try:
             self.put(path, read_text(TYPES[path], text), origin)
         except RefusedValue as exc:
@@ -98,11 +94,11 @@ def load_config(
     bind_known: bool = True,
     host_name: str = "",
 ) -> Config:
-    """Join the sources. ``argv_settings`` maps ``section.key`` to text. Pure.
+    """Merge the sources into a ``Config``, without I/O. ``argv_settings`` maps ``section.key`` to text.
 
-    Without a configured token, a node that only this machine can reach accepts ``DEV_TOKEN``; any other has no token, and
-    ``launch.py`` makes one. ``bind_known=False``: an ASGI server opens the listener, so ``http.host`` does not say who can reach
-    it. ``host_name`` is that of this machine, the default node id of the predecessor. Raises ``ConfigError`` with all mistakes.
+    If no tokens are configured, a node that listens on loopback accepts ``DEV_TOKEN``; for any other node, ``launch.py``
+    generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, so that ``http.host`` does not show who
+    can connect. ``host_name`` is the default node id for the legacy variables. Raise ``ConfigError`` with all errors found.
     """
     sources = Sources()
     _take_toml(sources, toml_text)
@@ -119,8 +115,8 @@ def load_config(
     else:
         mistakes += _meant_as_settings(sources.near_settings, config)
         if config.cluster.nodes and "raft.node_id" not in sources.origins:
-            # A default would give several nodes one id.
-            mistakes.append("raft.node_id: must say which of cluster.nodes this node is")
+            # With the default, several nodes would have the same id.
+            mistakes.append("raft.node_id: must be set to this node's id in cluster.nodes")
     if mistakes:
         raise ConfigError(mistakes)
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
@@ -129,11 +125,11 @@ def load_config(
 
 
 def _as_member(config: Config) -> Config:
-    """Derive the listener of a member from its entry in ``cluster.nodes``, where ``http.host`` and ``http.port`` are not set."""
+    """Derive ``http.host`` and ``http.port``, unless they are set, from this node's entry in ``cluster.nodes``."""
     own = config.cluster.member(config.raft.node_id)
     if own is None:
         return config
-    # An https URL without a certificate is that of a proxy in front of this node.
+    # An https URL without a certificate must belong to a proxy in front of this node.
     proxied = own.client_url.startswith("https:") and not config.http.tls_certificate
     host, port = (own.host, own.raft_port + 1) if proxied else own.client_address
     derived: dict[str, Any] = {
@@ -151,18 +147,21 @@ def _member_warnings(config: Config, own: MemberConfig) -> Iterator[str]:
             f"set http_url of {own.id} in cluster.nodes"
         )
     if len(config.cluster.nodes) > 1 and not config.auth.tokens and not is_loopback(config.http.host):
-        yield "auth.tokens is empty: each node makes a token of its own, and a client sent to another node is refused there"
+        yield "auth.tokens is empty, so each node generates its own token and rejects clients redirected from another node"
 
 
 def _hidden_names(config: Config) -> Iterator[str]:
     digests = [token.sha256 for token in config.auth.tokens]
     wrong = [str(at) for at, token in enumerate(config.auth.tokens) if shown_name(token.name, digests) != token.name]
     if wrong:
-        yield f"auth.tokens[{', '.join(wrong)}].name looks like a token: a name is no secret, so choose another and a new token"
+        yield (
+            f"auth.tokens[{', '.join(wrong)}].name looks like a token; names are not secret, so change the name and "
+            "replace the token"
+        )
 
 
 def _with_dev_token(config: Config, bind_known: bool) -> Config:
-    """Add ``DEV_TOKEN`` to a node without tokens that only this machine can reach, and to any with ``auth.insecure_dev``."""
+    """Add ``DEV_TOKEN`` if the node listens on loopback and has no tokens, or if ``auth.insecure_dev`` is set."""
     auth, warnings = config.auth, config.warnings
     if auth.insecure_dev:
         warnings += (f"auth.insecure_dev is on: anyone who can reach this node may use the token {DEV_TOKEN!r}",)
@@ -195,14 +194,14 @@ def _take_environment(sources: Sources, environ: Mapping[str, str]) -> None:
         path = name.removeprefix(PREFIX).lower().replace("__", ".", 1)
         if path in TYPES and name.isupper():
             sources.put_text(path, text, f"environment {name}")
-        elif "__" not in name:  # of scripts and containers around the node
+        elif "__" not in name:  # Probably meant for a surrounding script or container.
             sources.near_settings += [(name, one, text) for one in TYPES if one.replace(".", "_") == path]
         else:
             sources.mistakes.append(f"environment {name}: no such setting{_did_you_mean(path, _variable)}")
 
 
 def _meant_as_settings(near: list[tuple[str, str, str]], config: Config) -> Iterator[str]:
-    """Mistakes for variables that lack an underscore, where the setting has another value than they say."""
+    """Yield an error for each variable that lacks an underscore, unless the setting already has the variable's value."""
     for name, path, text in near:
         section, _, setting = path.partition(".")
         try:
@@ -236,7 +235,7 @@ def _did_you_mean(path: str, spell: Any) -> str:
 
 
 def read_text(kind: Any, text: str) -> Any:
-    """Read ``text`` as a value of type ``kind``; a list is separated by commas or written as in TOML. Raises ``ValueError``."""
+    """Parse ``text`` as type ``kind``, or raise ``ValueError``. Lists may be comma-separated or TOML arrays."""
     if kind is bool:
         return _read_bool(text)
     if kind is int and re.fullmatch(r"[+-]?[0-9]{1,19}", text.strip()):
@@ -253,14 +252,14 @@ def read_text(kind: Any, text: str) -> Any:
 
 
 def _read_array(text: str) -> Any:
-    """Read an array in TOML or JSON. Raises ``ValueError`` with the complaint of TOML for text that is neither."""
+    """Parse a TOML or JSON array. If it is neither, raise ``ValueError`` with the TOML parser's message."""
     try:
         return tomllib.loads(f"value = {text}")["value"]
     except tomllib.TOMLDecodeError as exc:
         try:
             return json.loads(text)
         except ValueError:
-            raise RefusedValue("expected an array of TOML or JSON,", text, f": {exc}") from None
+            raise RefusedValue("expected a TOML or JSON array,", text, f": {exc}") from None
 
 
 def _read_bool(text: str) -> bool:
@@ -270,7 +269,7 @@ def _read_bool(text: str) -> bool:
     return word in ("true", "1", "yes", "on")
 
 
-# ---- structuring: strict types; each setting is checked by itself, so that all mistakes are found at once ----
+# ---- structuring: types are strict, and each setting is validated separately so that all errors are found ----
 
 
 def _exactly(kind: type, what: str) -> Any:
@@ -304,7 +303,7 @@ def _structure_optional_int(value: object, _type: Any) -> int | None:
 
 
 def _table_hook(cls: type[Any]) -> Any:
-    """A hook that structures one section: it refuses unknown names and checks each value against its limits."""
+    """Return a cattrs hook for one section, which rejects unknown names and validates each value."""
 
     def checked(attribute: "attrs.Attribute[Any]") -> Any:
         def hook(value: object, kind: Any) -> Any:
@@ -359,12 +358,12 @@ CONVERTER.register_structure_hook(
 
 UNKNOWN = "unknown names: "
 OR_WITH_VALUE = "\0"
-"""Between a complaint and the same one with the value. Only the path tells which may be printed."""
+"""Separates a message from its variant with the value. The setting's path later decides which is safe to print."""
 SETTING_NAME = re.compile(r"[a-z_]{1,24}")
 
 
 def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[str]:
-    """The mistakes in an error of cattrs, as ``path: mistake (from source)``."""
+    """Convert a cattrs error into messages of the form ``path: message (from source)``."""
     lines = []
     for text in cattrs.transform_error(error, path="", format_exception=_sentence):
         what, _, path = text.rpartition(" @ ")
@@ -375,7 +374,7 @@ def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[st
             where = f"{path}.{name}".strip(".")
             said = without_value if is_secret(path) or not with_value else with_value
             if unknown and re.fullmatch(r"auth\.tokens\[\d+\]\.token", where):
-                said = "no such setting: a node knows only the sha256 of a token; `ayder token NAME` makes both"
+                said = "no such setting; configure the token's sha256 instead (`ayder token NAME` generates both)"
             elif unknown:
                 said = f"no such setting{_did_you_mean(where, str)}"
             origin = origins.get(where) or origins.get(where.partition("[")[0])

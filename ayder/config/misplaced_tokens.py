@@ -1,7 +1,7 @@
-"""Recognises a token that stands where the settings want a name or a scope, so that it is not printed.
+"""Detects a token that was put in a name or scope field by accident, so that it is never printed.
 
-Must not know: where the settings come from. Of a token only the SHA-256 belongs into the settings, but people mix the fields up,
-and names appear in logs and in the output of ``ayder check-config``.
+The settings should contain only a token's SHA-256, but people mix up the fields, and names appear in logs and in the output
+of ``ayder check-config``.
 """
 
 import difflib
@@ -20,22 +20,22 @@ _RANDOM = re.compile(r"(?=.*[a-z])(?=.*[A-Z])(?=.*[0-9])[A-Za-z0-9+/=_-]+")
 
 
 def token_hash(token: str) -> str:
-    """The hex SHA-256 of a token, as ``TokenConfig.sha256`` wants it."""
+    """Return the SHA-256 of a token in hex, as stored in ``TokenConfig.sha256``."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).hexdigest()
 
 
 def is_secret(path: str) -> bool:
-    """Whether the value of a setting may be, or hold, a secret: those of the section ``auth``, and the keys of the archive."""
+    """Return whether a setting may contain a secret. That covers the ``auth`` section and the archive's keys."""
     return re.match(r"auth\b|archive\.\w*key\b", path) is not None
 
 
 def shown_name(name: str, digests: Iterable[str]) -> str:
-    """The name of a token as it may be printed; ``digests`` are the SHA-256 of all configured tokens."""
-    is_token = bool({token_hash(name), token_hash(name + "\n")} & set(digests))  # with the line feed that `echo` adds
+    """Return a token's name, or a placeholder if it looks like a token. ``digests`` has all configured token hashes."""
+    is_token = bool({token_hash(name), token_hash(name + "\n")} & set(digests))  # `echo` appends a line feed.
     is_random = len(name) >= _MIN_RANDOM_CHARACTERS and _RANDOM.fullmatch(name) is not None
     return HIDDEN if is_token or is_random or _HEXADECIMAL.fullmatch(name) else name
 
 
 def shown_scope(scope: str) -> str:
-    """A wrong scope as it may be printed: as it is where it resembles a right one."""
+    """Return an invalid scope for an error message, or a placeholder if it does not resemble any valid scope."""
     return scope if difflib.get_close_matches(scope.partition(":")[0].lower(), ACTIONS, n=1) else HIDDEN

@@ -1,7 +1,7 @@
-"""Prints settings: the list of ``ayder check-config`` and the tables of ``docs/configuration.md``. No secret is printed.
+"""Formats settings for ``ayder check-config`` and for the configuration reference. Secrets are never printed.
 
-Owns: how a setting is written. Must not know: what a setting means beyond its metadata.
-``python -m ayder.config.report docs/configuration.md`` rewrites the tables of that page; a test compares them.
+``python -m ayder.config.report docs/configuration.md`` regenerates that page's tables, and a test checks that they are
+current.
 """
 
 import inspect
@@ -22,7 +22,7 @@ END = "<!-- end of settings -->"
 
 
 def effective_settings(config: Config) -> Iterator[str]:
-    """One line for each setting: its path, its value in TOML, and its source."""
+    """Yield one line per setting, with its path, its value in TOML and its source."""
     for section, attribute in settings():
         path = f"{section}.{attribute.name}"
         value = getattr(getattr(config, section), attribute.name)
@@ -35,7 +35,7 @@ def effective_settings(config: Config) -> Iterator[str]:
 
 
 def printable_tokens(tokens: tuple[TokenConfig, ...]) -> tuple[TokenConfig, ...]:
-    """The same entries, without names that are tokens."""
+    """Return the token entries with any name that looks like a token redacted."""
     digests = [token.sha256 for token in tokens]
     return tuple(attrs.evolve(token, name=shown_name(token.name, digests)) for token in tokens)
 
@@ -55,7 +55,7 @@ def _as_toml(value: Any) -> str:
 
 
 def settings_tables() -> str:
-    """The generated part of the page: a heading and a table for each section, and for the entries of lists of tables."""
+    """Return the reference tables in Markdown: one per section, and one each for token and node entries."""
     parts = [_table(f"## `[{name}]`", section) for name, section in SECTIONS.items()]
     parts.append(_table("### One entry of `auth.tokens`", TokenConfig))
     parts.append(_table("### One entry of `cluster.nodes`", MemberConfig))
@@ -78,7 +78,7 @@ def _table(heading: str, section: type[Any]) -> str:
 
 
 def _default(attribute: "attrs.Attribute[Any]") -> str:
-    """A default in Markdown; large sizes are given in KiB or MiB too."""
+    """Format a default in Markdown, adding KiB or MiB for large sizes."""
     value = attribute.default
     if value is None:
         return "none"
@@ -96,11 +96,11 @@ def _limits(metadata: Any) -> str:
 
 
 def rewrite_tables(page: str) -> str:
-    """``page`` with a new generated part. Raises ``ValueError`` when the markers are missing."""
+    """Return ``page`` with its tables regenerated. Raise ``ValueError`` if the markers are missing."""
     before, begin, rest = page.partition(BEGIN)
     _old, end, after = rest.partition(END)
     if not begin or not end:
-        raise ValueError("the page has no generated part")
+        raise ValueError("the page lacks the markers around the generated tables")
     return f"{before}{BEGIN}\n\n{settings_tables()}\n{END}{after}"
 
 
