@@ -1,4 +1,4 @@
-"""Runs the command line in this process, against a node that all tests of a worker share."""
+"""Fixtures that run the command line in-process, against a node shared by all tests of a pytest worker."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ayder.client.testing import running_node
 
 @attrs.frozen
 class Said:
-    """What a command printed, and its exit code."""
+    """A command's output and exit code."""
 
     code: int
     out: bytes
@@ -38,7 +38,7 @@ Cli = Callable[..., Said]
 
 @pytest.fixture
 def cli(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Cli:
-    """``cli("topic", "ls", stdin=b"…")``; the user has no settings."""
+    """Return a function such as ``cli("topic", "ls", stdin=b"…")`` that runs a command without any user settings."""
     monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path / "config"))
 
     def run(*words: str, stdin: bytes = b"") -> Said:
@@ -67,6 +67,6 @@ def shared_node() -> Iterator[str]:
 
 @pytest.fixture
 def node(shared_node: str, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Its URL, which commands ask unless they are told otherwise."""
+    """The URL of the shared node, which commands use by default."""
     monkeypatch.setenv("AYDER_URL", shared_node)
     return shared_node

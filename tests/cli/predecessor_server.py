@@ -1,7 +1,7 @@
-"""A stand-in for the C program that was also called ayder: its calls for reading, with its defects.
+"""A fake of the C implementation's read endpoints, including their defects.
 
-Pages are cut at 32,767 bytes in the middle of their JSON while their numbers cover what was left out; a scan stops before an
-offset that was never published; a token has 50 calls a second, of which some are refused here.
+Pages are truncated at 32,767 bytes, in the middle of the JSON, while their counts include the omitted records. A scan stops
+at an offset that was never published. The real server allows 50 requests per second, so this one rejects some.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 MAX_ANSWER = 32_767
 Records = dict[int, tuple[bytes, bytes]]
-"""Offset to key and value; an offset that is missing was damaged."""
+"""Maps each offset to a key and value. A missing offset represents a corrupt record."""
 
 
 class OldProgram(http.server.ThreadingHTTPServer):
@@ -55,7 +55,7 @@ class OldProgram(http.server.ThreadingHTTPServer):
 
 class _Handler(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
-    wbufsize = -1  # head and body in one packet
+    wbufsize = -1  # Send the headers and body in one packet.
     server: OldProgram
 
     def do_GET(self) -> None:
@@ -77,7 +77,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing."""
+        """Suppress request logging."""
 
 
 @contextmanager

@@ -1,4 +1,4 @@
-"""``ayder bench``: its figures add up, a lost record is noticed, latency at a fixed rate counts from when a request was due."""
+"""``ayder bench``: percentiles, detection of lost records, and latency measured from each request's scheduled time."""
 
 from __future__ import annotations
 
@@ -38,11 +38,11 @@ def test_percentiles_are_exact_to_a_fifth_of_a_percent(seconds: list[float], sha
 
 @pytest.mark.parametrize("gap", [0, 1])
 @pytest.mark.parametrize("batch", [1, 3])
-def test_what_was_sent_is_found(gap: int, batch: int) -> None:
+def test_verification_accepts_the_records_that_were_sent(gap: int, batch: int) -> None:
     records, found = NumberedRecords(20, batch), Found(batch)
     values = [value for request in (0, 2, 1) for value in records.body(request).split(b"\n")]
     column = (b"\n" * gap).join(values)
-    cut = (20 + gap) * (len(values) // 2)  # as pages cut it, in the middle of a request
+    cut = (20 + gap) * (len(values) // 2)  # Split in the middle of a request, as pages may be.
     for part in (column[: cut - gap], column[cut:]):
         for stretch in records.numbers(part, gap):
             found.add(*stretch)
@@ -51,7 +51,7 @@ def test_what_was_sent_is_found(gap: int, batch: int) -> None:
 
 
 @pytest.mark.parametrize("has_times", [False, True])
-def test_a_page_from_the_disk_has_times_where_small_runs_were_joined(has_times: bool) -> None:
+def test_a_page_from_disk_has_timestamps_where_small_runs_were_merged(has_times: bool) -> None:
     records, found = NumberedRecords(20, 1), Found(1)
     values = [records.body(request) for request in range(3)]
     columns = struct.pack("<3I", 20, 40, 60) + (struct.pack("<3q", 7, 7, 8) if has_times else b"")
@@ -64,7 +64,7 @@ def test_a_page_from_the_disk_has_times_where_small_runs_were_joined(has_times: 
         check(with_keys, records, found)
 
 
-def test_what_is_wrong_is_found() -> None:
+def test_verification_detects_wrong_records() -> None:
     records, found = NumberedRecords(20, 3), Found(3)
     lines = records.body(5).split(b"\n")
     for values in ([lines[0], lines[2]], [lines[0]]):
@@ -75,12 +75,12 @@ def test_what_is_wrong_is_found() -> None:
         records.numbers(lines[0][:-1] + b"!", 0)
 
 
-# ---- the load generator, against a server that answers as slowly as it is told ----
+# ---- the load generator, against a server with a configurable delay ----
 
 
 @contextmanager
 def slow_server(halt_at: int, halt_s: float) -> Iterator[str]:
-    """Answers each request at once, but halts once before one of them."""
+    """Responds immediately, except for one stall before a chosen request."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
 
         def serve() -> None:
@@ -103,7 +103,7 @@ def slow_server(halt_at: int, halt_s: float) -> Iterator[str]:
         thread.join()
 
 
-def test_requests_that_were_due_while_the_server_halted_are_late_too() -> None:
+def test_requests_scheduled_during_a_stall_count_as_late() -> None:
     job = ProduceJob("t", 1, NumberedRecords(16, 1), None)
     with slow_server(halt_at=20, halt_s=0.5) as url:
         load = Load(job, lambda: url, "", 1)
@@ -113,7 +113,7 @@ def test_requests_that_were_due_while_the_server_halted_are_late_too() -> None:
     assert load.latencies.at(0.6) > 0.02, "about fifty of the hundred had to wait"
 
 
-def test_requests_that_were_due_at_the_end_are_not_left_out() -> None:
+def test_requests_scheduled_at_the_end_are_counted() -> None:
     job = ProduceJob("t", 1, NumberedRecords(16, 1), None)
     with slow_server(halt_at=10, halt_s=0.6) as url:
         load = Load(job, lambda: url, "", 1)
@@ -121,7 +121,7 @@ def test_requests_that_were_due_at_the_end_are_not_left_out() -> None:
     assert load.records == 50 and load.latencies.at(0.5) > 0.1
 
 
-def test_without_a_rate_it_goes_as_fast_as_answers_come() -> None:
+def test_without_a_rate_requests_are_sent_as_fast_as_responses_arrive() -> None:
     job = ProduceJob("t", 1, NumberedRecords(16, 1), None, most=500)
     with slow_server(halt_at=0, halt_s=0) as url:
         load = Load(job, lambda: url, "", 1)
@@ -144,7 +144,7 @@ def test_without_a_rate_it_goes_as_fast_as_answers_come() -> None:
     ],
     ids=" ".join,
 )
-def test_a_run_checks_itself_and_leaves_nothing(words: list[str], right: str, cli: Cli, node: str, tmp_path: Path) -> None:
+def test_a_run_verifies_its_data_and_cleans_up(words: list[str], right: str, cli: Cli, node: str, tmp_path: Path) -> None:
     file, picture = tmp_path / "run.json", tmp_path / "run.svg"
     said = cli("bench", words[0], "-d", "300ms", "-c", "4", *words[1:], "--save", str(file), "--plot", str(picture))
     assert said.code == 0, said
@@ -159,7 +159,7 @@ def test_a_run_checks_itself_and_leaves_nothing(words: list[str], right: str, cl
     assert compared.code == 0 and compared.lines[1].split()[-2:] == ["1.00", "×"]
 
 
-def test_records_given_out_again_are_noticed() -> None:
+def test_redelivered_records_are_detected() -> None:
     job = QueueJob("t", "g", {0: 3}, 2, together=False)
 
     def work(receipts: list[str], offsets: list[int], refused: list[str]) -> int:

@@ -1,4 +1,4 @@
-"""``ayder bench`` while a node stops: behind an answer that ends its connection it opens another one, and loses no request."""
+"""``ayder bench`` reconnects after a response that closes the connection, and loses no request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ REQUESTS = 20
 
 
 def answer_once_a_connection(listener: socket.socket) -> None:
-    """Closes each connection behind its first answer, as a node does that stops."""
+    """Closes each connection after its first response, like a node that is shutting down."""
     for _ in range(REQUESTS):
         with listener.accept()[0] as peer:
             received = b""
@@ -22,7 +22,7 @@ def answer_once_a_connection(listener: socket.socket) -> None:
             peer.sendall(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}")
 
 
-def test_no_request_is_sent_on_a_connection_that_the_node_ends() -> None:
+def test_no_request_is_sent_on_a_connection_that_the_node_closes() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = threading.Thread(target=answer_once_a_connection, args=(listener,))
         server.start()

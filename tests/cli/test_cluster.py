@@ -1,4 +1,4 @@
-"""Commands against three nodes, also while the leader dies."""
+"""Commands against a three-node cluster, including while the leader dies."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.chaos
-def test_nothing_is_lost_or_stored_twice_when_the_leader_dies(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_record_is_lost_or_duplicated_when_the_leader_dies(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     lines = b"".join(b"%d\n" % number for number in range(30_000))
     with running_cluster() as cluster:
         leader = cluster.leader()

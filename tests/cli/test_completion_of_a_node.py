@@ -1,4 +1,4 @@
-"""What a shell proposes for the commands that run a node: their flags, the settings, the pages of the manual."""
+"""Shell completion of the server commands' flags, setting names and manual pages."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ from tests.cli.conftest import Cli
         (["docs", "operations/ful"], ["operations/full-disk"]),
     ],
 )
-def test_what_is_proposed(words: list[str], found: list[str], cli: Cli) -> None:
+def test_completion_candidates(words: list[str], found: list[str], cli: Cli) -> None:
     assert cli("__complete", *words).lines == found
 
 
 @pytest.mark.parametrize("command", NODE_COMMANDS)
-def test_every_command_has_its_flags(command: str, cli: Cli) -> None:
+def test_flags_are_completed_for_every_server_command(command: str, cli: Cli) -> None:
     assert "--help" in cli("__complete", command, "--").lines
 
 
-def test_whoever_types_a_value_is_told_how_it_ends(node: str) -> None:
+def test_terminal_input_prompts_for_ctrl_d(node: str) -> None:
     keyboard, terminal = pty.openpty()
     os.write(keyboard, b"blue\n\x04")
     words = [sys.executable, "-m", "ayder", "kv", "put", "typed/colour", "-s", node]

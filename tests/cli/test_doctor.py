@@ -1,4 +1,4 @@
-"""``ayder doctor``: each thing that can be wrong is found, with what to mend; it changes nothing and asks no other host."""
+"""``ayder doctor`` finds each problem and suggests a fix. It changes nothing and contacts only the given node."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ WELL: dict[str, Any] = {
 }
 
 
-def test_what_is_well_needs_no_mending() -> None:
+def test_a_healthy_node_needs_no_fixes() -> None:
     assert {(one.state, one.mend) for one in findings(WELL)} == {("ok", "")}
 
 
@@ -70,13 +70,13 @@ def test_what_is_well_needs_no_mending() -> None:
     ],
     ids=str,
 )  # fmt: skip
-def test_each_thing_that_is_wrong_is_found_and_says_what_to_mend(wrong: dict[str, Any], expected: str) -> None:
+def test_each_problem_is_found_and_has_a_fix(wrong: dict[str, Any], expected: str) -> None:
     (found,) = [one for one in findings(WELL | wrong) if one.state != "ok"]
     assert f"{found.state} {found.subject} {found.text}".startswith(expected)
     assert found.mend
 
 
-def test_a_node(node: str, cli: Cli) -> None:
+def test_checking_a_running_node(node: str, cli: Cli) -> None:
     said = cli("doctor")
     assert said.code == 0, said
     assert {line.split()[0] for line in said.lines} <= {"ok", "warning"}
@@ -89,7 +89,7 @@ def test_a_node(node: str, cli: Cli) -> None:
         )
 
 
-def test_a_machine_is_left_as_it_was(tmp_path: Path, cli: Cli) -> None:
+def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
     settings, data = tmp_path / "ayder.toml", tmp_path / "data"
     settings.write_text('[http]\nhost = "0.0.0.0"\n[auth]\ninsecure_dev = true\n')
     data.mkdir()
@@ -103,8 +103,8 @@ def test_a_machine_is_left_as_it_was(tmp_path: Path, cli: Cli) -> None:
     assert not (tmp_path / "absent").exists()
 
 
-def test_only_the_node_that_was_named_is_asked(cli: Cli) -> None:
-    """It says where the leader is, and that address is not followed."""
+def test_only_the_given_node_is_contacted(cli: Cli) -> None:
+    """A redirect to the leader is not followed."""
     asked: list[str] = []
 
     class Handler(http.server.BaseHTTPRequestHandler):
@@ -140,7 +140,7 @@ def test_only_the_node_that_was_named_is_asked(cli: Cli) -> None:
     assert asked[0] == "/ready" and asked[-1] == "nobody"
 
 
-def test_without_an_answer_or_the_right_it_says_so(node: str, cli: Cli, tmp_path: Path) -> None:
+def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cli, tmp_path: Path) -> None:
     assert cli("doctor", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
     (tmp_path / "wrong").write_text("guess\n")
     said = cli("doctor", "--token-file", str(tmp_path / "wrong"))

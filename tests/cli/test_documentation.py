@@ -1,4 +1,4 @@
-"""docs/command-line.md: its blocks run one after the other on a fresh node, and print what the page shows."""
+"""The examples in docs/command-line.md run in order on a fresh node and print what the page shows."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.system.docs.test_http_api_examples import text_fits
 
 
 @pytest.mark.slow
-def test_the_blocks_of_the_page_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "bin" / "ayder"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')

@@ -1,4 +1,4 @@
-"""``ayder import`` out of a stand-in for the C program: around its pages, its holes and its limits; interrupted and repeated."""
+"""``ayder import`` against a fake C server: truncated pages, gaps, rate limits, interruptions and reruns."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def old() -> Iterator[OldProgram]:
         yield server
 
 
-def test_everything_that_can_be_read_is_moved_once(cli: Cli, old: OldProgram) -> None:
+def test_every_readable_record_is_imported_once(cli: Cli, old: OldProgram) -> None:
     numbers = [b"%d" % number for number in range(2500)]
     old.fill("i1", 0, numbers)
     old.fill("i1", 3, [b"\xff" * 5000] * 10, key=b"\xfe")
@@ -34,7 +34,7 @@ def test_everything_that_can_be_read_is_moved_once(cli: Cli, old: OldProgram) ->
     assert cli("consume", "i1", "-p", "0", "--from", "-2").lines == ["2499", "new"]
 
 
-def test_what_cannot_be_moved_is_named(cli: Cli, old: OldProgram) -> None:
+def test_unreadable_records_are_reported(cli: Cli, old: OldProgram) -> None:
     old.fill("i2", 0, [b"a", b"x" * 30_000, b"b", b"c", b"d", b"e"])
     del old.topics["i2", 0][3], old.topics["i2", 0][4]
     said = cli("import", old.url, "i2=i2.new", "-p", "1")
@@ -49,8 +49,8 @@ def test_what_cannot_be_moved_is_named(cli: Cli, old: OldProgram) -> None:
 @pytest.mark.parametrize(
     ("committed", "reads"), [(0, ["b", "c"]), (1, ["b", "c"]), (2, ["c"]), (3, []), (99, []), (None, ["a", "b", "c"])]
 )
-def test_a_group_goes_on_where_it_was(committed: int | None, reads: list[str], cli: Cli, old: OldProgram) -> None:
-    """Offset 1 cannot be moved, so those behind it are one less here."""
+def test_a_group_resumes_at_its_translated_offset(committed: int | None, reads: list[str], cli: Cli, old: OldProgram) -> None:
+    """Offset 1 cannot be imported, so later offsets shift down by one."""
     topic = f"i3.{committed}"
     old.fill(topic, 0, [b"a", b"x" * 30_000, b"b", b"c"])
     if committed is not None:
@@ -60,8 +60,8 @@ def test_a_group_goes_on_where_it_was(committed: int | None, reads: list[str], c
 
 
 @pytest.mark.parametrize("is_stored", [False, True])
-def test_an_interrupted_import_goes_on(is_stored: bool, cli: Cli, old: OldProgram, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Ctrl-C comes in the second batch, before or after it was stored; then more records come to the old topic."""
+def test_an_interrupted_import_resumes(is_stored: bool, cli: Cli, old: OldProgram, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C arrives during the second batch, before or after it is stored. The source topic then gets more records."""
     topic = f"i4.{is_stored}"
     monkeypatch.setattr(import_topics, "_BATCH", 100)
     old.fill(topic, 0, [b"%d" % number for number in range(150)])
@@ -84,7 +84,7 @@ def test_an_interrupted_import_goes_on(is_stored: bool, cli: Cli, old: OldProgra
     assert cli("consume", topic).lines == [str(number) for number in range(320)]
 
 
-def test_a_token_that_it_does_not_know(cli: Cli, old: OldProgram, tmp_path: object) -> None:
+def test_the_old_server_rejects_an_unknown_token(cli: Cli, old: OldProgram, tmp_path: object) -> None:
     said = cli("import", old.url, "i5", "--old-token-file", "/dev/null")
     assert said.code == 2
     assert cli("import", "http://127.0.0.1:1", "i5", "--curl").code == 2

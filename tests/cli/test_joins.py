@@ -1,4 +1,4 @@
-"""Joins in a line of text: what is asked, and what is printed."""
+"""One-line joins: the request body and the printed output."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def facts(text: str) -> tuple[Any, ...]:
         ("a join a.eu on a.x = a.eu.y select a.eu.m, a.n", ("a", "a.eu", "x", "y", "inner", ["n"], ["m"])),
     ],
 )
-def test_joins(text: str, expected: tuple[Any, ...]) -> None:
+def test_join_syntax(text: str, expected: tuple[Any, ...]) -> None:
     assert is_join(text) and facts(text) == expected
 
 
-def test_the_time_between_two_records_and_the_number_of_rows() -> None:
+def test_within_and_limit_clauses() -> None:
     free, bound = parse_join("a join b on x = y select a.n"), parse_join("a join b on x = y within 1h select a.n limit 7")
     assert (free.body["window"]["size_ms"], free.limit) == (10 * 366 * 86_400_000, None)
     assert (bound.body["window"]["size_ms"], bound.limit) == (3_600_000, 7)
@@ -50,18 +50,18 @@ def test_the_time_between_two_records_and_the_number_of_rows() -> None:
         ("a join b on x = y within soon select a.n", "no duration"),
     ],
 )
-def test_mistakes(text: str, says: str) -> None:
+def test_invalid_joins_are_explained(text: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         parse_join(text)
 
 
 @pytest.mark.parametrize("text", ["orders", "orders where join = 3", "select a from join", "join where n > 3", "joins join_ b"])
-def test_other_queries(text: str) -> None:
+def test_other_queries_are_not_taken_for_joins(text: str) -> None:
     assert not is_join(text)
 
 
 @pytest.mark.usefixtures("node")
-def test_rows_name_their_topics(cli: Cli) -> None:
+def test_rows_are_keyed_by_topic(cli: Cli) -> None:
     cli("produce", "bought", "-p", "0", '{"who":1,"total":2.50}', '{"who":2,"total":3}')
     cli("produce", "buyers", '{"id":1,"name":"Ann"}')
     join = "bought left join buyers on who = id select bought.total, buyers.name"

@@ -1,4 +1,4 @@
-"""``ayder docs`` and ``ayder systemd-unit``: what the program carries with it."""
+"""``ayder docs`` and ``ayder systemd-unit``, which print files bundled with the package."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_the_list_has_every_page(cli: Cli) -> None:
         ("deploy/nginx.conf", "deploy/nginx.conf"),
     ],
 )
-def test_a_page_is_printed_as_it_is(name: str, file: str, cli: Cli) -> None:
+def test_a_page_is_printed_unchanged(name: str, file: str, cli: Cli) -> None:
     assert cli("docs", name).out == (ROOT / file).read_bytes()
 
 
@@ -50,7 +50,7 @@ def test_a_page_is_printed_as_it_is(name: str, file: str, cli: Cli) -> None:
         ("Certificate", "operations/renew"),
     ],
 )
-def test_a_page_that_is_not_there(name: str, says: str, cli: Cli) -> None:
+def test_an_unknown_page_is_reported(name: str, says: str, cli: Cli) -> None:
     said = cli("docs", name)
     assert said.code == 2
     assert says in said.err
@@ -71,14 +71,14 @@ def directives(unit: str) -> dict[str, str]:
     return {name: value for name, _, value in lines}
 
 
-def test_the_unit_is_that_of_the_repository_with_this_program(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_unit_is_the_bundled_one_with_this_programs_path(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["/opt/ayder/bin/ayder"])
     said = cli("systemd-unit", "--config", "/etc/ayder/ayder.toml")
     assert said.out.decode() == UNIT[UNIT.index("[Unit]") :]
 
 
-def test_paths_that_systemd_treats_in_other_ways(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It makes directories below /var/lib only, hides those of users, and replaces % and $."""
+def test_paths_that_systemd_treats_specially(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd creates directories only under /var/lib, hides home directories, and expands % and $."""
     monkeypatch.setattr(sys, "argv", ["/home/ann/100% mine/ayder"])
     unit = directives(cli("systemd-unit", "--data", "/srv/$x y", "--user", "ann").out.decode())
     assert unit["ExecStart"] == '"/home/ann/100%% mine/ayder" serve --data "/srv/$$x y"'

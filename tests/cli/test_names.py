@@ -1,4 +1,4 @@
-"""Topics, groups, keys, schemas, streams, queries and the rest, against a node."""
+"""The resource commands (topics, groups, KV keys, schemas, streams, queries and others) against a node."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ def test_groups(cli: Cli) -> None:
     assert (absent.code, absent.err) == (1, "ayder: there was no group g2\n")
 
 
-def test_keys_go_in_and_out_byte_for_byte(cli: Cli) -> None:
+def test_kv_values_round_trip_byte_for_byte(cli: Cli) -> None:
     value = b"\x00\xff\n"
     assert cli("kv", "put", "n3/a/b c", stdin=value).code == 0
     assert cli("kv", "get", "n3/a/b c").out == value
@@ -84,7 +84,7 @@ def test_a_lock_is_held_while_the_program_runs(cli: Cli) -> None:
     holder = [sys.executable, "-m", "ayder", "kv", "lock", "n5/l", "--ttl", "3s", "--", "sh", "-c", "echo in; exec sleep 60"]
     with subprocess.Popen(holder, cwd=ROOT, stdout=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline() == b"in\n"
-        time.sleep(3.5)  # longer than it lives without being renewed
+        time.sleep(3.5)  # Longer than the lock's TTL.
         refused = cli("kv", "lock", "n5/l", "--wait", "0", "--", "true")
         assert (refused.code, refused.err) == (1, "ayder: n5/l is held by another\n")
         process.send_signal(signal.SIGTERM)
@@ -92,7 +92,7 @@ def test_a_lock_is_held_while_the_program_runs(cli: Cli) -> None:
     assert cli("kv", "lock", "n5/l", "--wait", "0", "--", "true").code == 0
 
 
-def test_a_program_ends_when_its_lock_is_lost(cli: Cli) -> None:
+def test_a_program_is_terminated_when_its_lock_is_lost(cli: Cli) -> None:
     holder = [sys.executable, "-m", "ayder", "kv", "lock", "n6/l", "--ttl", "1s", "--", "sh", "-c", "echo in; exec sleep 60"]
     with subprocess.Popen(holder, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stdout.readline() == b"in\n" and process.stderr is not None
@@ -102,7 +102,7 @@ def test_a_program_ends_when_its_lock_is_lost(cli: Cli) -> None:
     assert cli("kv", "get", "n6/l").out == b"mine now"
 
 
-def test_what_is_stored_about_somebody(cli: Cli) -> None:
+def test_erase(cli: Cli) -> None:
     for key in ("ann", "bob"):
         cli("produce", "e1", "-p", "0", "-k", key, "home")
         cli("kv", "put", f"e1/{key}", "x")
@@ -118,7 +118,7 @@ def test_what_is_stored_about_somebody(cli: Cli) -> None:
 @pytest.mark.parametrize(
     "words", ["", "ann", "-t e2", "ann --id 7", "--stored e2", "--stored e2/", "--stored /a", "a --all-topics -t e2"]
 )
-def test_an_erasure_that_cannot_be_meant_is_not_sent(words: str, cli: Cli) -> None:
+def test_an_invalid_erasure_is_not_sent(words: str, cli: Cli) -> None:
     assert cli("erase", *words.split()).code == 2
 
 
@@ -157,7 +157,7 @@ def test_continuous_queries(cli: Cli) -> None:
     assert (cli("stream", "rm", "st").code, cli("stream", "rm", "st").code) == (0, 1)
 
 
-def test_a_continuous_query_in_a_line(cli: Cli) -> None:
+def test_a_one_line_continuous_query(cli: Cli) -> None:
     cli("produce", "sales", "-p", "0", '{"land":"no","n":1}', '{"land":"no","n":2}', '{"land":"it","n":4}')
     by_land = "sales window hour group by land select sum(n) as total"
     assert [row["total"] for row in cli("stream", "try", "by-land", by_land, "--table", "lands").documents] == [3, 4]
@@ -173,7 +173,7 @@ def test_a_continuous_query_in_a_line(cli: Cli) -> None:
         assert cli("stream", "put", "wrong", *words).code == 2
 
 
-def test_any_call(cli: Cli) -> None:
+def test_api_sends_any_request(cli: Cli) -> None:
     assert cli("api", "/ready").documents[0]["ready"] is True
     assert cli("api", "post", "/broker/topics", "-d", '{"name":"a1","partitions":1}').documents[0]["created"] is True
     refused = cli("api", "GET", "/broker/topics/absent")
@@ -190,7 +190,7 @@ def test_status_and_top(cli: Cli) -> None:
     assert cli("top", "-n", "1", "-i", "100ms").lines[0].split()[:2] == ["TOPIC", "IN/s"]
 
 
-def test_a_backup_appears_when_it_is_whole(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backup_file_appears_only_when_complete(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     file = tmp_path / "backup.tar"
     assert cli("backup", str(file)).code == 0
     with tarfile.open(file) as archive:

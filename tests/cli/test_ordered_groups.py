@@ -1,4 +1,4 @@
-"""Groups in an order: the best players first."""
+"""``order by`` in ``ayder query``."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ SCORES = b"""{"player":"Zo\xc3\xab","score":7.5,"at":"2026-03-02"}
 """
 
 
-def test_the_best_come_first(cli: Cli) -> None:
+def test_groups_are_sorted_by_an_aggregate(cli: Cli) -> None:
     assert cli("produce", "scores", "-p", "0", stdin=SCORES).code == 0
     best = "scores group by player select max(score) as best order by best"
     assert [line.split()[0] for line in cli("query", f"{best} desc", "-q").lines] == ["player", "ann", "Zoë", "bob"]
@@ -25,13 +25,13 @@ def test_the_best_come_first(cli: Cli) -> None:
     assert refused.code == 2 and "points" in refused.err
 
 
-def test_windows_are_in_the_order_of_time(cli: Cli) -> None:
+def test_windows_are_sorted_by_time(cli: Cli) -> None:
     assert cli("produce", "days", "-p", "0", stdin=SCORES).code == 0
     lines = cli("query", "days window day on at select count", "-q").lines
     assert [line[:10] for line in lines[1:]] == ["2026-03-01", "2026-03-02", "2026-03-03"]
 
 
-def test_records_have_no_order() -> None:
+def test_records_cannot_be_sorted() -> None:
     assert parse_query("t group by a order by count desc, a").order == [("count", True), ("a", False)]
     with pytest.raises(ValueError, match="only groups"):
         parse_query("t where a = 1 order by a")

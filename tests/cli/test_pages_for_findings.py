@@ -1,4 +1,4 @@
-"""What a node says of itself leads to a page of the manual that is about it, and is there."""
+"""``ayder doctor`` links each node warning to an existing, relevant manual page."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The program as a whole: help, unknown commands, what is imported, exit codes for people's mistakes."""
+"""The top-level program: help, unknown commands, lazy imports and usage errors."""
 
 from __future__ import annotations
 
@@ -25,14 +25,14 @@ def actions_of(command: str) -> dict[str, Action]:
 WITH_ACTIONS = [(command, action) for command in COMMANDS for action in actions_of(command)]
 
 
-def test_alone_it_shows_what_one_can_do_and_does_not_look_like_success(cli: Cli) -> None:
+def test_no_arguments_prints_the_overview_and_fails(cli: Cli) -> None:
     said = cli()
     assert (said.code, said.out) == (2, b"")
     assert all(f"    {name} " in said.err for name in [*COMMANDS, *NODE_COMMANDS])
     assert "ayder serve " in said.err
 
 
-def test_help_shows_the_same(cli: Cli) -> None:
+def test_help_prints_the_overview(cli: Cli) -> None:
     for words in (["--help"], ["-h"], ["help"]):
         said = cli(*words)
         assert (said.code, said.err) == (0, "")
@@ -41,7 +41,7 @@ def test_help_shows_the_same(cli: Cli) -> None:
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_help_of_a_command(command: str, cli: Cli) -> None:
+def test_command_help(command: str, cli: Cli) -> None:
     said = cli(command, "--help")
     assert (said.code, said.err) == (0, "")
     text = " ".join(said.out.decode().split())
@@ -52,7 +52,7 @@ def test_the_help_of_a_command(command: str, cli: Cli) -> None:
 
 
 @pytest.mark.parametrize(("command", "action"), WITH_ACTIONS)
-def test_the_help_of_an_action(command: str, action: str, cli: Cli) -> None:
+def test_subcommand_help(command: str, action: str, cli: Cli) -> None:
     said = cli(command, action, "--help")
     assert (said.code, said.err) == (0, "")
     text = " ".join(said.out.decode().split())
@@ -87,7 +87,7 @@ def test_the_help_of_an_action(command: str, action: str, cli: Cli) -> None:
         (["bench", "kv", "--curl"], "a benchmark is many calls"),
     ],
 )
-def test_wrong_usage_ends_with_2_and_says_what_is_right(words: list[str], says: str, cli: Cli) -> None:
+def test_a_usage_error_exits_with_2_and_explains_itself(words: list[str], says: str, cli: Cli) -> None:
     said = cli(*words)
     assert (said.code, said.out) == (2, b"")
     assert says in said.err
@@ -105,12 +105,12 @@ def test_wrong_usage_ends_with_2_and_says_what_is_right(words: list[str], says: 
         ("group reset g t latest", "group seek g t latest"),
     ],
 )
-def test_what_other_programs_call_an_action_is_understood(theirs: str, ours: str, cli: Cli) -> None:
+def test_subcommand_synonyms_are_accepted(theirs: str, ours: str, cli: Cli) -> None:
     said = cli(*theirs.split(), "--curl", "-s", "http://a.example")
     assert said.code == 0 and said == cli(*ours.split(), "--curl", "-s", "http://a.example")
 
 
-def test_flags_may_stand_before_the_command(cli: Cli) -> None:
+def test_flags_may_precede_the_command(cli: Cli) -> None:
     behind = cli("topic", "ls", "-s", "http://a.example", "--curl")
     assert behind.code == 0 and b"http://a.example/broker/topics?limit=" in behind.out
     assert cli("-s", "http://a.example", "--curl", "topic", "ls").out == behind.out
@@ -159,7 +159,7 @@ def test_flags_may_stand_before_the_command(cli: Cli) -> None:
         ("work t g -- true", "/broker/queue/t/g/receive?limit=1"),
     ],
 )
-def test_curl_prints_the_call_and_makes_none(words: str, request_line: str, cli: Cli) -> None:
+def test_curl_prints_the_request_without_sending_it(words: str, request_line: str, cli: Cli) -> None:
     command, dashes, program = words.partition(" -- ")
     said = cli(*command.split(), "--curl", "-s", "http://a.example", *([dashes.strip(), program] if dashes else []))
     assert said.code == 0, said
@@ -168,7 +168,7 @@ def test_curl_prints_the_call_and_makes_none(words: str, request_line: str, cli:
 
 
 def modules_of(*words: str) -> set[str]:
-    """What a command imports, in a process of its own."""
+    """Return the modules that a command imports in a fresh process."""
     script = "import sys; sys.argv[0] = 'ayder'; from ayder.__main__ import main\ntry: main()\nexcept SystemExit: pass\n"
     script += "print('\\n'.join(sys.modules), file=sys.stderr)"
     command = [sys.executable, "-c", script, *words]
@@ -176,8 +176,8 @@ def modules_of(*words: str) -> set[str]:
     return set(done.stderr.splitlines())
 
 
-def test_help_imports_next_to_nothing() -> None:
-    """Seconds would say how busy the machine is."""
+def test_help_imports_few_modules() -> None:
+    """Check imports instead of elapsed time, which depends on the machine's load."""
     found = modules_of("--help") - modules_of_python()
     assert {name for name in found if name.startswith("ayder")} == {
         "ayder", "ayder.__main__", "ayder.cli", "ayder.cli.names", "ayder.cli.program", "ayder.deprecated_imports",
@@ -195,7 +195,7 @@ def modules_of_python() -> set[str]:
     [["produce", "t", "v"], ["consume", "t"], ["kv", "get", "a/b"], ["topic", "ls"], ["doctor"], ["__complete", "consume", ""]],
     ids=" ".join,
 )
-def test_a_command_imports_nothing_of_the_server(words: list[str]) -> None:
+def test_a_client_command_imports_no_server_code(words: list[str]) -> None:
     found = modules_of(*words, *([] if words[0] == "__complete" else ["-s", "127.0.0.1:1", "--timeout", "0"]))
     rooms = {name.split(".")[1] for name in found if name.startswith("ayder.")}
     assert rooms - {"client"} == {"__main__", "cli", "deprecated_imports"}

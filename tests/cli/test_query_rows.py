@@ -1,4 +1,4 @@
-"""``ayder query`` prints at most as many rows as were asked for, groups in their order, and windows in their time zone."""
+"""``ayder query`` limits rows, sorts groups, and prints windows in their time zone."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def test_rows_and_groups_are_limited(cli: Cli) -> None:
 
 
 @pytest.mark.usefixtures("node")
-def test_groups_are_ordered_as_filters_compare(cli: Cli) -> None:
-    """Numbers by value, also where some programs write them as texts; then texts, and last what has no value."""
+def test_groups_are_sorted_the_way_filters_compare(cli: Cli) -> None:
+    """Numbers, including numeric strings, sort by value. Other strings follow, and missing values come last."""
     cli("produce", "marks", "-p", "0", *(f'{{"by":{by}}}' for by in ('"9"', "10", "null", '"n/a"', "2.5", '"100"')))
     shown = cli("query", "marks group by by order by by").lines[1:]
     assert [line.split()[0] for line in shown[:5]] == ["2.5", "9", "10", "100", "n/a"]
@@ -28,7 +28,7 @@ def test_groups_are_ordered_as_filters_compare(cli: Cli) -> None:
 
 
 @pytest.mark.usefixtures("node")
-def test_a_day_begins_at_midnight_of_its_zone(cli: Cli) -> None:
+def test_a_day_window_starts_at_local_midnight(cli: Cli) -> None:
     cli("produce", "visits", "-p", "0", '{"at":"2026-07-01T08:00:00Z"}', '{"at":"1969-07-20T20:17:00Z"}')
     days = cli("query", "visits window day in Europe/Berlin on at").lines[1:]
     assert [line.split()[0] for line in days] == ["1969-07-20T00:00:00.000+01:00", "2026-07-01T00:00:00.000+02:00"]

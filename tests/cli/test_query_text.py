@@ -1,4 +1,4 @@
-"""Queries in a line of text become the body of the API, or a sentence that says what was expected."""
+"""One-line queries are parsed into a request body, or rejected with a message that says what was expected."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def test_groups_can_be_ordered_by_a_measure_as_in_sql(text: str, order: list[tup
     assert parse_query(f"orders {text}").order == order
 
 
-def test_the_order_and_the_limit_are_for_who_prints_the_groups() -> None:
+def test_order_and_limit_are_applied_by_the_client() -> None:
     said = parse_query("orders group by a order by count desc, a limit 5")
     assert (said.order, said.limit) == ([("count", True), ("a", False)], 5)
     assert said.body == parse_query("orders group by a").body
@@ -95,7 +95,7 @@ def test_the_order_and_the_limit_are_for_who_prints_the_groups() -> None:
         ("select sum(n) as total from 'orders' group by a", "orders group by a select sum(n) as total"),
     ],
 )
-def test_the_order_of_sql_is_understood(sql: str, text: str) -> None:
+def test_sql_clause_order_is_accepted(sql: str, text: str) -> None:
     assert parse_query(sql) == parse_query(text)
 
 
@@ -120,6 +120,6 @@ def test_the_order_of_sql_is_understood(sql: str, text: str) -> None:
         ("orders where n > 1 ; drop", "';'|';"),
     ],
 )
-def test_mistakes(text: str, says: str) -> None:
+def test_invalid_queries_are_explained(text: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         parse_query(text)

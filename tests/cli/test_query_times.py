@@ -1,4 +1,4 @@
-"""Times, calendar windows and missing fields in queries of one line."""
+"""Times, calendar windows and missing fields in one-line queries."""
 
 from __future__ import annotations
 

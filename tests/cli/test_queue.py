@@ -1,4 +1,4 @@
-"""``ayder queue``: what failed, why it is tried again, and dead letters that come back."""
+"""``ayder queue``: failed records, retry settings and redriving dead letters."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.cli.conftest import Cli
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_dead_letters_are_shown_and_tried_again(cli: Cli) -> None:
+def test_dead_letters_are_shown_and_redriven(cli: Cli) -> None:
     cli("produce", "queue1", "-p", "0", "a", "b")
     said = cli("queue", "set", "queue1", "g", "--attempts", "1", "--dead-letter", "queue1.dead", "--backoff", "5s,1m")
     assert said.err == "ayder: a failed record is tried again after 5s, 1m, and goes to queue1.dead after 1 attempt\n"
@@ -21,7 +21,7 @@ def test_dead_letters_are_shown_and_tried_again(cli: Cli) -> None:
     assert cli("work", "queue1", "g", "--drain", "--", "true").err == "ayder: 2 records done, 0 given back\n"
 
 
-def test_what_waits_is_shown_until_all_is_done(cli: Cli) -> None:
+def test_delayed_records_are_shown_until_purged(cli: Cli) -> None:
     cli("produce", "queue2", "-p", "0", "a")
     assert cli("queue", "show", "queue2", "g").code == 1, "nobody has worked yet"
     cli("work", "queue2", "g", "-n", "1", "--delay", "1h", "--", "false")

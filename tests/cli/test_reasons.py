@@ -1,4 +1,4 @@
-"""What a failure of the client library means to somebody at a terminal, and what to do about it."""
+"""Client library errors are reported with advice on how to fix them."""
 
 from __future__ import annotations
 

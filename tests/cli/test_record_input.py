@@ -1,4 +1,4 @@
-"""Lines become records byte for byte, in the cheapest form that says so; the same input gives the same batches."""
+"""Lines become records byte for byte, in the cheapest exact encoding. The same input gives the same batches."""
 
 from __future__ import annotations
 
@@ -27,18 +27,18 @@ def lines_of(path: Path, data: bytes, most: int, linger_s: float | None = None) 
         os.close(descriptor)
 
 
-def test_lines_are_cut_by_number(tmp_path: Path) -> None:
+def test_batches_are_split_by_count(tmp_path: Path) -> None:
     found = lines_of(tmp_path / "in", b"a\nb\r\n\n c \nlast", 2)
     assert found == [Batch([b"a", b"b"], 1), Batch([b" c ", b"last"], 3)]
     assert lines_of(tmp_path / "in", b"\n\n", 2) == []
 
 
-def test_lines_are_cut_by_size(tmp_path: Path) -> None:
+def test_batches_are_split_by_size(tmp_path: Path) -> None:
     line = b"x" * 3_000_000
     assert [len(one.lines) for one in lines_of(tmp_path / "in", (line + b"\n") * 3, 10)] == [1, 1, 1]
 
 
-def test_records_do_not_wait_for_lines_that_come_later() -> None:
+def test_a_partial_batch_is_sent_after_the_linger_time() -> None:
     read, write = os.pipe()
     found = batches(read, 1000, 0.0)
     os.write(write, b"one\ntwo\nhal")
@@ -62,22 +62,22 @@ INDENTED = json.dumps([{"a": 1, "b": ["x"]}, {"a": 2}], indent=2).encode()
         (b'[{\n "a": 1\n}, {\n "a": 2\n}]', [{"a": 1}, {"a": 2}]),
     ],
 )
-def test_json_over_several_lines_is_no_heap_of_lines(tmp_path: Path, data: bytes, records: list[object]) -> None:
+def test_multi_line_json_is_split_into_records(tmp_path: Path, data: bytes, records: list[object]) -> None:
     (tmp_path / "in").write_bytes(data)
     with (tmp_path / "in").open("rb") as file:
         found = list(input_batches(file.fileno(), 1, None))
     assert [json.loads(one.lines[0]) for one in found] == records and [one.first for one in found] == [1, 2]
 
 
-def test_what_only_begins_like_json_keeps_its_lines(tmp_path: Path) -> None:
+def test_input_that_only_starts_like_json_is_read_as_lines(tmp_path: Path) -> None:
     for data in (b"[\nmenu\n]\nx", b"{\n", b'{"a":1}\n{\n', b"[1]\n[2]"):
         (tmp_path / "in").write_bytes(data)
         with (tmp_path / "in").open("rb") as file:
             assert [one.lines for one in input_batches(file.fileno(), 10, None)] == [data.splitlines()]
 
 
-def test_objects_that_come_one_by_one_keep_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody knows whether more will come, and what does come must not be lost."""
+def test_slowly_arriving_objects_are_read_as_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The input may never end, and none of it may be lost."""
     monkeypatch.setattr(json_input, "_SILENCE_S", 0.0)
     read, write = os.pipe()
     os.write(write, b'{\n"a":1\n}\n')
@@ -90,14 +90,14 @@ def test_objects_that_come_one_by_one_keep_their_lines(monkeypatch: pytest.Monke
     os.close(read)
 
 
-def test_a_document_with_a_mistake_is_refused_with_the_place(tmp_path: Path) -> None:
+def test_invalid_json_is_rejected_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b'\n[\n  {\n    "a": 1,\n  }\n]')
     with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="broken in line 5"):
         list(input_batches(file.fileno(), 10, None))
 
 
 def stored(body: bytes, content_type: str) -> list[tuple[bytes, bytes]]:
-    """Key and value of each record, as a node reads the body."""
+    """Return the key and value of each record, as a node would parse the body."""
     if content_type == RECORDS:
         found = parse_records(body, max_records=10_000, max_key_bytes=4096, max_headers=64)
         return [(one.record.key, one.record.value) for one in found]
@@ -122,11 +122,11 @@ ODD = [
 
 
 @given(st.lists(st.one_of(st.sampled_from(ODD), st.binary(min_size=1, max_size=8)), min_size=1, max_size=6))
-def test_a_node_stores_what_was_in_the_lines(lines: list[bytes]) -> None:
+def test_a_node_stores_each_line_verbatim(lines: list[bytes]) -> None:
     assert stored(*encode(Batch(lines, 1), RecordForm())) == [(b"", line) for line in lines]
 
 
-def test_usual_lines_are_sent_as_they_are() -> None:
+def test_ordinary_lines_are_sent_as_plain_ndjson() -> None:
     for lines in ([b"a", b"b"], [b'{"a":1}', b'{"b":"\xc3\xa9"}']):
         assert encode(Batch(lines, 1), RecordForm()) == (b"\n".join(lines), "application/x-ndjson")
 
@@ -139,10 +139,10 @@ def test_keys_headers_and_binary_values() -> None:
     assert (b64decode(second["key_b64"]), b64decode(second["value_b64"])) == (b"\xff", b"\xfe")
 
 
-def test_a_line_without_its_key_is_named() -> None:
+def test_a_line_without_a_key_is_reported_by_number() -> None:
     with pytest.raises(NoKey, match="record 8 has no key"):
         encode(Batch([b"a:b", b"c"], 7), RecordForm(separator=b":"))
 
 
-def test_typed_lines_are_left_alone() -> None:
+def test_typed_lines_are_sent_unchanged() -> None:
     assert encode(Batch([b"{ }"], 1), RecordForm(is_typed=True)) == (b"{ }", RECORDS)

@@ -1,4 +1,4 @@
-"""``produce``, ``consume`` and ``tail`` against a node: what goes in comes out, and exit codes say what happened."""
+"""``produce``, ``consume`` and ``tail`` against a node: round trips and exit codes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ROOT = Path(__file__).parents[2]
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_values_of_arguments_and_lines(cli: Cli) -> None:
+def test_values_from_arguments_and_lines(cli: Cli) -> None:
     said = cli("produce", "t1", "-p", "1", "hello")
     assert (said.code, said.out, said.err) == (0, b"", "1 record to t1, partition 1, offset 0\n")
     lines = b'{"a":1}\n"text"\n \xff\n[1]\n'
@@ -50,10 +50,10 @@ def test_files_are_records(cli: Cli, tmp_path: Path) -> None:
     assert cli("produce", "t3", "--file", str(tmp_path / "absent")).code == 2
 
 
-def test_an_import_that_is_repeated_stores_each_line_once(cli: Cli) -> None:
+def test_rerunning_with_once_stores_each_line_once(cli: Cli) -> None:
     lines = b"".join(b"%d\n" % number for number in range(250))
     words = ("produce", "t4", "-p", "0", "--once", "import", "--batch", "100")
-    assert cli(*words, stdin=lines[: lines.index(b"199\n") + 4]).code == 0  # as far as it came
+    assert cli(*words, stdin=lines[: lines.index(b"199\n") + 4]).code == 0  # An interrupted first run.
     said = cli(*words, stdin=lines)
     assert (said.code, said.err) == (0, "250 records to t4; 200 of them were there already\n")
     assert cli("consume", "t4").out == lines
@@ -61,7 +61,7 @@ def test_an_import_that_is_repeated_stores_each_line_once(cli: Cli) -> None:
     assert changed.code == 1 and "the input is not that of the first run: call 1 had other records" in changed.err
 
 
-def test_places(cli: Cli) -> None:
+def test_from_and_to_positions(cli: Cli) -> None:
     cli("produce", "t5", "-p", "0", stdin=b"0\n1\n2\n3\n4\n")
     cli("produce", "t5", "-p", "2", stdin=b"5\n6\n")
     assert cli("consume", "t5").lines == ["0", "1", "2", "3", "4", "5", "6"]
@@ -75,7 +75,7 @@ def test_places(cli: Cli) -> None:
     assert cli("consume", "t5", "-p", "9").code == 1
 
 
-def test_a_group_goes_on_where_it_stopped(cli: Cli) -> None:
+def test_a_group_resumes_where_it_stopped(cli: Cli) -> None:
     cli("produce", "t6", "-p", "0", stdin=b"a\nb\nc\n")
     assert cli("consume", "t6", "-g", "readers", "-n", "2").lines == ["a", "b"]
     assert cli("group", "show", "readers", "-o", "json").documents[0]["lag"] == 1
@@ -87,7 +87,7 @@ def test_a_group_goes_on_where_it_stopped(cli: Cli) -> None:
 
 @contextmanager
 def program(*words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """The program as a process, for what happens to it from outside."""
+    """Run the command line as a subprocess, for tests that need signals or pipes."""
     with subprocess.Popen(
         [sys.executable, "-m", "ayder", *words],
         cwd=ROOT,
@@ -98,11 +98,11 @@ def program(*words: str) -> Iterator[subprocess.Popen[bytes]]:
         try:
             yield process
         finally:
-            process.kill()  # one that a failed test left running would be waited for
+            process.kill()  # Otherwise a process left running by a failed test would block the suite.
 
 
 def _take_interrupts() -> None:
-    """A shell has its background jobs ignore Ctrl-C, and the tests may be one."""
+    """Restore SIGINT, which is ignored if the tests run as a shell's background job."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
@@ -117,7 +117,7 @@ def test_tail_shows_new_records_until_ctrl_c(cli: Cli) -> None:
         assert (tail.wait(30), tail.stderr.read()) == (130, b"")
 
 
-def test_a_reader_that_leaves_is_no_error(cli: Cli) -> None:
+def test_a_closed_output_pipe_is_not_an_error(cli: Cli) -> None:
     cli("produce", "t8", "-p", "0", stdin=b"x" * 99 + b"\n" + (b"y" * 99 + b"\n") * 5000)
     with program("consume", "t8") as consume:
         assert consume.stdout is not None and consume.stderr is not None
@@ -126,15 +126,15 @@ def test_a_reader_that_leaves_is_no_error(cli: Cli) -> None:
         assert (consume.wait(30), consume.stderr.read()) == (0, b"")
 
 
-def test_exit_codes_say_what_happened(cli: Cli) -> None:
+def test_exit_codes_report_the_outcome(cli: Cli) -> None:
     absent = cli("consume", "absent")
     assert (absent.code, absent.err) == (1, "ayder: there is no topic 'absent'\n")
     nobody = cli("produce", "t9", "x", "-s", "127.0.0.1:1", "--timeout", "100ms")
     assert nobody.code == 4 and "cannot be reached" in nobody.err
 
 
-def test_an_outcome_that_is_unknown_is_3(cli: Cli) -> None:
-    """The address takes the request and never answers."""
+def test_an_unknown_outcome_exits_with_3(cli: Cli) -> None:
+    """The server accepts the request and never responds."""
     import socket
 
     with socket.create_server(("127.0.0.1", 0)) as silent:
@@ -142,7 +142,7 @@ def test_an_outcome_that_is_unknown_is_3(cli: Cli) -> None:
     assert said.code == 3 and "may have happened" in said.err
 
 
-def test_the_curl_command_does_what_the_command_does(cli: Cli, tmp_path: Path) -> None:
+def test_the_printed_curl_command_is_equivalent(cli: Cli, tmp_path: Path) -> None:
     cli("topic", "new", "t10", "-p", "1")
     for words in (["a b"], ["it's\n$HOME `id`"], ["-k", "ü&=", "v"], ["one", "two"], ["\x07"]):
         printed = cli("produce", "t10", "-p", "0", "--curl", *words)
@@ -152,7 +152,7 @@ def test_the_curl_command_does_what_the_command_does(cli: Cli, tmp_path: Path) -
     assert cli("consume", "t10").out == b"a b\nit's\n$HOME `id`\nv\none\ntwo\n\x07\n"
 
 
-def test_records_are_sent_soon_though_more_lines_may_come(cli: Cli) -> None:
+def test_records_are_sent_before_the_input_ends(cli: Cli) -> None:
     cli("topic", "new", "t11", "-p", "1")
     with subprocess.Popen([sys.executable, "-m", "ayder", "produce", "t11"], cwd=ROOT, stdin=subprocess.PIPE) as producer:
         assert producer.stdin is not None
@@ -166,8 +166,8 @@ def test_records_are_sent_soon_though_more_lines_may_come(cli: Cli) -> None:
         assert producer.wait(30) == 0
 
 
-def test_two_programs_that_read_as_one_group_are_told(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While one of them prints, the other one commits."""
+def test_a_second_consumer_in_the_same_group_causes_a_warning(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One consumer commits while the other is printing."""
     cli("produce", "t9", "-p", "0", "a", "b")
     printed = consume._Commits.printed
 

@@ -1,4 +1,4 @@
-"""Files that editors, shells and spreadsheets saved, given to commands."""
+"""Commands accept files in the encodings that editors, shells and spreadsheets produce."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from tests.cli.conftest import Cli
 pytestmark = pytest.mark.usefixtures("node")
 
 
-def test_a_table_becomes_records(cli: Cli) -> None:
+def test_csv_rows_become_records(cli: Cli) -> None:
     table = b"item;price\r\ntea;12,50\r\nsofa;1.250,00\r\n"
     assert cli("produce", "table", "-p", "0", "--csv", "--batch", "1", stdin=table).err == "2 records to table\n"
     assert cli("consume", "table").out == b'{"item":"tea","price":12.50}\n{"item":"sofa","price":1250.00}\n'
 
 
-def test_a_table_that_leaves_something_open_is_not_stored(cli: Cli) -> None:
+def test_an_ambiguous_csv_file_is_not_stored(cli: Cli) -> None:
     table = b"item;price\r\nsofa;1.250\r\n"
     refused = cli("produce", "open", "-p", "0", "--csv", stdin=table)
     assert refused.code == 2
@@ -30,7 +30,7 @@ def test_a_table_that_leaves_something_open_is_not_stored(cli: Cli) -> None:
     assert cli("produce", "open", "--decimal", "comma", "a;b").code == 2
 
 
-def test_schemas_as_windows_saves_them(cli: Cli, tmp_path: Path) -> None:
+def test_schema_files_saved_on_windows(cli: Cli, tmp_path: Path) -> None:
     schema = tmp_path / "ORDER.AVSC"
     schema.write_text('{"type":"record","name":"Order","fields":[{"name":"käufer","type":"int"}]}'.replace("ä", "ae"), "utf-16")
     assert cli("schema", "put", "windows", str(schema)).code == 0
@@ -39,7 +39,7 @@ def test_schemas_as_windows_saves_them(cli: Cli, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
-def test_a_token_that_powershell_saved(tmp_path: Path, encoding: str) -> None:
+def test_a_token_file_saved_by_powershell(tmp_path: Path, encoding: str) -> None:
     path = tmp_path / "token"
     path.write_text("secret\r\n", encoding)
     assert read_token(str(path)) == "secret"

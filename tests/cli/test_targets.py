@@ -1,4 +1,4 @@
-"""Which node is asked, and with which token; what a printed call looks like."""
+"""Choosing the node and token, and rendering requests as curl commands."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "config" / "ayder" / "contexts.json"
 
 
-def test_without_anything_the_node_of_this_machine_is_asked(config: Path) -> None:
+def test_the_default_target_is_the_local_node(config: Path) -> None:
     assert find_target(None, None, None) == Target(("http://127.0.0.1:1109",), "dev")
 
 
-def test_a_context_is_asked_with_its_own_token_only(cli: Cli, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_contexts_token_is_used_only_with_its_url(cli: Cli, config: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     said = cli("context", "set", "prod", "-s", "https://a.example,b.example:1", "--token-file", "-", stdin=b"secret\n")
     assert said.code == 0 and "secret" not in said.err
     assert stat.S_IMODE(config.stat().st_mode) == 0o600
@@ -42,14 +42,14 @@ def test_a_context_is_asked_with_its_own_token_only(cli: Cli, config: Path, monk
     assert "secret" not in cli("context", "ls").out.decode() + cli("topic", "ls", "--context", "prod", "--curl").out.decode()
 
 
-def test_contexts_are_changed_and_forgotten(cli: Cli, config: Path, tmp_path: Path) -> None:
+def test_contexts_can_be_updated_and_deleted(cli: Cli, config: Path, tmp_path: Path) -> None:
     (tmp_path / "token").write_text("t1\n")
     cli("context", "set", "a", "-s", "a.example", "--token-file", str(tmp_path / "token"))
     cli("context", "set", "b", "-s", "b.example")
     assert find_target(None, None, None) == Target(("http://a.example",), "t1")
     assert cli("context", "use", "b").code == 0
     assert [line[:3] for line in cli("context", "ls").lines] == ["  a", "* b"]
-    cli("context", "set", "a", "-s", "new.example")  # another address: the token stays behind
+    cli("context", "set", "a", "-s", "new.example")  # A new URL clears the token.
     assert find_target(None, "a", None) == Target(("http://new.example",), "")
     assert cli("context", "rm", "b").code == 0
     assert find_target(None, None, None).urls == ("http://127.0.0.1:1109",)
@@ -57,7 +57,7 @@ def test_contexts_are_changed_and_forgotten(cli: Cli, config: Path, tmp_path: Pa
     assert cli("context", "ls").code == 2
 
 
-def test_the_token_of_the_environment(config: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_the_token_from_the_environment(config: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("AYDER_TOKEN", "mine")
     assert find_target(None, None, None).token == "mine"
     (tmp_path / "token").write_text("file's")
@@ -65,7 +65,7 @@ def test_the_token_of_the_environment(config: Path, monkeypatch: pytest.MonkeyPa
 
 
 @pytest.mark.parametrize("text", ["", ",", "ftp://a", "http://", "http://a?x=1", "http://user:secret@a", "http://a:x"])
-def test_what_is_no_address(text: str) -> None:
+def test_invalid_urls_are_rejected(text: str) -> None:
     with pytest.raises(WrongUsage) as caught:
         server_urls(text)
     assert "secret" not in str(caught.value)
@@ -81,12 +81,12 @@ def test_what_is_no_address(text: str) -> None:
         (Call("PUT", "/x", body=b""), "-X PUT http://n/x --data-raw ''"),
     ],
 )
-def test_calls_as_curl_commands(call: Call, command: str) -> None:
+def test_requests_as_curl_commands(call: Call, command: str) -> None:
     head = 'curl -sS -L --location-trusted -H "Authorization: Bearer $AYDER_TOKEN" '
     assert as_curl(call, "http://n", may_use_dev=False) == head + command
 
 
-def test_bytes_that_a_terminal_would_change_are_written_as_numbers() -> None:
+def test_unprintable_bytes_are_escaped_in_octal() -> None:
     assert as_curl(Call("POST", "/x", body=b"\0\xff"), "http://n", may_use_dev=True).startswith(r"printf '\000\377' | curl ")
 
 
@@ -102,7 +102,7 @@ class _Topics(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, format: str, *args: object) -> None:
-        """Says nothing."""
+        """Suppress request logging."""
 
 
 @pytest.fixture

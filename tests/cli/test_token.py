@@ -1,4 +1,4 @@
-"""``ayder token``: its table lets the token in with the rights that were named; only the owner of the file can read the token."""
+"""``ayder token`` prints an entry that grants exactly the given scopes, and keeps the token file owner-only."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ from ayder.http.auth import Authenticator
 from tests.cli.conftest import Cli
 
 
-def test_the_table_lets_the_token_in_and_no_further_than_its_scopes(cli: Cli, tmp_path: Path) -> None:
+def test_the_entry_grants_exactly_the_given_scopes(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "token"
     made = cli("token", "reader", "consume:orders.*", "kv:app", "--file", str(file))
     assert (made.code, made.err, file.stat().st_mode & 0o777) == (0, "", 0o600)
     token = file.read_bytes().strip()
     assert len(token) == 64 and token not in made.out
     also = cli("token", "writer")
-    config = load_config({}, {}, made.out.decode() + also.out.decode())  # as with >>
+    config = load_config({}, {}, made.out.decode() + also.out.decode())  # As if appended with >>.
     reader = Authenticator(config.auth).authenticate(b"Bearer " + token)
     assert reader.name == "reader" and reader.allows("consume", "orders.eu") and reader.allows("kv", "app")
     assert not reader.allows("produce", "orders.eu") and not reader.allows("admin")
@@ -26,7 +26,7 @@ def test_the_table_lets_the_token_in_and_no_further_than_its_scopes(cli: Cli, tm
     assert Authenticator(config.auth).authenticate(f"Bearer {shown}".encode()).everything
 
 
-def test_the_same_file_gives_the_same_table_on_another_node(cli: Cli, tmp_path: Path) -> None:
+def test_an_existing_token_file_gives_the_same_entry(cli: Cli, tmp_path: Path) -> None:
     words = ("token", "reader", "--file", str(tmp_path / "token"))
     assert cli(*words).out == cli(*words).out
 
@@ -40,6 +40,6 @@ def test_the_same_file_gives_the_same_table_on_another_node(cli: Cli, tmp_path: 
         (["x", "--file", "/dev/null"], "--file /dev/null is empty"),
     ],
 )
-def test_mistakes_print_no_table(words: list[str], says: str, cli: Cli) -> None:
+def test_invalid_arguments_print_no_entry(words: list[str], says: str, cli: Cli) -> None:
     said = cli("token", *words)
     assert (said.code, said.out) == (2, b"") and says in said.err

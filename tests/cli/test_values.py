@@ -1,4 +1,4 @@
-"""What people write as values of flags."""
+"""Parsing and formatting of flag values."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def test_durations(text: str, ms: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "s", "5 m", "1y", "-1s", "1m later", "now"])
-def test_what_is_no_duration(text: str) -> None:
+def test_invalid_durations(text: str) -> None:
     with pytest.raises(ValueError, match="is no duration: write 250ms"):
         duration_ms(text)
 
 
 @pytest.mark.parametrize(("ms", "text"), [(604_800_000, "7d"), (5_400_000, "90m"), (1500, "1500ms"), (1000, "1s"), (0, "0ms")])
-def test_durations_as_text(ms: int, text: str) -> None:
+def test_formatting_durations(ms: int, text: str) -> None:
     assert duration_text(ms) == text
 
 
@@ -47,7 +47,7 @@ def test_sizes(text: str, size: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "K", "-1", "1X", "1KK"])
-def test_what_is_no_size(text: str) -> None:
+def test_invalid_sizes(text: str) -> None:
     with pytest.raises(ValueError, match="is no size"):
         size_bytes(text)
 
@@ -69,7 +69,7 @@ def test_positions(text: str, expected: Position) -> None:
 
 
 @pytest.mark.parametrize("text", ["", "-0", "+5", "first", "@", "@2026-13", "2026-12-01"])
-def test_what_is_no_position(text: str) -> None:
+def test_invalid_positions(text: str) -> None:
     with pytest.raises(ValueError, match="write"):
         position(text, NOW_S)
 

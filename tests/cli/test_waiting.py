@@ -1,4 +1,4 @@
-"""A command that waits for its node says so on a terminal, once; where nobody looks it stays silent until its end."""
+"""A command that is retrying says so once on a terminal, and stays silent in a pipe."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ WORDS = [sys.executable, "-m", "ayder", "topic", "ls", "-s", "http://127.0.0.1:1
 END = "ayder: http://127.0.0.1:1 cannot be reached: Connection refused: `ayder serve` runs a node, and -s URL asks another"
 
 
-def test_on_a_terminal() -> None:
+def test_retries_are_reported_on_a_terminal() -> None:
     screen, terminal = pty.openpty()
     environment = {**os.environ, "TERM": "xterm"}
     done = subprocess.run(WORDS, stdout=subprocess.PIPE, stderr=terminal, timeout=60, check=False, env=environment)
@@ -22,6 +22,6 @@ def test_on_a_terminal() -> None:
     assert (done.returncode, done.stdout, said) == (4, b"", [waits, END])
 
 
-def test_in_a_pipe() -> None:
+def test_retries_are_not_reported_in_a_pipe() -> None:
     done = subprocess.run(WORDS, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout, done.stderr) == (4, "", f"{END}\n")

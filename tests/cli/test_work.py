@@ -1,4 +1,4 @@
-"""``ayder work``: a program for each record, and what its exit status means."""
+"""``ayder work`` runs a program for each record, and acknowledges or nacks the record by its exit status."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def _queues(node: str, cli: Cli) -> None:
         pytest.skip("this node has no queues")
 
 
-def test_each_record_is_worked_on_until_its_program_succeeds(cli: Cli, tmp_path: Path) -> None:
+def test_each_record_is_retried_until_its_program_succeeds(cli: Cli, tmp_path: Path) -> None:
     cli("produce", "w1", "-p", "1", "-k", "key", "a", "fail", "b")
     script = f'value=$(cat); echo "$AYDER_PARTITION/$AYDER_OFFSET $AYDER_KEY $value" >> {tmp_path}/log\n'
     script += 'test "$value" != fail -o $AYDER_ATTEMPT -gt 1'
@@ -30,7 +30,7 @@ def test_each_record_is_worked_on_until_its_program_succeeds(cli: Cli, tmp_path:
     assert sorted((tmp_path / "log").read_text().splitlines()) == ["1/0 key a", "1/1 key fail", "1/1 key fail", "1/2 key b"]
 
 
-def test_several_programs_at_a_time_share_the_records(cli: Cli, tmp_path: Path) -> None:
+def test_concurrent_programs_share_the_records(cli: Cli, tmp_path: Path) -> None:
     cli("produce", "w2", stdin=b"".join(b"%d\n" % number for number in range(12)))
     said = cli(
         "work", "w2", "g", "-c", "3", "-n", "10", "-q", "--", "sh", "-c", f"cat > {tmp_path}/$AYDER_PARTITION.$AYDER_OFFSET"
@@ -62,7 +62,7 @@ def test_a_program_that_does_not_exist(cli: Cli) -> None:
     assert cli("work", "w5", "g").code == 2
 
 
-def test_a_script_with_line_ends_of_windows(cli: Cli, tmp_path: Path) -> None:
+def test_a_script_with_windows_line_endings(cli: Cli, tmp_path: Path) -> None:
     script = tmp_path / "work.sh"
     script.write_bytes(b"#!/bin/sh\r\ncat\r\n")
     script.chmod(0o755)

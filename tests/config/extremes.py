@@ -85,7 +85,7 @@ def as_flags(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def use_small_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Keep a terabyte of preallocation off the real disk, but leave room for the largest request."""
+    """Keep a terabyte of preallocation off the real disk, but leave space for the largest request."""
     allocate = REAL_FILES.fallocate
 
     def fallocate(fd: int, position: int, length: int) -> None:

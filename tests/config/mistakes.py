@@ -1,4 +1,4 @@
-"""What the loader says of settings that cannot be used."""
+"""A helper that returns the loader's error messages for invalid settings."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The settings of a cluster: its list of nodes, what a member derives from its entry, and what is refused."""
+"""Cluster settings: the node list, values derived from a member's entry, and invalid configurations."""
 
 import json
 
@@ -25,7 +25,7 @@ def of_cluster(nodes: list[dict[str, object]], **flags: str) -> dict[str, str]:
     }
 
 
-def test_a_node_alone_is_no_cluster_and_members_wait_for_a_majority() -> None:
+def test_the_defaults_are_standalone_and_majority_acknowledgement() -> None:
     cluster = load_config({}, {}, None).cluster
     assert (cluster.nodes, cluster.write_mode, cluster.redirect_status, cluster.forward) == ((), "sync-majority", 307, False)
 
@@ -56,14 +56,14 @@ def test_the_nodes_can_be_written_as_tables_as_toml_and_as_json() -> None:
         ("https://ayder.example", ("127.0.0.1", 7001)),
     ],
 )
-def test_a_member_listens_where_its_entry_says(http_url: str, address: tuple[str, int]) -> None:
+def test_a_members_listen_address_is_derived_from_its_entry(http_url: str, address: tuple[str, int]) -> None:
     config = load_config(of_cluster([member("a", 7000, http_url=http_url), *THREE[1:]]), {}, None)
     assert (config.http.host, config.http.port) == address
     assert {config.origins["http.host"], config.origins["http.port"]} == {"derived from cluster.nodes"}
     assert config.warnings == ()
 
 
-def test_a_member_that_serves_tls_itself_listens_where_its_url_says() -> None:
+def test_a_member_that_serves_tls_listens_at_its_http_url() -> None:
     nodes = [member("a", 7000, http_url="https://127.0.0.1:8443"), *THREE[1:]]
     config = load_config(of_cluster(nodes, http__tls_certificate="c", http__tls_key="k"), {}, None)
     assert config.http.port == 8443
@@ -71,7 +71,7 @@ def test_a_member_that_serves_tls_itself_listens_where_its_url_says() -> None:
     assert "http_url of a must begin with https://" in found
 
 
-def test_what_was_set_is_not_derived() -> None:
+def test_explicit_settings_override_derived_ones() -> None:
     config = load_config(of_cluster(THREE), {"AYDER_HTTP__HOST": "::1"}, None)
     assert (config.http.host, config.origins["http.host"]) == ("::1", "environment AYDER_HTTP__HOST")
     assert (config.http.port, config.origins["http.port"]) == (7001, "derived from cluster.nodes")
@@ -100,7 +100,7 @@ def test_a_cluster_has_an_odd_number_of_nodes_and_at_most_seven(count: int) -> N
 
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
-def test_the_sizes_of_a_cluster(count: int) -> None:
+def test_valid_cluster_sizes(count: int) -> None:
     nodes = [member("abcdefg"[number], 7000 + 2 * number) for number in range(count)]
     assert len(load_config(of_cluster(nodes), {}, None).cluster.nodes) == count
 
@@ -129,7 +129,7 @@ def test_the_sizes_of_a_cluster(count: int) -> None:
         ({"id": "b", "host": "::1"}, "cluster.nodes[1].raft_port: is missing"),
     ],
 )
-def test_an_entry_that_cannot_be_right_is_refused(second: dict[str, object], expected: str) -> None:
+def test_an_invalid_node_entry_is_rejected(second: dict[str, object], expected: str) -> None:
     (found,) = mistakes(of_cluster([THREE[0], second, THREE[2]]))
     assert found.startswith(expected)
 
@@ -148,19 +148,19 @@ def test_an_entry_that_cannot_be_right_is_refused(second: dict[str, object], exp
         ({"cluster.nodes": "7"}, "cluster.nodes: expected an array of tables"),
     ],
 )
-def test_a_cluster_with_a_mistake_is_refused(flags: dict[str, str], expected: str) -> None:
+def test_an_invalid_cluster_is_rejected(flags: dict[str, str], expected: str) -> None:
     (found,) = mistakes(of_cluster(THREE) | flags)
     assert found.startswith(expected)
 
 
-def test_a_member_says_which_one_it_is_even_when_a_default_would_fit() -> None:
-    """Two machines with one file and no node_id would both be the node of the default name."""
+def test_a_member_must_set_its_node_id_even_if_the_default_would_match() -> None:
+    """Two machines that share a file without ``node_id`` would both use the default id."""
     nodes = [member("node-1", 7000), *THREE[1:]]
     assert mistakes({"cluster.nodes": json.dumps(nodes)}) == ["raft.node_id: must say which of cluster.nodes this node is"]
     assert load_config(of_cluster(nodes) | {"raft.node_id": "node-1"}, {}, None).http.port == 7001
 
 
-def test_the_listing_of_a_member_reads_back_too() -> None:
+def test_a_members_listing_round_trips() -> None:
     config = load_config(of_cluster(THREE), {}, None)
     listing = [line for line in report.effective_settings(config) if not line.startswith("auth.tokens")]
     assert load_config({}, {}, "\n".join(listing)) == config

@@ -1,4 +1,4 @@
-"""Settings: precedence, limits, every mistake at once, and the page that documents them."""
+"""Settings: precedence, limits, error reporting and the generated reference page."""
 
 import pathlib
 import tomllib
@@ -27,7 +27,7 @@ def test_defaults_are_a_valid_configuration() -> None:
     assert attrs.evolve(config, auth=Config().auth) == Config()
 
 
-def test_later_sources_win_and_each_setting_knows_its_source() -> None:
+def test_later_sources_win_and_each_source_is_recorded() -> None:
     toml = '[http]\nport = 1\nhost = "::1"\nmax_headers = 10\nmax_connections = 5\n'
     environ = {"PORT": "2", "AYDER_HTTP__MAX_HEADERS": "11", "BP_MAX_ACTIVE_CONNS": "6", "AYDER_HTTP__MAX_CONNECTIONS": "7"}
     config = load_config({"http.max_headers": "12"}, environ, toml)
@@ -53,7 +53,7 @@ def test_every_setting_can_be_given_in_every_source(section: str, attribute: "at
     assert from_file == from_environment == from_flag == load_config({}, {}, None)
 
 
-def test_lists_and_tables_in_text() -> None:
+def test_lists_and_tables_are_parsed_from_text() -> None:
     tokens = f'[{{name = "x", sha256 = "{A_HASH}", scopes = ["consume:*"], daily = 7}}]'
     config = load_config({"auth.tokens": tokens}, {"AYDER_AUTH__SKIP_PREFIXES": "/a, /b"}, None)
     assert config.auth.skip_prefixes == ("/a", "/b")
@@ -62,10 +62,10 @@ def test_lists_and_tables_in_text() -> None:
     assert A_HASH not in repr(config)
 
 
-# ---- mistakes ----
+# ---- errors ----
 
 
-def test_every_mistake_is_reported_at_once_with_path_and_source() -> None:
+def test_all_errors_are_reported_together_with_path_and_source() -> None:
     found = mistakes(
         {"http.port": "65536", "http.prot": "1", "storage.gc_live_ratio": "nan"},
         {"AYDER_RAFT__TICK_MS": "soon", "AYDER_HTTP__HOTS": "x"},
@@ -113,7 +113,7 @@ def test_every_mistake_is_reported_at_once_with_path_and_source() -> None:
         ("[http", "configuration file: not valid TOML"),
     ],
 )
-def test_a_wrong_value_is_refused_in_words(toml: str, expected: str) -> None:
+def test_an_invalid_value_is_explained(toml: str, expected: str) -> None:
     (found,) = mistakes(toml=toml)
     assert found.startswith(expected)
 
@@ -127,7 +127,7 @@ def test_two_tokens_must_differ() -> None:
 @pytest.mark.parametrize(
     "name", ["AYDER_FOO__BAR", "AYDER_HTTP_PORT", "ayder_http__port".upper().replace("PORT", "port"), "AYDER___"]
 )
-def test_an_unknown_variable_of_ours_is_a_mistake(name: str) -> None:
+def test_an_unknown_ayder_variable_is_an_error(name: str) -> None:
     (found,) = mistakes(environ={name: "1"})
     assert found.startswith(f"environment {name}: no such setting")
 
@@ -142,14 +142,14 @@ def test_an_unknown_variable_of_ours_is_a_mistake(name: str) -> None:
         ("AYDER_LOGGING_LEVEL", "info", "loud"),
     ],
 )
-def test_a_setting_that_lacks_an_underscore_is_a_mistake_unless_it_holds_anyway(name: str, same: str, other: str) -> None:
+def test_a_variable_missing_an_underscore_is_an_error_unless_the_value_matches(name: str, same: str, other: str) -> None:
     assert load_config({}, {name: same}, None) == load_config({}, {}, None)
     (found,) = mistakes(environ={name: other})
     assert found.startswith(f"environment {name}: no such setting; did you mean AYDER_") and "__" in found
 
 
-def test_variables_of_scripts_around_the_node_are_not_ours() -> None:
-    """Test suites of the predecessor export these."""
+def test_variables_of_surrounding_scripts_are_ignored() -> None:
+    """The C implementation's test suites export these."""
     around = {
         "AYDER_BIN": "/x",
         "AYDER_BASE": "http://127.0.0.1:1",
@@ -160,14 +160,14 @@ def test_variables_of_scripts_around_the_node_are_not_ours() -> None:
     assert load_config({}, around, None) == load_config({}, {}, None)
 
 
-def test_variables_that_kubernetes_sets_for_a_service_of_our_name_are_not_ours() -> None:
+def test_kubernetes_service_variables_are_ignored() -> None:
     links = {"AYDER_PORT": "tcp://10.0.0.1:1109", "AYDER_SERVICE_HOST": "10.0.0.1", "AYDER_SERVICE_PORT_HTTP": "1109"}
     links["AYDER_PORT_1109_TCP_ADDR"] = "10.0.0.1"
     assert load_config({}, links, None) == load_config({}, {}, None)
 
 
 @given(st.dictionaries(st.sampled_from([f"{s}.{a.name}" for s, a in settings()]), st.text(max_size=30), max_size=4))
-def test_no_text_breaks_the_loader(flags: dict[str, str]) -> None:
+def test_no_text_crashes_the_loader(flags: dict[str, str]) -> None:
     try:
         config = load_config(flags, {}, None)
     except ConfigError as exc:
@@ -177,21 +177,21 @@ def test_no_text_breaks_the_loader(flags: dict[str, str]) -> None:
         assert {config.origins[path] for path in flags} <= {"flag"}
 
 
-def test_limits_hold_without_the_loader_too() -> None:
+def test_sections_enforce_limits_without_the_loader() -> None:
     with pytest.raises(ValueError, match="at most 65535"):
         HttpConfig(port=70_000)
     with pytest.raises(ValueError, match="at least 5 times"):
         RaftConfig(heartbeat_interval_ms=500)
 
 
-# ---- tokens of a node without tokens ----
+# ---- the dev token ----
 
 
 def token_names(config: Config) -> list[str]:
     return [token.name for token in config.auth.tokens]
 
 
-def test_only_a_node_on_loopback_accepts_the_well_known_token() -> None:
+def test_only_a_node_on_loopback_accepts_the_dev_token() -> None:
     (token,) = load_config({}, {}, None).auth.tokens
     assert (token.sha256, token.scopes) == (token_hash(DEV_TOKEN), ("*",))
     assert token_names(load_config({"http.host": "0.0.0.0"}, {}, None)) == []
@@ -199,7 +199,7 @@ def test_only_a_node_on_loopback_accepts_the_well_known_token() -> None:
     assert token_names(load_config({}, {"RF_BEARER_TOKENS": "secret"}, None)) == ["legacy-1"]
 
 
-def test_insecure_dev_accepts_it_anywhere_and_says_so() -> None:
+def test_insecure_dev_accepts_the_dev_token_anywhere_and_warns() -> None:
     config = load_config({"http.host": "0.0.0.0", "auth.insecure_dev": "true"}, {}, None)
     assert token_names(config) == ["dev"]
     assert "insecure_dev" in config.warnings[0]
@@ -220,14 +220,14 @@ def test_insecure_dev_accepts_it_anywhere_and_says_so() -> None:
         ("", False),
     ],
 )
-def test_what_counts_as_loopback(host: str, expected: bool) -> None:
+def test_is_loopback(host: str, expected: bool) -> None:
     assert is_loopback(host) is expected
 
 
 # ---- the documentation ----
 
 
-def test_the_page_shows_the_settings_as_they_are() -> None:
+def test_the_reference_page_is_up_to_date() -> None:
     page = (ROOT / "docs" / "configuration.md").read_text(encoding="utf-8")
     assert report.rewrite_tables(page) == page, "stale: run `make docs`"
     for section, attribute in settings():
@@ -235,14 +235,14 @@ def test_the_page_shows_the_settings_as_they_are() -> None:
     assert "| `raft_port` | (required) | 1 … 65534 |" in page
 
 
-def test_every_setting_says_what_it_is_and_ends_with_its_unit() -> None:
+def test_every_setting_has_help_and_a_name_that_ends_in_its_unit() -> None:
     suffixes = {"ms": ("_ms",), "s": ("_s",), "bytes": ("_bytes",), "h": ("_hours",), "ratio": ("_ratio",), "": ("",)}
     for _section, attribute in settings():
         assert attribute.metadata["help"]
         assert attribute.name.endswith(suffixes[attribute.metadata["unit"]])
 
 
-def test_the_listing_is_toml_and_reads_back_as_the_same_settings() -> None:
+def test_the_listing_is_toml_that_round_trips() -> None:
     config = load_config({}, {"AYDER_HTTP__CORS_ORIGINS": "https://a.example,*", "RF_HA_NODE_ID": "n-7"}, None)
     listing = [line for line in report.effective_settings(config) if not line.startswith("auth.tokens")]
     again = load_config({}, {}, "\n".join(listing))
@@ -250,7 +250,7 @@ def test_the_listing_is_toml_and_reads_back_as_the_same_settings() -> None:
     assert tomllib.loads("\n".join(listing))["raft"]["node_id"] == "n-7"
 
 
-def test_the_keys_of_the_archive_are_never_printed() -> None:
+def test_archive_keys_are_never_printed() -> None:
     keys = {"archive.secret_access_key": "hush", "archive.encryption_key": "7" * 64}
     listing = "\n".join(report.effective_settings(load_config(keys, {}, None)))
     assert "# archive.encryption_key is set and not shown  # flag" in listing and "hush" not in listing and "7777" not in listing

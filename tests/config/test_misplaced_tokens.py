@@ -1,4 +1,4 @@
-"""A token that was put in the wrong place of the settings is printed nowhere."""
+"""A token that was put in the wrong setting is never printed."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ DIGEST = token_hash(TOKEN)
         (f'{TOKEN}{TOKEN} = "operator"', f"{HIDDEN}: no such setting"),
     ],
 )
-def test_no_mistake_in_the_file_quotes_a_token(toml: str, said: str) -> None:
+def test_errors_in_the_file_never_quote_a_token(toml: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load_config({}, {}, toml)
     assert any(mistake.startswith(said) for mistake in caught.value.mistakes), caught.value.mistakes
@@ -47,7 +47,7 @@ def test_no_mistake_in_the_file_quotes_a_token(toml: str, said: str) -> None:
     ["AYDER_AUTH__TOKENS", "AYDER_AUTH_TOKENS", "AYDER_AUTH__TOKEN", "AYDER_AUTH__SKIP_PREFIXES", "AYDER_AUTH__INSECURE_DEV",
      "AYDER_AUTH__BEARER", "RF_AUTH_SKIP_PREFIXES"],
 )  # fmt: skip
-def test_no_mistake_in_the_environment_quotes_a_token(name: str) -> None:
+def test_errors_in_the_environment_never_quote_a_token(name: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load_config({}, {name: TOKEN}, None)
     assert TOKEN not in str(caught.value)
@@ -75,12 +75,12 @@ def test_a_token_as_a_name_is_accepted_but_not_printed(tmp_path: Path, capsys: p
     [("orders-service", True), ("Orders Service 2", True), ("eu-west-1.orders.2026", True), ("legacy-1", True),
      (DIGEST, False), ("b3f8a1c2-9d4e-4f6a-8b7c-0123456789ab", False), ("q9XbT2vLr8KfWm3Zs7Yh", False), (TOKEN, False)],
 )  # fmt: skip
-def test_what_looks_like_a_token(name: str, is_shown: bool) -> None:
+def test_detection_of_token_like_names(name: str, is_shown: bool) -> None:
     assert shown_name(name, [DIGEST]) == (name if is_shown else HIDDEN)
 
 
 @pytest.mark.parametrize("arguments", [["--token", TOKEN], [f"--token={TOKEN}"], ["--set", f"auth.tokens:{TOKEN}"]])
-def test_a_wrong_command_line_does_not_quote_it(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_command_line_errors_never_quote_a_token(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     try:
         assert main(["serve", *arguments]) == 2
     except SystemExit as end:

@@ -1,4 +1,4 @@
-"""Settings in the predecessor's environment: which names still hold, and what is said of the others."""
+"""The C implementation's environment variables: which are translated, rejected, or ignored with a warning."""
 
 import pytest
 
@@ -20,17 +20,17 @@ A_HASH = token_hash("a")
         ({"PORT": ""}, 1109),
     ],
 )
-def test_old_port_names_and_their_rank(environ: dict[str, str], port: int) -> None:
+def test_precedence_of_legacy_port_variables(environ: dict[str, str], port: int) -> None:
     config = load_config({}, environ, None)
     assert (config.http.host, config.http.port) == ("127.0.0.1", port)
 
 
-def test_only_an_old_address_can_name_a_host() -> None:
+def test_only_rf_http_addr_sets_the_host() -> None:
     config = load_config({}, {"RF_HTTP_ADDR": "[::]:3"}, None)
     assert (config.http.host, config.http.port) == ("::", 3)
 
 
-def test_flags_and_names_of_ours_are_above_the_old_names() -> None:
+def test_flags_and_ayder_variables_override_legacy_ones() -> None:
     assert load_config({"http.port": "9"}, {"RF_HTTP_PORT": "2"}, None).http.port == 9
     assert load_config({}, {"RF_HTTP_PORT": "2", "AYDER_HTTP__PORT": "8"}, None).http.port == 8
 
@@ -66,12 +66,12 @@ def test_old_default_limits() -> None:
 
 
 @pytest.mark.parametrize("text", ["x" * 128, ",".join(f"t{n}" for n in range(129))])
-def test_old_tokens_beyond_the_old_limits_are_refused_not_dropped(text: str) -> None:
+def test_too_many_or_too_long_tokens_are_rejected_not_dropped(text: str) -> None:
     (found,) = mistakes(environ={"RF_BEARER_TOKENS": text})
     assert found.startswith("environment RF_BEARER_TOKENS: ")
 
 
-def test_other_old_names_that_are_honoured() -> None:
+def test_other_supported_legacy_variables() -> None:
     environ = {
         "RF_HTTP_DISABLE_RL": "1", "RF_AUTH_SKIP_PREFIXES": "/a;/b,/c", "BP_RETRY_AFTER_SEC": "4", "RF_HTTP_RETRY_AFTER": "3",
         "RF_HA_NODE_ID": "n1", "RF_HA_HEARTBEAT_MS": "200", "RF_HA_ELECTION_TIMEOUT_MS": "2000", "LOG_LEVEL": "WARN",
@@ -84,7 +84,7 @@ def test_other_old_names_that_are_honoured() -> None:
     assert config.warnings == ()
 
 
-def test_rk5_the_old_rocket_mode_is_what_new_topics_are_and_is_said_aloud() -> None:
+def test_rk5_rf_rocket_sets_the_default_storage_and_warns() -> None:
     assert load_config({}, {}, None).topics.default_storage == "sealed"
     config = load_config({}, {"RF_ROCKET": "1"}, None)
     assert config.topics.default_storage == "rocket"
@@ -104,7 +104,7 @@ def test_rk5_the_old_rocket_mode_is_what_new_topics_are_and_is_said_aloud() -> N
         ({"BP_MAX_ACTIVE_CONNS": "-1"}, "environment BP_MAX_ACTIVE_CONNS: expected a whole number"),
     ],
 )
-def test_old_names_that_are_refused(environ: dict[str, str], expected: str) -> None:
+def test_invalid_legacy_variables_are_rejected(environ: dict[str, str], expected: str) -> None:
     (found,) = mistakes(environ=environ)
     assert expected in found
 
@@ -113,7 +113,7 @@ OLD_NODES = "a:127.0.0.1:7000,b:[::1]:7000:20, c:localhost:7010"
 OLD_MEMBER = {"RF_HA_ENABLED": "1", "RF_HA_NODES": OLD_NODES, "RF_HA_NODE_ID": "b"}
 
 
-def test_an_old_cluster_is_a_cluster_here() -> None:
+def test_legacy_cluster_variables_configure_a_cluster() -> None:
     environ = OLD_MEMBER | {"RF_HA_SYNC_MODE": "2", "RF_HA_REDIRECT_STATUS": "308", "RF_HA_RETRY_AFTER": "4"}
     config = load_config({}, environ | {"BP_RETRY_AFTER_SEC": "9", "RF_HTTP_RETRY_AFTER": "8"}, None)
     found = [(node.id, node.host, node.raft_port, node.priority, node.client_url) for node in config.cluster.nodes]
@@ -133,7 +133,7 @@ def test_old_write_modes(mode: str, expected: str) -> None:
     assert load_config({}, OLD_MEMBER | {"RF_HA_SYNC_MODE": mode}, None).cluster.write_mode == expected
 
 
-def test_an_old_member_without_a_name_is_called_like_its_machine() -> None:
+def test_a_legacy_members_id_defaults_to_the_host_name() -> None:
     environ = {name: value for name, value in OLD_MEMBER.items() if name != "RF_HA_NODE_ID"}
     config = load_config({}, environ | {"HOSTNAME": "a"}, None, host_name="c")
     assert config.raft.node_id == "c"
@@ -151,8 +151,8 @@ def test_an_old_member_without_a_name_is_called_like_its_machine() -> None:
         ({"RF_HA_NODE_ID": "", "RF_HA_NODES": "node-1:localhost:7000"}, "raft.node_id: must say which of cluster.nodes"),
     ],
 )
-def test_an_old_member_that_is_not_in_the_list_never_runs_alone(changed: dict[str, str], expected: str) -> None:
-    """A node that its own list of members does not name would found a cluster alone."""
+def test_a_legacy_member_missing_from_the_list_never_runs_standalone(changed: dict[str, str], expected: str) -> None:
+    """A node that is missing from its own member list would bootstrap a cluster by itself."""
     (found,) = mistakes(environ=OLD_MEMBER | changed)
     assert expected in found
 
@@ -170,12 +170,12 @@ def test_an_old_member_that_is_not_in_the_list_never_runs_alone(changed: dict[st
         ({"RF_HA_NODES": OLD_NODES + ",d:localhost:7020"}, "cluster: nodes: a cluster has 1, 3, 5 or 7 nodes, not 4"),
     ],
 )
-def test_an_old_cluster_with_a_mistake_is_refused(changed: dict[str, str], expected: str) -> None:
+def test_an_invalid_legacy_cluster_is_rejected(changed: dict[str, str], expected: str) -> None:
     (found,) = mistakes(environ=OLD_MEMBER | changed)
     assert expected in found
 
 
-def test_old_names_of_certificates() -> None:
+def test_legacy_tls_variables() -> None:
     files = {"RF_HA_TLS_CA": "ca.pem", "RF_HA_TLS_CERT": "b.pem", "RF_HA_TLS_KEY": "b.key"}
     cluster = load_config({}, OLD_MEMBER | files | {"RF_HA_TLS": "1"}, None).cluster
     assert (cluster.tls_ca, cluster.tls_certificate, cluster.tls_key) == ("ca.pem", "b.pem", "b.key")
@@ -184,7 +184,7 @@ def test_old_names_of_certificates() -> None:
 
 
 @pytest.mark.parametrize("enabled", ["0", "true", "2", ""])
-def test_only_exactly_1_makes_an_old_node_a_member_and_the_others_are_told(enabled: str) -> None:
+def test_rf_ha_enabled_must_be_exactly_1_and_other_values_warn(enabled: str) -> None:
     config = load_config({}, OLD_MEMBER | {"RF_HA_ENABLED": enabled, "RF_HA_TLS": "1", "RF_HA_SYNC_MODE": "9"}, None)
     assert config.cluster == Config().cluster
     alone, ignored = config.warnings
@@ -192,13 +192,13 @@ def test_only_exactly_1_makes_an_old_node_a_member_and_the_others_are_told(enabl
     assert ignored.endswith("ignored: RF_HA_NODES, RF_HA_SYNC_MODE, RF_HA_TLS")
 
 
-def test_old_names_that_mean_nothing_in_a_cluster_are_warned_about() -> None:
+def test_unsupported_cluster_variables_cause_a_warning() -> None:
     environ = OLD_MEMBER | {"RF_HA_BOOTSTRAP_LEADER": "1", "RF_HA_WRITE_CONCERN": "2", "RF_HA_DEDICATED_WORKER": "0"}
     (warning,) = load_config({}, environ, None).warnings
     assert warning.endswith("ignored: RF_HA_BOOTSTRAP_LEADER, RF_HA_DEDICATED_WORKER, RF_HA_WRITE_CONCERN")
 
 
-def test_old_names_without_meaning_are_named_in_one_warning() -> None:
+def test_unsupported_variables_are_listed_in_one_warning() -> None:
     environ = {
         "RF_HA_TLS_CA": "x",
         "RAMFORGE_WORKERS": "4",
