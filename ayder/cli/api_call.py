@@ -17,7 +17,7 @@ from ayder.cli.commands import Options
 from ayder.cli.documents import read_bytes
 from ayder.cli.listing import print_json
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.client import AyderError
 
 __all__ = ["add_arguments", "run"]
@@ -37,24 +37,24 @@ def run(options: Options) -> int:
     """Print the response body, or the error as JSON if the request was rejected."""
     method, path = (options.method.upper(), options.path) if options.path else ("GET", options.method)
     if not path.startswith("/"):
-        raise WrongUsage(f"{path}: the path must start with a slash")
+        raise UsageError(f"{path}: the path must start with a slash")
     headers = {}
     for text in options.header:
         name, colon, value = text.partition(":")
         if not colon:
-            raise WrongUsage(f"--header {text}: expected 'NAME: VALUE'")
+            raise UsageError(f"--header {text}: expected 'NAME: VALUE'")
         headers[name.strip()] = value.strip()
     body = None
     if options.data is not None:
         body = read_bytes(options.data[1:]) if options.data.startswith("@") else os.fsencode(options.data)
         headers.setdefault("Content-Type", JSON)
     try:
-        answer = Node(options).ask(Call(method, path, {}, body, headers, is_repeatable=False)).body
+        response = Node(options).ask(Call(method, path, {}, body, headers, is_repeatable=False)).body
     except AyderError as error:
         if error.code:
             print_json([{"ok": False, "error": error.code, "message": error.message, **error.details}])
         raise
-    _print(answer)
+    _print(response)
     return DONE
 
 

@@ -10,14 +10,14 @@ from typing import IO, Final
 from ayder.cli.calls import Call, path_of
 from ayder.cli.commands import Options
 from ayder.cli.node import Node
-from ayder.cli.one_node import NoAnswer, pieces
-from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended, WrongUsage
+from ayder.cli.one_node import NoResponse, iter_chunks
+from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.progress import Progress, bytes_text
 from ayder.runtime import platform
 
 __all__ = ["add_arguments", "run"]
 
-_SILENCE_S: Final = 60.0
+_READ_TIMEOUT_S: Final = 60.0
 """Read timeout, in seconds. It is long because the node takes a snapshot before it sends the first byte."""
 
 
@@ -48,19 +48,19 @@ def run(options: Options) -> int:
 
 
 def _write(node: Node, call: Call, path: str, progress: Progress) -> None:
-    aside = f"{path}.{os.getpid()}.part"
+    temporary = f"{path}.{os.getpid()}.part"
     try:
         # Owner-only, because the backup contains every record.
-        with open(os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
+        with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "wb") as file:
             _copy(node, call, file, progress)
             file.flush()
             platform.fsync(file.fileno())
-        os.replace(aside, path)
+        os.replace(temporary, path)
     except OSError as error:
-        raise WrongUsage(f"{path}: {error.strerror}") from None
+        raise UsageError(f"{path}: {error.strerror}") from None
     finally:
-        if os.path.exists(aside):
-            os.unlink(aside)
+        if os.path.exists(temporary):
+            os.unlink(temporary)
 
 
 def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
@@ -68,14 +68,16 @@ def _copy(node: Node, call: Call, file: IO[bytes], progress: Progress) -> None:
     failures = []
     for url in node.target.urls:
         try:
-            for piece in pieces(url, call.target, node.target.token, timeout_s=_SILENCE_S):
-                file.write(piece)
-                progress.add(1, len(piece))
+            for chunk in iter_chunks(url, call.target, node.target.token, timeout_s=_READ_TIMEOUT_S):
+                file.write(chunk)
+                progress.add(1, len(chunk))
             return
-        except NoAnswer as error:
+        except NoResponse as error:
             if 400 <= error.status < 500:
-                raise Ended(REFUSED, str(error)) from None
+                raise CommandExit(REFUSED, str(error)) from None
             if progress.size:
-                raise Ended(UNAVAILABLE, f"the backup is incomplete because the download was interrupted: {error}") from None
+                raise CommandExit(
+                    UNAVAILABLE, f"the backup is incomplete because the download was interrupted: {error}"
+                ) from None
             failures.append(str(error))
-    raise Ended(UNAVAILABLE, "; ".join(failures))
+    raise CommandExit(UNAVAILABLE, "; ".join(failures))

@@ -17,9 +17,9 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
-from ayder.cli.names import CLIENT_COMMANDS, SYNONYMS, flags_behind_the_command, module_of
-from ayder.cli.outcomes import DONE, INTERRUPTED, Ended, outcome_of
-from ayder.cli.usage import WordParser
+from ayder.cli.names import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
+from ayder.cli.outcomes import DONE, INTERRUPTED, CommandExit, outcome_of
+from ayder.cli.usage import CommandParser
 
 __all__ = ["Action", "Options", "flags_of", "run", "value_of"]
 
@@ -49,10 +49,10 @@ def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
     return convert
 
 
-def run(name: str, words: list[str]) -> int:
+def run(name: str, arguments: list[str]) -> int:
     """Run the command ``name`` with the given arguments and return its exit code."""
     try:
-        options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), words)
+        options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), arguments)
         with ExitStack() as options.closing:
             code: int = options.run(options)
         sys.stdout.flush()
@@ -71,22 +71,22 @@ def run(name: str, words: list[str]) -> int:
         return end.code
 
 
-def _parse(name: str, module: ModuleType, words: list[str]) -> Options:
+def _parse(name: str, module: ModuleType, arguments: list[str]) -> Options:
     actions: dict[str, Action] | None = getattr(module, "ACTIONS", None)
-    talks = not getattr(module, "IS_LOCAL", False)
+    is_client = not getattr(module, "IS_LOCAL", False)
     if actions is None:
-        return _parse_flags(name, _only_action(name, module), module.__doc__ or "", words, talks=talks)
-    words = flags_behind_the_command(words)
-    if not words or words[0] in ("-h", "--help"):
-        print(_overview(name, actions), file=sys.stdout if words else sys.stderr)
-        raise Ended(DONE if words else 2)
-    words = [_action_called(words[0], actions), *words[1:]]
-    if words[0] not in actions:
-        raise Ended(2, f"`ayder {name}` has no subcommand {words[0]!r}; choose from {', '.join(actions)}")
-    return _parse_flags(f"{name} {words[0]}", actions[words[0]], "", words[1:], talks=talks)
+        return _parse_flags(name, _only_action(name, module), module.__doc__ or "", arguments, is_client=is_client)
+    arguments = move_flags_after_command(arguments)
+    if not arguments or arguments[0] in ("-h", "--help"):
+        print(_overview(name, actions), file=sys.stdout if arguments else sys.stderr)
+        raise CommandExit(DONE if arguments else 2)
+    arguments = [_resolve_synonym(arguments[0], actions), *arguments[1:]]
+    if arguments[0] not in actions:
+        raise CommandExit(2, f"`ayder {name}` has no subcommand {arguments[0]!r}; choose from {', '.join(actions)}")
+    return _parse_flags(f"{name} {arguments[0]}", actions[arguments[0]], "", arguments[1:], is_client=is_client)
 
 
-def _action_called(word: str, actions: dict[str, Action]) -> str:
+def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
     """Resolve an undocumented synonym, such as ``list``, to the subcommand's name, such as ``ls``."""
     also = next((name for name in SYNONYMS.get(word, ()) if name in actions), word)
     return word if word in actions else also
@@ -102,7 +102,7 @@ def flags_of(command: str) -> list[str]:
     name, _, action = command.partition(" ")
     module = import_module(f"ayder.cli.{module_of(name)}")
     about = module.ACTIONS[action] if action else _only_action(name, module)
-    parser = _parser(command, about, "", talks=not getattr(module, "IS_LOCAL", False))
+    parser = _parser(command, about, "", is_client=not getattr(module, "IS_LOCAL", False))
     return sorted(set(re.findall(r"--[\w-]+", parser.format_usage() + parser.format_help())))
 
 
@@ -112,21 +112,21 @@ def _overview(name: str, actions: dict[str, Action]) -> str:
     return "\n".join([*lines, "", f"Run `ayder {name} {next(iter(actions))} --help` to see the options of a subcommand."])
 
 
-def _parse_flags(command: str, action: Action, document: str, words: Sequence[str], *, talks: bool) -> Options:
-    parser = _parser(command, action, document, talks=talks)
+def _parse_flags(command: str, action: Action, document: str, arguments: Sequence[str], *, is_client: bool) -> Options:
+    parser = _parser(command, action, document, is_client=is_client)
     program: list[str] = []
     if command in _RUN_PROGRAMS:
-        at = list(words).index("--") if "--" in words else len(words)
-        words, program = words[:at], list(words[at + 1 :])
+        at = list(arguments).index("--") if "--" in arguments else len(arguments)
+        arguments, program = arguments[:at], list(arguments[at + 1 :])
         parser.takes_program = True
         parser.usage = f"{parser.format_usage().removeprefix('usage: ').strip()} -- PROGRAM [ARGUMENT ...]"
-    options = parser.parse_flags(words)
+    options = parser.parse_flags(arguments)
     options.program, options.parser, options.run = program, parser, action.run
     return options
 
 
-def _parser(command: str, action: Action, document: str, *, talks: bool) -> WordParser:
-    parser = WordParser(
+def _parser(command: str, action: Action, document: str, *, is_client: bool) -> CommandParser:
+    parser = CommandParser(
         prog=f"ayder {command}",
         description=f"{action.summary[0].upper()}{action.summary[1:]}.",
         epilog=_examples(document),
@@ -134,8 +134,8 @@ def _parser(command: str, action: Action, document: str, *, talks: bool) -> Word
         allow_abbrev=False,  # A new flag could make an abbreviation ambiguous and break scripts.
     )
     action.add_arguments(parser)
-    if talks:
-        _add_flags_of_every_command(parser)
+    if is_client:
+        _add_common_flags(parser)
     return parser
 
 
@@ -145,7 +145,7 @@ def _examples(document: str) -> str | None:
     return f"examples:\n{examples.rstrip()}" if found else None
 
 
-def _add_flags_of_every_command(parser: argparse.ArgumentParser) -> None:
+def _add_common_flags(parser: argparse.ArgumentParser) -> None:
     common = parser.add_argument_group("common options")
     common.add_argument(
         "-s",

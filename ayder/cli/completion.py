@@ -17,14 +17,14 @@ from typing import Final
 from ayder.cli import manual
 from ayder.cli.commands import Action, Options, flags_of
 from ayder.cli.names import CLIENT_COMMANDS, NODE_COMMANDS, module_of
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, Ended
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, CommandExit
 from ayder.cli.targets import Contexts, find_target
 
-__all__ = ["IS_LOCAL", "add_arguments", "propose", "run"]
+__all__ = ["IS_LOCAL", "add_arguments", "complete", "run"]
 
 IS_LOCAL = True
-_PATIENCE_S: Final = 0.3
+_TIMEOUT_S: Final = 0.3
 _SAFE: Final = re.compile(r"[\w.:/@%+=,-]+")
 _SCRIPTS: Final = {
     "bash": """\
@@ -96,12 +96,12 @@ def run(options: Options) -> int:
     return DONE
 
 
-def propose(words: Sequence[str]) -> int:
+def complete(words: Sequence[str]) -> int:
     """Print the possible completions of the last argument."""
     *before, last = words or [""]
     try:
         found = [one for one in _candidates(before, last) if one.startswith(last) and _SAFE.fullmatch(one)]
-    except (NoAnswer, Ended, ValueError, KeyError):
+    except (NoResponse, CommandExit, ValueError, KeyError):
         return DONE  # An error message would garble the prompt.
     print("".join(f"{one}\n" for one in found), end="")
     return DONE
@@ -112,7 +112,7 @@ def _candidates(before: list[str], last: str) -> Iterable[str]:
         return [*(name for commands in CLIENT_COMMANDS.values() for name in commands), *NODE_COMMANDS]
     command, rest = before[0], before[1:]
     if command in NODE_COMMANDS:
-        return _of_a_node(command, rest, last)
+        return _server_candidates(command, rest, last)
     if not any(command in commands for commands in CLIENT_COMMANDS.values()):
         return []
     has_actions = any(name.startswith(f"{command} ") for name in _ARGUMENTS)
@@ -129,7 +129,7 @@ def _candidates(before: list[str], last: str) -> Iterable[str]:
     return _names(kinds[place], last) if place < len(kinds) else []
 
 
-def _of_a_node(command: str, before: list[str], last: str) -> list[str]:
+def _server_candidates(command: str, before: list[str], last: str) -> list[str]:
     """Complete a server command's flags, or the setting names after ``--set``."""
     if before[-1:] == ["--set"]:
         from ayder.config.settings import settings  # noqa: PLC0415  (other commands load nothing of a node)
@@ -166,6 +166,6 @@ def _keys(last: str) -> list[str]:
 
 
 def _ask(target: str) -> dict[str, list[dict[str, str]]]:
-    asked = find_target(None, None, None)
-    answer: dict[str, list[dict[str, str]]] = json.loads(get(asked.urls[0], target, asked.token, timeout_s=_PATIENCE_S)[1])
-    return answer
+    node = find_target(None, None, None)
+    response: dict[str, list[dict[str, str]]] = json.loads(get(node.urls[0], target, node.token, timeout_s=_TIMEOUT_S)[1])
+    return response

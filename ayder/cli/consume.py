@@ -19,10 +19,10 @@ from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Options, value_of
 from ayder.cli.environment import is_terminal
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.places import Offsets, offsets_at
 from ayder.cli.progress import Progress, say
-from ayder.cli.record_output import LETTERS, formatter
+from ayder.cli.record_output import PLACEHOLDERS, formatter
 from ayder.cli.values import Position, position
 from ayder.client import Record
 
@@ -60,7 +60,7 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments that ``ayder consume`` shares with ``ayder tail``."""
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
-    parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {LETTERS}".replace("%", "%%"))
+    parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
 
 
 def run(options: Options) -> int:
@@ -68,9 +68,9 @@ def run(options: Options) -> int:
     try:
         text_of = formatter(options.output, options.format)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
+        raise UsageError(str(error)) from None
     if options.follow and options.end:
-        raise WrongUsage("--to cannot be combined with --follow")
+        raise UsageError("--to cannot be combined with --follow")
     node = Node(options)
     if options.curl:
         _print_call(node, options)
@@ -129,7 +129,7 @@ class _Commits:
         self._topic = options.topic
         self._group = options.group
         self._next: Offsets = {}
-        self._may_be_alone = options.start is None
+        self._warn_if_shared = options.start is None
         """Whether to warn about another consumer. Without ``--from``, a commit is only ignored if another process is ahead."""
         self._due = time.monotonic() + _COMMIT_S
 
@@ -145,9 +145,9 @@ class _Commits:
             offsets, self._next = self._next, {}
             about = {"topic": self._topic, "group": self._group}
             entries = [{**about, "partition": at, "next_offset": offset} for at, offset in offsets.items()]
-            answer = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
-            if self._may_be_alone and any(one["ignored"] for one in answer["results"]):
-                self._may_be_alone = False
+            response = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
+            if self._warn_if_shared and any(one["ignored"] for one in response["results"]):
+                self._warn_if_shared = False
                 say(
                     f"another process is also reading as group {self._group}, and both receive every record; use `ayder "
                     "work` to share them"

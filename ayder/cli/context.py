@@ -7,7 +7,7 @@ import os
 import sys
 
 from ayder.cli.commands import Action, Options
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import say
 from ayder.cli.targets import Context, Contexts, read_token, server_urls
 
@@ -37,13 +37,13 @@ def _set(options: Options) -> int:
     contexts = Contexts()
     known = contexts.all.get(options.name)
     if options.server is None and known is None:
-        raise WrongUsage("a new context needs a URL; pass --server URL")
+        raise UsageError("a new context needs a URL; pass --server URL")
     url = ",".join(server_urls(options.server)) if options.server else known.url if known else ""
     token, token_file = (known.token, known.token_file) if known and options.server is None else ("", "")
     if options.token_file == "-":
         token, token_file = sys.stdin.readline().strip(), ""
         if not token:
-            raise WrongUsage("--token-file -: no token on standard input")
+            raise UsageError("--token-file -: no token on standard input")
     elif options.token_file:
         read_token(options.token_file)  # Report an unusable file now, not on first use.
         token, token_file = "", os.path.abspath(options.token_file)

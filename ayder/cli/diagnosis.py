@@ -19,15 +19,15 @@ __all__ = ["OK", "PROBLEM", "WARNING", "Finding", "findings"]
 OK: Final = "ok"
 WARNING: Final = "warning"
 PROBLEM: Final = "problem"
-Facts = Mapping[str, Any]
-Needed = Mapping[str, Any]
+Inputs = Mapping[str, Any]
+Requirement = Mapping[str, Any]
 """A resource's ``limit`` (``None`` if unlimited) and the amount that the settings may need, ``wanted``."""
 
 _SLOW_SYNC_S: Final = 0.01
 _STALLED_SYNC_S: Final = 0.5
 _CLOCK_MS: Final = 500
 _CERTIFICATE_S: Final = 14 * 86_400
-_FULL_SHARE: Final = 0.1
+_MIN_FREE_FRACTION: Final = 0.1
 _SOON_S: Final = 7 * 86_400
 _PAGES: Final = {"disk is full": "full-disk", "clock": "time", "timestamps": "time", "token": "renew", "certificate": "renew"}
 """Maps a phrase in a node's warning to the manual page that explains it."""
@@ -44,18 +44,18 @@ class Finding(NamedTuple):
     mend: str = ""
 
 
-def findings(facts: Facts) -> Iterator[Finding]:
+def findings(inputs: Inputs) -> Iterator[Finding]:
     """Yield the findings of every check whose input is present, in a fixed order."""
-    for subject, (judge, needed) in _JUDGES.items():
-        if all(name in facts for name in needed):
-            for found in judge(*[facts[name] for name in needed]):
+    for subject, (check, needed) in _CHECKS.items():
+        if all(name in inputs for name in needed):
+            for found in check(*[inputs[name] for name in needed]):
                 yield Finding(found[0], subject, *found[1:])
 
 
-Judged = Iterator[tuple[str, ...]]
+Results = Iterator[tuple[str, ...]]
 
 
-def _sync(times: list[float]) -> Judged:
+def _sync(times: list[float]) -> Results:
     """Check the disk sync time, which every write waits for before it is acknowledged."""
     ordered = sorted(times)
     median, worst = ordered[len(ordered) // 2], ordered[-1]
@@ -76,7 +76,7 @@ def _ms(seconds: float) -> str:
     return f"{seconds * 1000:.1f} ms"
 
 
-def _space(disk: dict[str, int] | None) -> Judged:
+def _space(disk: dict[str, int] | None) -> Results:
     if disk is None:
         yield WARNING, "the data directory does not exist yet", "pass the node's data directory with --data"
         return
@@ -84,13 +84,13 @@ def _space(disk: dict[str, int] | None) -> Judged:
     text = f"{bytes_text(free)} of {bytes_text(total)} are free"
     if free <= disk["reserve_bytes"] + disk["segment_bytes"]:
         yield PROBLEM, text, "writes are rejected, or soon will be; delete records, shorten retention, or enlarge the disk"
-    elif free < max(_FULL_SHARE * total, _SEGMENTS * disk["segment_bytes"]):
+    elif free < max(_MIN_FREE_FRACTION * total, _SEGMENTS * disk["segment_bytes"]):
         yield WARNING, text, "delete records, shorten retention, or enlarge the disk"
     else:
         yield OK, text
 
 
-def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Judged:
+def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Results:
     """Estimate when the disk will be full, from the growth of the log in the last hour."""
     sizes, times = history["figures"]["log_bytes"], history["figures"]["time_ms"]
     if disk is None or len(sizes) < 2 or sizes[-1] <= sizes[0]:
@@ -102,38 +102,38 @@ def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Judged:
         yield (
             WARNING,
             f"{text}; the disk will be full in {duration_text(left_s * 1000 // 3_600_000 * 3_600_000 or 3_600_000)}",
-            _LESS,
+            _LIMIT_RETENTION,
         )
     else:
         yield OK, text
 
 
-_LESS: Final = "limit retention, for example with `ayder topic set '*' --keep 7d`"
+_LIMIT_RETENTION: Final = "limit retention, for example with `ayder topic set '*' --keep 7d`"
 
 
-def _clock(is_synchronised: bool | None) -> Judged:
+def _clock(is_synchronised: bool | None) -> Results:
     if is_synchronised is False:
         yield WARNING, "the system clock is not synchronised", "run chrony or systemd-timesyncd"
     elif is_synchronised:
         yield OK, "the system clock is synchronised"
 
 
-def _limits(files: Needed, memory: Needed, space: Needed) -> Judged:
-    yield _enough("open files", files, str, "raise LimitNOFILE, or lower http.max_connections")
-    yield _enough("memory", memory, bytes_text, "add memory, or lower http.max_answers_in_flight_bytes")
+def _limits(files: Requirement, memory: Requirement, space: Requirement) -> Results:
+    yield _check_limit("open files", files, str, "raise LimitNOFILE, or lower http.max_connections")
+    yield _check_limit("memory", memory, bytes_text, "add memory, or lower http.max_answers_in_flight_bytes")
     if space["limit"] is not None and space["limit"] < space["wanted"]:
         text = f"address space: kv.map_bytes needs {bytes_text(space['wanted'])}, but the limit is {bytes_text(space['limit'])}"
         yield PROBLEM, text, "remove the limit (ulimit -v), or lower kv.map_bytes"
 
 
-def _enough(what: str, needed: Needed, written: Callable[[int], str], mend: str) -> tuple[str, ...]:
+def _check_limit(what: str, needed: Requirement, written: Callable[[int], str], fix: str) -> tuple[str, ...]:
     limit, wanted = needed["limit"], needed["wanted"]
     if limit is None or limit >= wanted:
         return OK, f"{what}: sufficient for the configured limits"
-    return WARNING, f"{what}: the settings may need {written(wanted)}, but the limit is {written(limit)}", mend
+    return WARNING, f"{what}: the settings may need {written(wanted)}, but the limit is {written(limit)}", fix
 
 
-def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Judged:
+def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Results:
     for one in certificates:
         name = f"the certificate for {one['for']}"
         if one["ends_s"] is None:
@@ -148,7 +148,7 @@ def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Judged:
             yield OK, f"{name} is valid until {ends}"
 
 
-def _clients(reached_by: str) -> Judged:
+def _clients(reached_by: str) -> Results:
     if reached_by == "http":
         yield (
             WARNING,
@@ -159,7 +159,7 @@ def _clients(reached_by: str) -> Judged:
         yield OK, "only clients on this machine can connect" if reached_by == "loopback" else "clients use TLS"
 
 
-def _tokens(may_use_dev: str) -> Judged:
+def _tokens(may_use_dev: str) -> Results:
     if may_use_dev == "everybody":
         yield (
             PROBLEM,
@@ -170,7 +170,7 @@ def _tokens(may_use_dev: str) -> Judged:
         yield OK, "the token 'dev' works on this machine only" if may_use_dev == "this machine" else "the token 'dev' is disabled"
 
 
-def _access(anonymous_scopes: list[str], prefix_warnings: list[str]) -> Judged:
+def _access(anonymous_scopes: list[str], prefix_warnings: list[str]) -> Results:
     """Check what clients can do without a token."""
     for warning in prefix_warnings:
         yield WARNING, warning, "remove the prefix from auth.skip_prefixes"
@@ -186,7 +186,7 @@ def _page_about(text: str) -> str:
     return f"see `ayder docs {page}`"
 
 
-def _node(ready: dict[str, Any]) -> Judged:
+def _node(ready: dict[str, Any]) -> Results:
     for reason in ready["reasons"]:
         yield PROBLEM, reason, _page_about(reason)
     for warning in ready["warnings"]:
@@ -195,11 +195,11 @@ def _node(ready: dict[str, Any]) -> Judged:
         yield OK, "the node is ready and has no warnings"
 
 
-def _release(release: str) -> Judged:
+def _release(release: str) -> Results:
     yield OK, f"this node runs {release}"
 
 
-def _members(members: list[dict[str, Any]]) -> Judged:
+def _members(members: list[dict[str, Any]]) -> Results:
     """Check this node's connection to each other member."""
     for one in members:
         name, ahead_ms = one["node_id"], one["clock_ahead_ms"]
@@ -224,7 +224,7 @@ def _members(members: list[dict[str, Any]]) -> Judged:
             yield OK, f"{name} is connected, uses the same protocol, and its clock agrees"
 
 
-def _copies(nodes: list[dict[str, Any]]) -> Judged:
+def _replicas(nodes: list[dict[str, Any]]) -> Results:
     """Check the replication state of each member, as reported by the leader."""
     for one in nodes:
         lag = f" by {one['lag_entries']:,} log entries" if one["lag_entries"] else ""
@@ -238,11 +238,11 @@ def _copies(nodes: list[dict[str, Any]]) -> Judged:
             )
 
 
-_JUDGES: Final[dict[str, tuple[Callable[..., Judged], tuple[str, ...]]]] = {
+_CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
     "node": (_node, ("ready",)),
     "release": (_release, ("release",)),
     "members": (_members, ("members",)),
-    "copies": (_copies, ("nodes",)),
+    "copies": (_replicas, ("nodes",)),
     "disk": (_sync, ("sync_s",)),
     "space": (_space, ("disk",)),
     "growth": (_growth, ("disk", "history")),

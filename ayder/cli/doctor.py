@@ -19,14 +19,14 @@ from typing import Any, Final
 from ayder.cli.commands import Options
 from ayder.cli.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.listing import print_json
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended, WrongUsage
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.targets import find_target
 from ayder.cli.values import duration_ms
 
 __all__ = ["add_arguments", "run"]
 
-_CALLS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
+_ENDPOINTS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -39,13 +39,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Print the findings. Return 1 if any of them is a problem."""
     if options.curl:
-        raise WrongUsage("--curl is not supported, because `ayder doctor` sends several requests")
+        raise UsageError("--curl is not supported, because `ayder doctor` sends several requests")
     is_local = options.data is not None or options.config is not None
-    measured = _of_machine(options) if is_local else {}
-    facts = measured
+    measured = _inspect_machine(options) if is_local else {}
+    data = measured
     if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
-        facts = measured | _of_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
-    found = list(findings({**facts, "now_s": time.time()}))
+        data = measured | _inspect_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
+    found = list(findings({**data, "now_s": time.time()}))
     if options.json or options.output == "json":
         print_json(one._asdict() for one in found)
     else:
@@ -57,7 +57,7 @@ def _line(one: Finding) -> str:
     return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Fix: {one.mend}' if one.mend else ''}"
 
 
-def _of_machine(options: Options) -> dict[str, Any]:
+def _inspect_machine(options: Options) -> dict[str, Any]:
     """Collect data about this machine, as a node with the given settings would see it."""
     from ayder.config.launch import config_from_process  # noqa: PLC0415
     from ayder.config.loading import ConfigError  # noqa: PLC0415
@@ -69,37 +69,39 @@ def _of_machine(options: Options) -> dict[str, Any]:
     try:
         config = config_from_process(flags, config_path=options.config)
     except ConfigError as error:
-        raise WrongUsage(str(error)) from None
-    facts = machine_facts(config)
-    facts["anonymous_scopes"] = config.auth.anonymous_scopes
-    facts["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
-    if facts["disk"] is not None:
+        raise UsageError(str(error)) from None
+    data = machine_facts(config)
+    data["anonymous_scopes"] = config.auth.anonymous_scopes
+    data["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
+    if data["disk"] is not None:
         try:
-            facts["sync_s"] = sync_times(config.storage.data_dir)
+            data["sync_s"] = sync_times(config.storage.data_dir)
         except OSError as error:
-            raise Ended(REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user") from None
-    return facts
+            raise CommandExit(
+                REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user"
+            ) from None
+    return data
 
 
-def _of_node(options: Options) -> dict[str, Any]:
+def _inspect_node(options: Options) -> dict[str, Any]:
     """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
     target = find_target(options.server, options.context, options.token_file)
     url, timeout_s = target.urls[0], duration_ms(options.timeout) / 1000
     try:
-        facts = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
-        for name, path in _CALLS.items():
+        data = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
+        for name, path in _ENDPOINTS.items():
             status, body = get(url, path, target.token, timeout_s=timeout_s)
-            answer = json.loads(body)
+            response = json.loads(body)
             if status in (401, 403):
-                raise Ended(REFUSED, f"{answer['message']}; `ayder doctor` needs a token with the admin scope")
+                raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
             if status == 200:
-                facts[name] = answer
-    except (NoAnswer, ValueError) as error:
-        raise Ended(UNAVAILABLE, f"the node did not respond: {error}") from None
-    if "nodes" in facts:
-        facts["nodes"] = facts["nodes"]["nodes"]
-    about: dict[str, Any] = facts.pop("checkup", {})
-    return facts | about | _synced(facts.get("history"))
+                data[name] = response
+    except (NoResponse, ValueError) as error:
+        raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
+    if "nodes" in data:
+        data["nodes"] = data["nodes"]["nodes"]
+    about: dict[str, Any] = data.pop("checkup", {})
+    return data | about | _synced(data.get("history"))
 
 
 def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:

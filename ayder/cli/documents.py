@@ -11,7 +11,7 @@ from collections.abc import Callable
 from decimal import Decimal
 from typing import Any
 
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 
 __all__ = ["read_bytes", "read_json", "read_request", "read_text"]
 
@@ -24,7 +24,7 @@ def read_bytes(path: str) -> bytes:
         with open(path, "rb") as file:
             return file.read()
     except OSError as error:
-        raise WrongUsage(f"{path}: {error.strerror}") from None
+        raise UsageError(f"{path}: {error.strerror}") from None
 
 
 def read_text(path: str) -> str:
@@ -34,7 +34,7 @@ def read_text(path: str) -> str:
     try:
         return decode_text(read_bytes(path))
     except ValueError as error:
-        raise WrongUsage(f"{path}: {error}") from None
+        raise UsageError(f"{path}: {error}") from None
 
 
 def read_request(path: str) -> Any:
@@ -47,7 +47,7 @@ def read_json(path: str, *, fraction: Callable[[str], object] = float) -> Any:
     try:
         return json.loads(read_text(path), parse_float=fraction, parse_constant=_refuse)
     except ValueError as error:
-        raise WrongUsage(f"{path}: invalid JSON: {error}") from None
+        raise UsageError(f"{path}: invalid JSON: {error}") from None
 
 
 def _refuse(constant: str) -> None:

@@ -17,13 +17,13 @@ from typing import Any, Final
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Options
 from ayder.cli.keys import split_key
-from ayder.cli.listing import tell
+from ayder.cli.listing import report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 
 __all__ = ["add_arguments", "run"]
 
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _ERASE: Final = path_of("broker", "erase")
 
 
@@ -43,11 +43,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Start an erasure or look one up, and wait for it to finish if ``--wait`` is given."""
     node = Node(options)
-    answer = node.json(_request(options))
-    while options.wait and not answer["done"]:
-        time.sleep(_LOOK_S)
-        answer = node.json(_look(answer["id"]))
-    tell(options, answer, _sentence(answer))
+    response = node.json(_request(options))
+    while options.wait and not response["done"]:
+        time.sleep(_POLL_S)
+        response = node.json(_status_request(response["id"]))
+    report_result(options, response, _summary(response))
     return DONE
 
 
@@ -55,15 +55,15 @@ def _request(options: Options) -> Call:
     names_any = bool(options.keys or options.topic or options.all_topics or options.stored)
     if options.id is not None:
         if names_any:
-            raise WrongUsage("--id shows an earlier erasure and cannot be combined with keys or topics")
-        return _look(options.id)
+            raise UsageError("--id shows an earlier erasure and cannot be combined with keys or topics")
+        return _status_request(options.id)
     if not names_any:
-        raise WrongUsage("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
+        raise UsageError("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
     if bool(options.keys) != bool(options.topic or options.all_topics):
-        raise WrongUsage("record keys and topics must be given together: KEY --topic TOPIC, or KEY --all-topics")
+        raise UsageError("record keys and topics must be given together: KEY --topic TOPIC, or KEY --all-topics")
     stored = [split_key(text) for text in options.stored]
     if not all(key for _, key in stored):
-        raise WrongUsage("--stored needs both a namespace and a key, such as customers/ann")
+        raise UsageError("--stored needs both a namespace and a key, such as customers/ann")
     body = {
         "keys": [_encoded(key) for key in options.keys],
         "topics": "*" if options.all_topics else options.topic,
@@ -76,16 +76,16 @@ def _encoded(key: str) -> str:
     return b64encode(os.fsencode(key)).decode()
 
 
-def _look(number: int) -> Call:
+def _status_request(number: int) -> Call:
     return Call("GET", f"{_ERASE}{path_of(number)}")
 
 
-def _sentence(answer: dict[str, Any]) -> str:
-    number, waiting = answer["id"], [name for name, is_done in answer["members"].items() if not is_done]
-    if answer["done"]:
+def _summary(response: dict[str, Any]) -> str:
+    number, waiting = response["id"], [name for name, is_done in response["members"].items() if not is_done]
+    if response["done"]:
         text = f"erasure {number} is done: the data is gone from all nodes"
     else:
         text = f"erasure {number}: the data is unreadable, but still on disk on {', '.join(waiting)} (--id {number})"
-    if answer["archive_done"] is False:
-        text += f"; it remains in the archive for up to {answer['archive_hours']} more hours"
+    if response["archive_done"] is False:
+        text += f"; it remains in the archive for up to {response['archive_hours']} more hours"
     return text

@@ -7,9 +7,9 @@ import time
 
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import each, print_json, print_table, tell
+from ayder.cli.listing import paginate, print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, UsageError
 from ayder.cli.progress import amount, records_text
 from ayder.cli.values import position
 
@@ -20,7 +20,7 @@ _GROUPS = path_of("broker", "groups")
 
 def _list(options: Options) -> int:
     node = Node(options)
-    groups = [one for one in each(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
+    groups = [one for one in paginate(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
     if options.output == "json":
         print_json(groups)
     elif not options.long:
@@ -35,14 +35,14 @@ def _list(options: Options) -> int:
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
+    response = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
-    print(f"{options.group}: {records_text(answer['lag'])} to process")
+    print(f"{options.group}: {records_text(response['lag'])} to process")
     rows = [
         (one["topic"], one["partition"], _next(one["committed_offset"]), one["high_watermark"], one["lag"])
-        for one in answer["partitions"]
+        for one in response["partitions"]
     ]
     print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
     return DONE
@@ -58,22 +58,24 @@ def _seek(options: Options) -> int:
         body = {"topic": options.topic, "to": place.word} | (
             {} if options.partition is None else {"partition": options.partition}
         )
-        answer = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
+        response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
     elif options.partition is None:
-        raise WrongUsage("an offset applies to one partition; add --partition")
+        raise UsageError("an offset applies to one partition; add --partition")
     else:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
-        answer = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
-        answer = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **answer}
-    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in answer["partitions"])
-    tell(options, answer, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
+        response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
+        response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
+    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in response["partitions"])
+    report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
     return DONE
 
 
 def _remove(options: Options) -> int:
-    answer = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
-    tell(options, answer, f"{options.group} deleted" if answer["deleted"] else f"group {options.group} does not exist")
-    return DONE if answer["deleted"] else REFUSED
+    response = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
+    report_result(
+        options, response, f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
+    )
+    return DONE if response["deleted"] else REFUSED
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:

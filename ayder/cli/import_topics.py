@@ -23,8 +23,8 @@ from ayder.cli.calls import RECORDS, Call, json_call, path_of
 from ayder.cli.commands import Options
 from ayder.cli.listing import print_json
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, WrongUsage
-from ayder.cli.predecessor import MOST_PARTITIONS, Message, Predecessor, Unreadable
+from ayder.cli.outcomes import DONE, REFUSED, UsageError
+from ayder.cli.predecessor import MAX_PARTITIONS, LegacyReader, Message, Unreadable
 from ayder.cli.progress import Progress, records_text, say
 from ayder.cli.targets import DEV_TOKEN, read_token, server_urls
 from ayder.client import Invalid, NotFound
@@ -56,10 +56,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Import the topics one by one. Return 1 if some records could not be read."""
     if options.curl:
-        raise WrongUsage("--curl is not supported, because an import is a series of dependent requests")
+        raise UsageError("--curl is not supported, because an import is a series of dependent requests")
     token = read_token(options.old_token_file) if options.old_token_file else DEV_TOKEN
     url = server_urls(options.url)[0]
-    old, node, unread = options.closing.enter_context(closing(Predecessor(url, token))), Node(options), 0
+    old, node, unread = options.closing.enter_context(closing(LegacyReader(url, token))), Node(options), 0
     for text in options.topics:
         name, _, new_name = text.partition("=")
         unread += _Import(old, node, url, name, new_name or name, options).run()
@@ -71,7 +71,7 @@ def run(options: Options) -> int:
 class _Import:
     """Imports one topic."""
 
-    def __init__(self, old: Predecessor, node: Node, source: str, old_name: str, name: str, options: Options) -> None:
+    def __init__(self, old: LegacyReader, node: Node, source: str, old_name: str, name: str, options: Options) -> None:
         self._old = old
         self._node = node
         self._source = source
@@ -93,7 +93,7 @@ class _Import:
 
     def _partitions(self) -> list[int]:
         """Return the source partitions that contain records."""
-        numbers = range(self._options.partitions or MOST_PARTITIONS)
+        numbers = range(self._options.partitions or MAX_PARTITIONS)
         return [at for at in numbers if next(self._old.read(self._old_name, at, 0), None) is not None]
 
     def _create(self, count: int) -> None:
@@ -103,68 +103,68 @@ class _Import:
             self._node.json(json_call("POST", path_of("broker", "topics"), {"name": self._name, "partitions": count}))
             return
         if there < count:
-            raise WrongUsage(f"{self._name} already exists with {there} partitions, but the import needs {count}")
+            raise UsageError(f"{self._name} already exists with {there} partitions, but the import needs {count}")
 
     def _move(self, partition: int) -> int:
-        place = _Place(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
+        checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
         unread = 0
-        if place.is_open:  # The last run was interrupted, so this batch may or may not be stored.
-            found = (one for one in self._old.read(self._old_name, partition, place.first) if isinstance(one, Message))
-            self._send(partition, place, list(_up_to(found, place.end)))
-        for batch in _batches(self._old.read(self._old_name, partition, place.end)):
+        if checkpoint.is_open:  # The last run was interrupted, so this batch may or may not be stored.
+            found = (one for one in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(one, Message))
+            self._send(partition, checkpoint, list(_up_to(found, checkpoint.end)))
+        for batch in _batches(self._old.read(self._old_name, partition, checkpoint.end)):
             if isinstance(batch, Unreadable):
                 unread += batch.last - batch.first + 1
                 self._report(partition, batch)
                 continue
-            place.open(batch[0].offset, batch[-1].offset + 1)
-            self._send(partition, place, batch)
-        if place.is_changed:
-            place.save()
+            checkpoint.open(batch[0].offset, batch[-1].offset + 1)
+            self._send(partition, checkpoint, batch)
+        if checkpoint.is_changed:
+            checkpoint.save()
         for group in self._options.group:
-            self._commit(partition, group, place)
+            self._commit(partition, group, checkpoint)
         return unread
 
-    def _send(self, partition: int, place: _Place, batch: list[Message]) -> None:
+    def _send(self, partition: int, checkpoint: _Checkpoint, batch: list[Message]) -> None:
         if not batch:
-            place.close(None)
+            checkpoint.close(None)
             return
         lines = [{"value_b64": one.value, **({"key_b64": one.key} if one.key else {})} for one in batch]
         body = "\n".join(json.dumps(line, separators=(",", ":")) for line in lines).encode()
-        headers = {"Content-Type": RECORDS, "Idempotency-Key": f"import {place.name} {place.first}"}
+        headers = {"Content-Type": RECORDS, "Idempotency-Key": f"import {checkpoint.name} {checkpoint.first}"}
         path = path_of("broker", "topics", self._name, "produce-ndjson")
         try:
-            answer = self._node.json(Call("POST", path, {"partition": partition}, body, headers))
+            response = self._node.json(Call("POST", path, {"partition": partition}, body, headers))
         except Invalid as refused:
             if refused.code != "idempotency_key_reused":
                 raise
             # The batch was already stored, and the source has since deleted part of it.
-            answer = {"first_offset": refused.details["offset"]}
-        place.close(int(answer["first_offset"]))
+            response = {"first_offset": refused.details["offset"]}
+        checkpoint.close(int(response["first_offset"]))
         self._progress.add(len(batch), len(body))
 
     def _report(self, partition: int, unreadable: Unreadable) -> None:
         self._progress.clear()
-        facts = {
+        details = {
             "topic": self._old_name,
             "partition": partition,
             "first_offset": unreadable.first,
             "last_offset": unreadable.last,
         }
         if self._options.output == "json":
-            print_json([{**facts, "reason": unreadable.reason}])
+            print_json([{**details, "reason": unreadable.reason}])
         else:
             which = f"offset {unreadable.first}" + (f" to {unreadable.last}" if unreadable.last > unreadable.first else "")
             print(f"{self._old_name} partition {partition} {which}: not moved, {unreadable.reason}")
 
-    def _commit(self, partition: int, group: str, place: _Place) -> None:
+    def _commit(self, partition: int, group: str, checkpoint: _Checkpoint) -> None:
         committed = self._old.committed(self._old_name, partition, group)
-        offset = None if committed is None else place.here(committed)
+        offset = None if committed is None else checkpoint.new_offset_of(committed)
         if offset is not None:
             body = {"topic": self._name, "group": group, "partition": partition, "next_offset": offset + 1}
             self._node.json(json_call("POST", path_of("broker", "commit"), body))
 
 
-class _Place:
+class _Checkpoint:
     """The import progress of one partition, persisted in the destination's KV store."""
 
     def __init__(self, node: Node, name: str) -> None:
@@ -192,7 +192,7 @@ class _Place:
         if new_offset is not None and (not self._shifts or self._shifts[-1][1] != self.first - new_offset):
             self._shifts.append((self.first, self.first - new_offset))
 
-    def here(self, old_offset: int) -> int | None:
+    def new_offset_of(self, old_offset: int) -> int | None:
         """Return the new offset of a source record, or of the last imported record before it."""
         end = self.end - self._shifts[-1][1] if self._shifts else 0
         for first, shift in reversed(self._shifts):

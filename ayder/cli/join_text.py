@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from ayder.cli.query_text import Question
+from ayder.cli.query_text import ParsedQuery
 from ayder.cli.values import duration_ms
 
 __all__ = ["ANY_TIME_MS", "is_join", "parse_join"]
@@ -32,9 +32,9 @@ _IS_JOIN: Final = re.compile(
 )
 _QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
-_MOST: Final = 100_000
+_MAX_RECORDS: Final = 100_000
 """Maximum number of records read from each side, and of result rows."""
-_MOST_BYTES: Final = 32 << 20
+_MAX_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"
 
 
@@ -43,7 +43,7 @@ def is_join(text: str) -> bool:
     return _IS_JOIN.match(_QUOTED.sub("''", text.strip())) is not None
 
 
-def parse_join(text: str) -> Question:
+def parse_join(text: str) -> ParsedQuery:
     """Parse a join. Raise ``ValueError`` if it is invalid."""
     found = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
     if found is None:
@@ -66,17 +66,17 @@ def parse_join(text: str) -> Question:
             )
         shown[side].append(_path(topics, field))
     window_ms = duration_ms(found["within"]) if found["within"] else ANY_TIME_MS
-    sources = [{"topic": topic, "partitions": "all", "limit": _MOST} for topic in topics]
+    sources = [{"topic": topic, "partitions": "all", "limit": _MAX_RECORDS} for topic in topics]
     body: dict[str, Any] = {
         "left": sources[0],
         "right": sources[1],
         "on": {"left_key": keys[0], "right_key": keys[1]},
         "join": {"type": (found["kind"] or "inner").lower()},
         "window": {"size_ms": window_ms},
-        "emit": {"left_fields": shown[0], "right_fields": shown[1], "max_rows": _MOST},
-        "max_bytes": _MOST_BYTES,
+        "emit": {"left_fields": shown[0], "right_fields": shown[1], "max_rows": _MAX_RECORDS},
+        "max_bytes": _MAX_BYTES,
     }
-    return Question(body, [], int(found["limit"]) if found["limit"] else None)
+    return ParsedQuery(body, [], int(found["limit"]) if found["limit"] else None)
 
 
 def _side(topics: tuple[str, str], field: str) -> int | None:

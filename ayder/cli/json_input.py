@@ -35,16 +35,16 @@ def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
 
     Raise ``BrokenDocument`` if the document is too large.
     """
-    pieces, size = [beginning], len(beginning)
+    chunks, size = [beginning], len(beginning)
     while select.select([descriptor], [], [], _SILENCE_S)[0]:
         data = os.read(descriptor, _READ_BYTES)
         if not data:
-            return b"".join(pieces), True
-        pieces.append(data)
+            return b"".join(chunks), True
+        chunks.append(data)
         size += len(data)
         if size > _MAX_BYTES:
             raise BrokenDocument(f"the multi-line JSON input exceeds {_MAX_BYTES >> 20} MiB; put each record on its own line")
-    return b"".join(pieces), False
+    return b"".join(chunks), False
 
 
 def records_of(text: bytes) -> list[bytes] | None:
@@ -55,9 +55,9 @@ def records_of(text: bytes) -> list[bytes] | None:
     from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects  # noqa: PLC0415  (seldom needed)
 
     text = text.removeprefix(BOM_UTF8)
-    take_apart = array_elements if text.lstrip().startswith(b"[") else joined_objects
+    split = array_elements if text.lstrip().startswith(b"[") else joined_objects
     try:
-        return take_apart(text, sys.maxsize)
+        return split(text, sys.maxsize)
     except BrokenJson as error:
         line, byte = text.count(b"\n", 0, error.at) + 1, error.at - text.rfind(b"\n", 0, error.at)
         raise BrokenDocument(f"invalid JSON in line {line}, byte {byte}: {error}") from None

@@ -7,7 +7,7 @@ from base64 import b64decode
 from typing import Any
 
 from ayder.cli.calls import path_of
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 
 __all__ = ["key_path", "key_text", "split_key"]
 
@@ -16,7 +16,7 @@ def split_key(text: str) -> tuple[str, str]:
     """Split ``NAMESPACE/KEY`` into the namespace and the key, which may be empty."""
     namespace, _, key = text.partition("/")
     if not namespace:
-        raise WrongUsage(f"{text!r} has no namespace; expected NAMESPACE/KEY")
+        raise UsageError(f"{text!r} has no namespace; expected NAMESPACE/KEY")
     return namespace, key
 
 
@@ -24,7 +24,7 @@ def key_path(text: str) -> str:
     """Return the API path for ``NAMESPACE/KEY``."""
     namespace, key = split_key(text)
     if not key:
-        raise WrongUsage(f"{text!r} has no key; expected NAMESPACE/KEY, such as app/theme")
+        raise UsageError(f"{text!r} has no key; expected NAMESPACE/KEY, such as app/theme")
     return path_of("kv", namespace, os.fsencode(key))
 
 

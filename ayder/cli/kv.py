@@ -13,9 +13,9 @@ from ayder.cli.calls import STANDARD_INPUT, Call, path_of
 from ayder.cli.commands import Action, Options, value_of
 from ayder.cli.environment import is_terminal
 from ayder.cli.keys import key_path, key_text, split_key
-from ayder.cli.listing import each, print_json, print_table, tell
+from ayder.cli.listing import paginate, print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, Ended
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit
 from ayder.cli.progress import say
 from ayder.cli.values import duration_ms, rfc3339
 
@@ -44,33 +44,33 @@ def _put(options: Options) -> int:
             say("type the value, then press Ctrl-D at the start of a line")
         value = STANDARD_INPUT if options.curl else sys.stdin.buffer.read()
     headers = {"Content-Type": "application/octet-stream"}
-    answer = node.json(
+    response = node.json(
         Call("PUT", key_path(options.key), {"cas": options.cas, "ttl_ms": options.ttl}, value, headers, needs_key=True)
     )
-    tell(options, answer, f"{options.key} has version {answer['cas']}")
+    report_result(options, response, f"{options.key} has version {response['cas']}")
     return DONE
 
 
 def _remove(options: Options) -> int:
-    answer = Node(options).json(Call("DELETE", key_path(options.key), {"cas": options.cas}, needs_key=True))
+    response = Node(options).json(Call("DELETE", key_path(options.key), {"cas": options.cas}, needs_key=True))
     if options.output == "json":
-        print_json([answer])
-    if not answer["deleted"]:
-        raise Ended(REFUSED, f"key {options.key} does not exist")
+        print_json([response])
+    if not response["deleted"]:
+        raise CommandExit(REFUSED, f"key {options.key} does not exist")
     return DONE
 
 
 def _list(options: Options) -> int:
     node = Node(options)
     if not options.prefix:
-        names = list(each(node, path_of("kv"), "namespaces"))
+        names = list(paginate(node, path_of("kv"), "namespaces"))
         print_json({"namespace": name} for name in names) if options.output == "json" else print(
             "".join(f"{name}\n" for name in names), end=""
         )
         return DONE
     namespace, prefix = split_key(options.prefix)
     query = {"prefix": prefix or None, "values": 1 if options.long or options.output == "json" else None}
-    found = each(node, path_of("kv", namespace), "items", **query)
+    found = paginate(node, path_of("kv", namespace), "items", **query)
     if options.output == "json":
         print_json(found)
     elif options.long:

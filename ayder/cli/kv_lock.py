@@ -13,8 +13,8 @@ from ayder.cli.calls import Call
 from ayder.cli.commands import Options, value_of
 from ayder.cli.keys import key_path, split_key
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, UNKNOWN, Ended, WrongUsage
-from ayder.cli.programs import signals_to, start, wait
+from ayder.cli.outcomes import DONE, REFUSED, UNKNOWN, CommandExit, UsageError
+from ayder.cli.programs import handle_signals, start, wait
 from ayder.cli.values import duration_ms
 from ayder.client import Blocks, Conflict
 from ayder.client.locks import Lock, LockLost
@@ -37,25 +37,25 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Run the program under the lock and return its exit code. Exit with 1 if the lock cannot be acquired."""
     if not options.program:
-        raise WrongUsage("no program given; put it after --, as in: ayder kv lock app/import -- ./import.sh")
+        raise UsageError("no program given; put it after --, as in: ayder kv lock app/import -- ./import.sh")
     if options.ttl < 1000:
-        raise WrongUsage("--ttl must be at least 1s, because the lock is renewed three times per TTL")
+        raise UsageError("--ttl must be at least 1s, because the lock is renewed three times per TTL")
     path, node = key_path(options.key), Node(options)
     if options.curl:
         node.print_call(Call("PUT", path, {"cas": 0, "ttl_ms": options.ttl}, b""))
         return DONE
     namespace, name = split_key(options.key)
-    patience = None if options.wait is None else options.wait / 1000
+    wait_s = None if options.wait is None else options.wait / 1000
     try:
-        with node.client.kv(namespace).lock(name, ttl=options.ttl / 1000, wait=patience) as lock:
+        with node.client.kv(namespace).lock(name, ttl=options.ttl / 1000, wait=wait_s) as lock:
             return _run_program(options.program, lock)
     except LockLost as lost:
-        raise Ended(UNKNOWN, f"{lost.message}; {options.program[0]} was sent SIGTERM") from None
+        raise CommandExit(UNKNOWN, f"{lost.message}; {options.program[0]} was sent SIGTERM") from None
     except Conflict:
-        raise Ended(REFUSED, f"{options.key} is held by another client") from None
+        raise CommandExit(REFUSED, f"{options.key} is held by another client") from None
 
 
 def _run_program(program: list[str], lock: Lock[Blocks]) -> int:
     process = start(program, AYDER_LOCK_VERSION=str(lock.token))
-    with signals_to(lambda _: process.terminate(), signal.SIGTERM):  # Release the lock only after the program has exited.
+    with handle_signals(lambda _: process.terminate(), signal.SIGTERM):  # Release the lock only after the program has exited.
         return wait(process, lambda: not lock.lost)

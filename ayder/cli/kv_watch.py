@@ -13,7 +13,7 @@ from ayder.cli.commands import Options
 from ayder.cli.keys import key_text, split_key
 from ayder.cli.listing import print_json
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, Ended
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit
 from ayder.cli.programs import start
 
 __all__ = ["add_arguments", "changes", "run"]
@@ -68,4 +68,6 @@ def _run_program(program: list[str], namespace: str, change: dict[str, Any]) -> 
     about = {"AYDER_KEY": key_text(namespace, change), "AYDER_CHANGE": change["type"], "AYDER_VERSION": str(change["revision"])}
     code = start(program, _value(change), **about).wait()
     if code:
-        raise Ended(REFUSED, f"{program[0]} exited with status {code} for version {change['revision']} of {about['AYDER_KEY']}")
+        raise CommandExit(
+            REFUSED, f"{program[0]} exited with status {code} for version {change['revision']} of {about['AYDER_KEY']}"
+        )

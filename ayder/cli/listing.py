@@ -11,12 +11,12 @@ from ayder.cli.commands import Options
 from ayder.cli.node import Node
 from ayder.cli.progress import say
 
-__all__ = ["each", "print_json", "print_table", "table", "tell"]
+__all__ = ["paginate", "print_json", "print_table", "report_result", "table"]
 
 _PAGE: Final = 1000
 
 
-def each(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
+def paginate(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
     """Yield the items in ``field`` from every page of a list endpoint."""
     after = None
     while True:
@@ -33,10 +33,10 @@ def print_json(documents: Iterable[Any]) -> None:
         print(json.dumps(document, ensure_ascii=False, separators=(",", ":")))
 
 
-def tell(options: Options, answer: Any, sentence: str) -> None:
+def report_result(options: Options, response: Any, sentence: str) -> None:
     """Report the result of a change: the response with ``-o json``, otherwise ``sentence`` on standard error."""
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
     elif not options.quiet:
         say(sentence)
 

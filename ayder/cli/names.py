@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CLIENT_COMMANDS", "CLIENT_FLAGS", "NODE_COMMANDS", "SYNONYMS", "flags_behind_the_command", "module_of"]
+__all__ = ["CLIENT_COMMANDS", "CLIENT_FLAGS", "NODE_COMMANDS", "SYNONYMS", "module_of", "move_flags_after_command"]
 
 CLIENT_COMMANDS: Final = {
     "Records": {
@@ -75,7 +75,7 @@ def module_of(command: str) -> str:
     return _MODULES.get(command, command)
 
 
-def flags_behind_the_command(words: list[str]) -> list[str]:
+def move_flags_after_command(words: list[str]) -> list[str]:
     """Move leading client flags after the first word: ``-s URL topic ls`` becomes ``topic -s URL ls``.
 
     Arguments that start with any other flag are returned unchanged.

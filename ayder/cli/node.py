@@ -15,10 +15,10 @@ from typing import Any
 from ayder.cli.calls import Call, as_curl
 from ayder.cli.commands import Options
 from ayder.cli.environment import is_terminal
-from ayder.cli.outcomes import DONE, Ended, WrongUsage
+from ayder.cli.outcomes import DONE, CommandExit, UsageError
 from ayder.cli.targets import DEV_TOKEN, find_target
 from ayder.cli.values import duration_ms
-from ayder.cli.waiting import waits_are_told
+from ayder.cli.waiting import report_retries
 from ayder.client import Client, Reply
 
 __all__ = ["Node"]
@@ -31,12 +31,12 @@ class Node:
         self.target = find_target(options.server, options.context, options.token_file)
         self._is_printing = options.curl
         self._closing: ExitStack = options.closing
-        self._tells_waits = is_terminal() and not options.quiet
+        self._reports_retries = is_terminal() and not options.quiet
         self._limit = options.timeout
         try:
             self._timeout_s = duration_ms(options.timeout) / 1000
         except ValueError as error:
-            raise WrongUsage(f"--timeout: {error}") from None
+            raise UsageError(f"--timeout: {error}") from None
 
     @cached_property
     def client(self) -> Client:
@@ -44,16 +44,16 @@ class Node:
         try:
             client = Client(self.target.urls, token=self.target.token, timeout=self._timeout_s)
         except ValueError as error:
-            raise WrongUsage(str(error)) from None
-        if self._tells_waits:
-            self._closing.enter_context(waits_are_told(self._limit))
+            raise UsageError(str(error)) from None
+        if self._reports_retries:
+            self._closing.enter_context(report_retries(self._limit))
         return self._closing.enter_context(client)
 
     def ask(self, call: Call, timeout_s: float | None = None) -> Reply:
         """Send a request, retrying until its outcome is known. With ``--curl``, print it and end the command instead."""
         if self._is_printing:
             self.print_call(call)
-            raise Ended(DONE)
+            raise CommandExit(DONE)
         key = secrets.token_hex(12) if call.needs_key and "Idempotency-Key" not in call.headers else None
         return self.client.api(
             call.method,

@@ -12,12 +12,12 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-__all__ = ["NoAnswer", "get", "pieces"]
+__all__ = ["NoResponse", "get", "iter_chunks"]
 
-_PIECE_BYTES: Final = 1 << 18
+_CHUNK_BYTES: Final = 1 << 18
 
 
-class NoAnswer(Exception):
+class NoResponse(Exception):
     """The request failed. ``status`` is the HTTP status of an unexpected response, or 0 if there was no response."""
 
     def __init__(self, message: str, status: int = 0) -> None:
@@ -28,25 +28,25 @@ class NoAnswer(Exception):
 def get(url: str, target: str, token: str = "", *, timeout_s: float) -> tuple[int, bytes]:
     """Send a GET request and return its status and body. Raise ``NoResponse`` if the connection fails."""
     try:
-        with _answer(url, target, token, timeout_s) as answer:
-            return answer.status, answer.read()
+        with _request(url, target, token, timeout_s) as response:
+            return response.status, response.read()
     except (OSError, http.client.HTTPException) as error:
-        raise NoAnswer(_said(url, error)) from None
+        raise NoResponse(_describe(url, error)) from None
 
 
-def pieces(url: str, target: str, token: str, *, timeout_s: float) -> Iterator[bytes]:
+def iter_chunks(url: str, target: str, token: str, *, timeout_s: float) -> Iterator[bytes]:
     """Yield a response body in chunks. Raise ``NoResponse`` if the request fails or the download is interrupted."""
     try:
-        with _answer(url, target, token, timeout_s) as answer:
-            if answer.status != 200:
-                raise NoAnswer(_message(answer.read()) or f"{url} responded with status {answer.status}", answer.status)
-            while piece := answer.read(_PIECE_BYTES):
-                yield piece
+        with _request(url, target, token, timeout_s) as response:
+            if response.status != 200:
+                raise NoResponse(_message(response.read()) or f"{url} responded with status {response.status}", response.status)
+            while chunk := response.read(_CHUNK_BYTES):
+                yield chunk
     except (OSError, http.client.HTTPException) as error:
-        raise NoAnswer(_said(url, error)) from None
+        raise NoResponse(_describe(url, error)) from None
 
 
-def _answer(url: str, target: str, token: str, timeout_s: float) -> http.client.HTTPResponse:
+def _request(url: str, target: str, token: str, timeout_s: float) -> http.client.HTTPResponse:
     parts = urlsplit(url)
     kind = http.client.HTTPConnection if parts.scheme == "http" else http.client.HTTPSConnection
     connection = kind(parts.hostname or "", parts.port, timeout=timeout_s)
@@ -63,5 +63,5 @@ def _message(body: bytes) -> str:
         return ""
 
 
-def _said(url: str, error: Exception) -> str:
+def _describe(url: str, error: Exception) -> str:
     return f"{url}: {getattr(error, 'strerror', None) or str(error) or type(error).__name__}"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["DONE", "INTERRUPTED", "REFUSED", "UNAVAILABLE", "UNKNOWN", "WRONG_USAGE", "Ended", "WrongUsage", "outcome_of"]
+__all__ = ["DONE", "INTERRUPTED", "REFUSED", "UNAVAILABLE", "UNKNOWN", "USAGE_ERROR", "CommandExit", "UsageError", "outcome_of"]
 
 DONE: Final = 0
 REFUSED: Final = 1
 """The operation did not happen. This includes a missing key and a failed condition."""
-WRONG_USAGE: Final = 2
+USAGE_ERROR: Final = 2
 UNKNOWN: Final = 3
 """The operation may or may not have happened."""
 UNAVAILABLE: Final = 4
@@ -17,7 +17,7 @@ UNAVAILABLE: Final = 4
 INTERRUPTED: Final = 130
 
 
-class Ended(Exception):
+class CommandExit(Exception):
     """Ends a command with an exit code. The message, unless it is empty, is printed to standard error."""
 
     def __init__(self, code: int, message: str = "") -> None:
@@ -26,16 +26,16 @@ class Ended(Exception):
         self.message = message
 
 
-class WrongUsage(Ended):
+class UsageError(CommandExit):
     """The command's arguments or input are invalid."""
 
     def __init__(self, message: str) -> None:
-        super().__init__(WRONG_USAGE, message)
+        super().__init__(USAGE_ERROR, message)
 
 
-def outcome_of(error: Exception) -> Ended | None:
+def outcome_of(error: Exception) -> CommandExit | None:
     """Map an exception to an exit code and message. Return ``None`` for an unexpected exception, which is a bug."""
-    if isinstance(error, Ended):
+    if isinstance(error, CommandExit):
         return error
     from ayder.client import AyderError, OutcomeUnknown, Unavailable  # noqa: PLC0415  (if it is one of these, they are loaded)
 
@@ -57,5 +57,5 @@ def outcome_of(error: Exception) -> Ended | None:
     elif "http://" in message and "closed connection without response" in message:
         message += "; if the node uses TLS, its URL must start with https://"
     if isinstance(error, OutcomeUnknown):
-        return Ended(UNKNOWN, message)
-    return Ended(UNAVAILABLE if isinstance(error, Unavailable) else REFUSED, message)
+        return CommandExit(UNKNOWN, message)
+    return CommandExit(UNAVAILABLE if isinstance(error, Unavailable) else REFUSED, message)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ayder.cli.calls import Call, path_of
 from ayder.cli.node import Node
-from ayder.cli.outcomes import REFUSED, Ended
+from ayder.cli.outcomes import REFUSED, CommandExit
 from ayder.cli.values import Position
 
 __all__ = ["Offsets", "offsets_at"]
@@ -19,7 +19,7 @@ def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Posi
     bounds = {one["partition"]: (one["log_start_offset"], one["high_watermark"]) for one in shown}
     absent = set(partitions or ()) - bounds.keys()
     if absent:
-        raise Ended(REFUSED, f"{topic} has no partition {min(absent)}; its partitions are 0 to {len(bounds) - 1}")
+        raise CommandExit(REFUSED, f"{topic} has no partition {min(absent)}; its partitions are 0 to {len(bounds) - 1}")
     return {at: _offset(node, topic, place, at, *bounds[at]) for at in (partitions or bounds)}
 
 

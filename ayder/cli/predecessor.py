@@ -15,17 +15,17 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
-from ayder.cli.outcomes import REFUSED, UNAVAILABLE, Ended
+from ayder.cli.outcomes import REFUSED, UNAVAILABLE, CommandExit
 
-__all__ = ["MOST_PARTITIONS", "Message", "Predecessor", "Unreadable"]
+__all__ = ["MAX_PARTITIONS", "LegacyReader", "Message", "Unreadable"]
 
-MOST_PARTITIONS: Final = 256
+MAX_PARTITIONS: Final = 256
 _LIMIT: Final = 1000
 _TIMEOUT_S: Final = 10.0
 _TRIES: Final = 30
 _FAR: Final = 2**31 - 1
 """An offset past the end of any partition, used to get a response without records."""
-_HOLES: Final = (1, 2, 4, 8, 16, 32, 64, 128)
+_PROBE_DISTANCES: Final = (1, 2, 4, 8, 16, 32, 64, 128)
 """Distances past the apparent end of a partition at which to probe for more records."""
 
 
@@ -45,7 +45,7 @@ class Unreadable(NamedTuple):
     reason: str
 
 
-class Predecessor:
+class LegacyReader:
     """A client for the old server. It uses a single connection, because each worker process has its own records."""
 
     def __init__(self, url: str, token: str) -> None:
@@ -75,16 +75,16 @@ class Predecessor:
                 yield from page
                 at, limit = page[-1].offset + 1, min(_LIMIT, 2 * limit)
                 continue
-            behind = self._behind_hole(topic, partition, at)
-            if behind is None:
+            resume_at = self._after_gap(topic, partition, at)
+            if resume_at is None:
                 return
-            yield Unreadable(at, behind - 1, "damaged on its disk")
-            at = behind
+            yield Unreadable(at, resume_at - 1, "damaged on its disk")
+            at = resume_at
 
     def committed(self, topic: str, partition: int, group: str) -> int | None:
         """Return the last offset that a group has processed, or ``None``."""
-        answer = self._ask(f"/broker/consume/{topic}/{group}/{partition}?limit=1&encoding=b64&offset={_FAR}")
-        offset = answer.get("committed_offset") if answer else None
+        response = self._ask(f"/broker/consume/{topic}/{group}/{partition}?limit=1&encoding=b64&offset={_FAR}")
+        offset = response.get("committed_offset") if response else None
         return offset if isinstance(offset, int) and 0 <= offset < 1 << 62 else None
 
     def _page(self, topic: str, partition: int, offset: int, limit: int) -> list[Message] | None:
@@ -94,10 +94,12 @@ class Predecessor:
             return None
         return [Message(one["offset"], one["value_b64"], one.get("key_b64", "")) for one in page["messages"]]
 
-    def _behind_hole(self, topic: str, partition: int, end: int) -> int | None:
+    def _after_gap(self, topic: str, partition: int, end: int) -> int | None:
         """Return the first readable offset after ``end``, or ``None`` if ``end`` appears to be the real end."""
         low = end
-        for distance in _HOLES if end else _HOLES[:1]:  # Probe only once at offset 0: the partition is probably empty.
+        for distance in (
+            _PROBE_DISTANCES if end else _PROBE_DISTANCES[:1]
+        ):  # Probe only once at offset 0: the partition is probably empty.
             if self._page(topic, partition, end + distance, 1) != []:
                 return next(at for at in range(low + 1, end + distance + 1) if self._page(topic, partition, at, 1) != [])
             low = end + distance
@@ -114,21 +116,21 @@ class Predecessor:
                 self.close()
             if status == 200:
                 try:
-                    answer: dict[str, Any] = json.loads(body)
+                    response: dict[str, Any] = json.loads(body)
                 except ValueError:
                     return None
-                return answer
+                return response
             if status in (401, 403, 404):
-                raise Ended(REFUSED, f"{self._url} responded with status {status}: {body[:200].decode(errors='replace')}")
+                raise CommandExit(REFUSED, f"{self._url} responded with status {status}: {body[:200].decode(errors='replace')}")
             problem = problem if status == 0 else f"{self._url} responded with status {status}"
             time.sleep(pause_s)  # The old server allows 50 requests per second by default.
-        raise Ended(UNAVAILABLE, problem)
+        raise CommandExit(UNAVAILABLE, problem)
 
     def _get(self, target: str) -> tuple[int, float, bytes]:
         if self._connection is None:
             parts = urlsplit(self._url)
             self._connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=_TIMEOUT_S)
         self._connection.request("GET", target, headers={"Authorization": f"Bearer {self._token}"})
-        answer = self._connection.getresponse()
-        pause = answer.headers.get("Retry-After", "1")
-        return answer.status, min(10.0, float(pause)) if pause.isdecimal() else 1.0, answer.read()
+        response = self._connection.getresponse()
+        pause = response.headers.get("Retry-After", "1")
+        return response.status, min(10.0, float(pause)) if pause.isdecimal() else 1.0, response.read()

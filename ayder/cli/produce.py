@@ -21,9 +21,9 @@ from ayder.cli.commands import Options, value_of
 from ayder.cli.documents import read_bytes
 from ayder.cli.json_input import BrokenDocument
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.progress import Progress, amount, records_text, say
-from ayder.cli.record_input import Batch, NoCsv, NoKey, RecordForm, batches, csv_batches, encode, input_batches
+from ayder.cli.record_input import Batch, InvalidCsv, MissingKey, RecordForm, batches, csv_batches, encode, input_batches
 from ayder.cli.values import duration_ms
 from ayder.client import AyderError, Refused
 
@@ -86,7 +86,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Send all records and print a summary to standard error."""
     if not 1 <= options.batch <= 10_000:
-        raise WrongUsage("--batch must be between 1 and 10000")
+        raise UsageError("--batch must be between 1 and 10000")
     form = _form(options)
     sender = _Sender(options)
     if options.curl and not options.values and not options.file:
@@ -101,15 +101,15 @@ def run(options: Options) -> int:
         else:
             for batch in _batches(options, form):
                 sender.send_batch(batch, form)
-    except (NoCsv, BrokenDocument) as error:
-        raise WrongUsage(f"{error}; nothing was stored") from None
-    except NoKey as error:
+    except (InvalidCsv, BrokenDocument) as error:
+        raise UsageError(f"{error}; nothing was stored") from None
+    except MissingKey as error:
         sender.stop()
-        raise WrongUsage(f"{error}; {sender.stored()}") from None
-    except (AyderError, Ended) as error:
+        raise UsageError(f"{error}; {sender.stored()}") from None
+    except (AyderError, CommandExit) as error:
         sender.stop()
         if sender.has_stored:
-            hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | Ended) else ""
+            hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | CommandExit) else ""
             say(f"{sender.stored()}{hint}")
         raise
     except KeyboardInterrupt:
@@ -129,7 +129,7 @@ class _Sender:
         self._options = options
         self._progress = Progress("records", quiet=options.quiet)
         self._calls = 0
-        self._repeated = 0
+        self._duplicates = 0
         self._last: dict[str, Any] = {}
 
     def send(self, call: Call) -> None:
@@ -164,7 +164,7 @@ class _Sender:
     def _explained(self, refused: Refused) -> Exception:
         if refused.code != "idempotency_key_reused" or not self._options.once:
             return refused
-        return Ended(
+        return CommandExit(
             REFUSED,
             f"the input differs from the first run with this --once name, in request {self._calls}; choose another --once name",
         )
@@ -174,11 +174,11 @@ class _Sender:
         if self._options.once:
             key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
             call = call._replace(headers={**call.headers, "Idempotency-Key": key})
-        answer = self._last = self._node.json(call)
-        self._repeated += count if answer.get("duplicate") else 0
+        response = self._last = self._node.json(call)
+        self._duplicates += count if response.get("duplicate") else 0
         self._progress.add(count, len(call.body or b""))
         if self._options.output == "json":
-            print(json.dumps(answer, separators=(",", ":")), flush=True)
+            print(json.dumps(response, separators=(",", ":")), flush=True)
 
     @property
     def has_stored(self) -> bool:
@@ -199,29 +199,29 @@ class _Sender:
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:
             text += f", partition {self._last['partition']}, offset {self._last['offset']}"
-        if self._repeated:
-            text += f"; {'it was' if count == 1 else f'{amount(self._repeated)} of them were'} already stored"
+        if self._duplicates:
+            text += f"; {'it was' if count == 1 else f'{amount(self._duplicates)} of them were'} already stored"
         self._progress.end(text)
 
 
 def _form(options: Options) -> RecordForm:
     if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
-        raise WrongUsage("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
+        raise UsageError("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
     if options.decimal and not options.csv:
-        raise WrongUsage("--decimal requires --csv")
+        raise UsageError("--decimal requires --csv")
     headers = dict[str, str]()
     for text in options.header:
         name, found, value = text.partition("=")
         if not name or not found:
-            raise WrongUsage(f"--header {text}: expected NAME=VALUE")
+            raise UsageError(f"--header {text}: expected NAME=VALUE")
         headers[name] = value
     separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()
     if options.json and (options.key or separator or headers):
-        raise WrongUsage('with --json, set "key" and "headers" in each input line instead of passing them as flags')
+        raise UsageError('with --json, set "key" and "headers" in each input line instead of passing them as flags')
     if options.key and separator:
-        raise WrongUsage("--key cannot be combined with --key-separator")
+        raise UsageError("--key cannot be combined with --key-separator")
     if options.file and (options.values or separator or options.json):
-        raise WrongUsage("--file cannot be combined with values, --key-separator or --json")
+        raise UsageError("--file cannot be combined with values, --key-separator or --json")
     return RecordForm(options.key, separator, headers, options.json)
 
 
@@ -266,12 +266,12 @@ def _files(options: Options, form: RecordForm) -> Iterator[Call]:
             with open(name, "rb") as file:
                 value = file.read(_MAX_BODY_BYTES + 1)
         except OSError as error:
-            raise WrongUsage(f"--file {name}: {error.strerror}") from None
+            raise UsageError(f"--file {name}: {error.strerror}") from None
         yield _single(options, form, value)
 
 
 def _whole_input(options: Options, form: RecordForm) -> Call:
     """Build the request with which curl would send all of standard input."""
     if form.separator or form.key or form.headers:
-        raise WrongUsage("curl cannot add keys or headers to input lines; with --curl, pass the value as an argument")
+        raise UsageError("curl cannot add keys or headers to input lines; with --curl, pass the value as an argument")
     return _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson")

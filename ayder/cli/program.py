@@ -10,18 +10,18 @@ from collections.abc import Sequence
 from typing import Final
 
 from ayder import __version__
-from ayder.cli.names import CLIENT_COMMANDS, CLIENT_FLAGS, NODE_COMMANDS, flags_behind_the_command
+from ayder.cli.names import CLIENT_COMMANDS, CLIENT_FLAGS, NODE_COMMANDS, move_flags_after_command
 
 __all__ = ["main", "overview"]
 
-_FIRST_STEPS: Final = """\
+_HELP_HEADER: Final = """\
 ayder: an HTTP-native durable event log and message bus.
 
     ayder serve                       run a node on 127.0.0.1:1109
     ayder produce greetings hello     send it a record
     ayder consume greetings           read it back
 """
-_LAST_WORDS: Final = """\
+_HELP_FOOTER: Final = """\
 Run `ayder COMMAND --help` for a command's options. Choose a node with AYDER_URL and AYDER_TOKEN, or with a context.
 Exit status: 0 success, 1 rejected, 2 usage error, 3 outcome unknown, 4 no node available, 130 interrupted.
 """
@@ -29,13 +29,13 @@ Exit status: 0 success, 1 rejected, 2 usage error, 3 outcome unknown, 4 no node 
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
-    words = flags_behind_the_command(list(sys.argv[1:] if argv is None else argv))
-    if not words:
+    arguments = move_flags_after_command(list(sys.argv[1:] if argv is None else argv))
+    if not arguments:
         print(overview(), end="", file=sys.stderr)  # An empty variable in a script must not look like success.
         return 2
-    if words[0] == "help" and len(words) > 1:
-        words = [*words[1:], "--help"]
-    name = words[0]
+    if arguments[0] == "help" and len(arguments) > 1:
+        arguments = [*arguments[1:], "--help"]
+    name = arguments[0]
     if name in ("-h", "--help", "help"):
         print(overview(), end="")
         return 0
@@ -48,16 +48,16 @@ def main(argv: Sequence[str] | None = None) -> int:
     if name.startswith("-") or name in NODE_COMMANDS:  # The C implementation was started with flags only.
         from ayder.cli import serving  # noqa: PLC0415  (imports the settings)
 
-        return serving.main(words)
+        return serving.main(arguments)
     if name == "__complete":
         from ayder.cli import completion  # noqa: PLC0415  (each command imports what it needs)
 
-        return completion.propose(words[1:])
+        return completion.complete(arguments[1:])
     if not any(name in commands for commands in CLIENT_COMMANDS.values()):
         return _unknown(name)
     from ayder.cli import commands  # noqa: PLC0415
 
-    return commands.run(name, words[1:])
+    return commands.run(name, arguments[1:])
 
 
 def version() -> str:
@@ -69,10 +69,10 @@ def version() -> str:
 
 def overview() -> str:
     """Return the text of ``ayder --help``."""
-    lines = [_FIRST_STEPS]
+    lines = [_HELP_HEADER]
     for title, commands in (*CLIENT_COMMANDS.items(), ("Server", NODE_COMMANDS)):
         lines += [title, *(f"    {name:<14}{summary}" for name, summary in commands.items()), ""]
-    return "\n".join([*lines, _LAST_WORDS])
+    return "\n".join([*lines, _HELP_FOOTER])
 
 
 def _unknown(name: str) -> int:

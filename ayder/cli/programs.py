@@ -11,15 +11,15 @@ from contextlib import contextmanager
 from typing import Final
 
 from ayder.cli.environment import environment
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 
-__all__ = ["signals_to", "start", "wait"]
+__all__ = ["handle_signals", "start", "wait"]
 
-_LOOK_S: Final = 0.1
+_POLL_S: Final = 0.1
 
 
 @contextmanager
-def signals_to(handle: Callable[[int], object], *numbers: signal.Signals) -> Iterator[None]:
+def handle_signals(handle: Callable[[int], object], *numbers: signal.Signals) -> Iterator[None]:
     """Call ``handle`` for the given signals inside the ``with`` block, then restore the previous handlers."""
     before = {number: signal.signal(number, lambda got, _: handle(got)) for number in numbers}
     try:
@@ -44,17 +44,17 @@ def start(program: Sequence[str], value: bytes | None = None, **variables: str) 
             reason = (
                 "the interpreter in its #! line does not exist; check that the file does not have Windows (CR LF) line endings"
             )
-        raise WrongUsage(f"{program[0]}: {reason}") from None
+        raise UsageError(f"{program[0]}: {reason}") from None
 
 
-def wait(process: subprocess.Popen[bytes], may_go_on: Callable[[], bool]) -> int:
-    """Wait for a process and return its shell-style exit code. Terminate it when ``may_go_on`` returns false."""
+def wait(process: subprocess.Popen[bytes], may_continue: Callable[[], bool]) -> int:
+    """Wait for a process and return its shell-style exit code. Terminate it when ``may_continue`` returns false."""
     while True:
         try:
-            code = process.wait(_LOOK_S)
+            code = process.wait(_POLL_S)
             return code if code >= 0 else 128 - code
         except subprocess.TimeoutExpired:
-            if not may_go_on():
+            if not may_continue():
                 process.terminate()
         except KeyboardInterrupt:  # The program received the signal too; let it clean up.
             pass

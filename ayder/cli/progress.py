@@ -58,7 +58,7 @@ class Progress:
         self.size += size
         if self._shows and (now := time.monotonic()) >= self._next:
             self._next = now + _STEP_S
-            line = " · ".join(self._facts(now))
+            line = " · ".join(self._stats(now))
             print(f"\r{line:<{self._width}}", end="", file=sys.stderr, flush=True)
             self._width = len(line)
 
@@ -67,7 +67,7 @@ class Progress:
         self.clear()
         if not self._quiet:
             elapsed = time.monotonic() - self._began
-            print(" · ".join([summary, *self._facts(time.monotonic())[1:]]) if elapsed >= _SILENT_S else summary, file=sys.stderr)
+            print(" · ".join([summary, *self._stats(time.monotonic())[1:]]) if elapsed >= _SILENT_S else summary, file=sys.stderr)
 
     def clear(self) -> None:
         """Erase the progress line."""
@@ -75,6 +75,6 @@ class Progress:
             print(f"\r{'':<{self._width}}\r", end="", file=sys.stderr, flush=True)
             self._width = 0
 
-    def _facts(self, now: float) -> list[str]:
+    def _stats(self, now: float) -> list[str]:
         rate = [f"{amount(self.count / (now - self._began))}/s"] if self.count > now - self._began else []
         return [f"{amount(self.count)} {self._what}", *rate, bytes_text(self.size)]

@@ -26,14 +26,14 @@ from ayder.cli.documents import read_request
 from ayder.cli.join_text import is_join, parse_join
 from ayder.cli.listing import print_table
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import amount, say
 from ayder.cli.query_text import Order, parse_query
 
 __all__ = ["add_arguments", "run"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MOST_RECORDS: Final = 100_000
+_MAX_RECORDS: Final = 100_000
 """Maximum number of records that a node reads for one query."""
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
@@ -56,7 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Run the query. Print rows as JSON lines and groups as a table."""
     if bool(options.query) == bool(options.file):
-        raise WrongUsage("give either a query or --file, as in: ayder query 'orders where n > 3'")
+        raise UsageError("give either a query or --file, as in: ayder query 'orders where n > 3'")
     if options.file:
         body = read_request(options.file)
         is_pair = isinstance(body, dict) and "left" in body
@@ -68,18 +68,18 @@ def run(options: Options) -> int:
     try:
         body, order, limit = parse_query(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
+        raise UsageError(str(error)) from None
     options.count = limit if options.count is None else options.count
-    body["source"]["limit"] = _MOST_RECORDS
+    body["source"]["limit"] = _MAX_RECORDS
     if "aggregate" in body:
-        answer = _ask(Node(options), body)
-        answer["aggregates"] = _ordered(answer["aggregates"], order or [("window", False)])[: options.count]
-        _show(answer, options, body)
+        response = _ask(Node(options), body)
+        response["aggregates"] = _ordered(response["aggregates"], order or [("window", False)])[: options.count]
+        _show(response, options, body)
         if not options.quiet:
-            _tell_empty_columns(answer["aggregates"])
-        if answer["truncated"]:
+            _warn_of_empty_columns(response["aggregates"])
+        if response["truncated"]:
             say(
-                f"the result covers only the first {amount(answer['source']['consumed'])} records; a continuous query has "
+                f"the result covers only the first {amount(response['source']['consumed'])} records; a continuous query has "
                 "no such limit"
             )
     else:
@@ -91,16 +91,16 @@ def _join(text: str, options: Options) -> int:
     try:
         body, _, limit = parse_join(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
-    most = body["emit"]["max_rows"] = min(options.count or limit or _MOST_RECORDS, _MOST_RECORDS)
-    answer = _ask(Node(options), body, "join")
+        raise UsageError(str(error)) from None
+    max_rows = body["emit"]["max_rows"] = min(options.count or limit or _MAX_RECORDS, _MAX_RECORDS)
+    response = _ask(Node(options), body, "join")
     if options.output == "text":
         topics = [(side, body[side]["topic"]) for side in ("left", "right") if body["emit"][f"{side}_fields"]]
-        answer["rows"] = [{topic: row[side] for side, topic in topics} for row in answer["rows"]]
-    _show(answer, options, {})
-    if answer["truncated"] and len(answer["rows"]) < most:
+        response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]
+    _show(response, options, {})
+    if response["truncated"] and len(response["rows"]) < max_rows:
         say(
-            f"the result is incomplete: a join reads up to {amount(_MOST_RECORDS)} records per topic, and its response "
+            f"the result is incomplete: a join reads up to {amount(_MAX_RECORDS)} records per topic, and its response "
             "size is limited"
         )
     return DONE
@@ -117,7 +117,7 @@ def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]
             one["window"]["start_ms"] if name == "window" and name in one else {**one, **one["group"]}.get(name) for one in groups
         ]
         if name != "window" and groups and not any(name in one or name in one["group"] for one in groups):
-            raise WrongUsage(f"order by {name}: there is no such column")
+            raise UsageError(f"order by {name}: there is no such column")
         there = [(_rank(value), at) for at, value in enumerate(columns) if value is not None]
         there.sort(key=lambda one: one[0], reverse=is_descending)
         groups = [groups[at] for _, at in there] + [one for one, value in zip(groups, columns, strict=True) if value is None]
@@ -136,18 +136,18 @@ def _all_rows(body: dict[str, Any], options: Options) -> None:
     """Print all matching rows, sending further requests until the topic or the row limit is exhausted."""
     node, left = Node(options), options.count
     while left is None or left > 0:
-        body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MOST_RECORDS, left or _MOST_RECORDS)}
-        answer = _ask(node, body)
-        _show(answer, options, body)
-        left = None if left is None else left - len(answer["rows"])
-        if not answer["truncated"]:
+        body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MAX_RECORDS, left or _MAX_RECORDS)}
+        response = _ask(node, body)
+        _show(response, options, body)
+        left = None if left is None else left - len(response["rows"])
+        if not response["truncated"]:
             return
-        body["source"]["offsets"] = answer["source"]["next_offsets"]
+        body["source"]["offsets"] = response["source"]["next_offsets"]
 
 
-def _show(answer: dict[str, Any], options: Options, body: dict[str, Any]) -> None:
-    _print(answer["rows"])
-    groups = answer.get("aggregates", [])[: options.count]
+def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> None:
+    _print(response["rows"])
+    groups = response.get("aggregates", [])[: options.count]
     if groups and options.output == "json":
         _print(groups)
     elif groups:
@@ -156,11 +156,11 @@ def _show(answer: dict[str, Any], options: Options, body: dict[str, Any]) -> Non
         zone = _zone((body.get("window") or {}).get("time_zone"))
         print_table(heads, [_row(one, zone) for one in groups])
     if not options.quiet:
-        for warning in answer.get("warnings", []):
+        for warning in response.get("warnings", []):
             say(warning)
 
 
-def _moment(time_ms: int, zone: tzinfo) -> str:
+def _format_time(time_ms: int, zone: tzinfo) -> str:
     try:
         moment = (_EPOCH + timedelta(milliseconds=time_ms)).astimezone(zone)
     except OverflowError:  # After the year 9999.
@@ -168,7 +168,7 @@ def _moment(time_ms: int, zone: tzinfo) -> str:
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _tell_empty_columns(groups: list[dict[str, Any]]) -> None:
+def _warn_of_empty_columns(groups: list[dict[str, Any]]) -> None:
     """Warn about each ``group by`` field that never has a value, because it is probably misspelt."""
     for name in groups[0]["group"] if groups else ():
         if all(one["group"][name] is None for one in groups):
@@ -189,7 +189,7 @@ def _zone(name: str | None) -> tzinfo:
 
 
 def _row(group: dict[str, Any], zone: tzinfo) -> list[object]:
-    window = [_moment(group["window"]["start_ms"], zone)] if "window" in group else []
+    window = [_format_time(group["window"]["start_ms"], zone)] if "window" in group else []
     return [
         *window,
         *group["group"].values(),

@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple
 
 from ayder.cli.values import duration_ms
 
-__all__ = ["Order", "Question", "parse_query"]
+__all__ = ["Order", "ParsedQuery", "parse_query"]
 
 _TOKEN: Final = re.compile(
     r"""\s*(?:(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<sign><=|>=|!=|<>|==|[=<>(),])|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""
@@ -42,7 +42,7 @@ Order = list[tuple[str, bool]]
 """A sort order, as pairs of a column name and whether it is descending."""
 
 
-class Question(NamedTuple):
+class ParsedQuery(NamedTuple):
     """A parsed query: the request body, and the clauses that the command line applies itself."""
 
     body: dict[str, Any]
@@ -53,10 +53,10 @@ class Question(NamedTuple):
     """Maximum number of rows or groups to show."""
 
 
-def parse_query(text: str) -> Question:
+def parse_query(text: str) -> ParsedQuery:
     """Parse a query. Raise ``ValueError``, saying what was expected, if it is invalid."""
     parser = _Parser(text.rstrip().removesuffix(";"))
-    return Question(parser.query(), parser.order, parser.limit)
+    return ParsedQuery(parser.query(), parser.order, parser.limit)
 
 
 class _Parser:
@@ -87,7 +87,7 @@ class _Parser:
 
     def _take(self, *expected: str) -> str:
         if expected and self._word not in expected:
-            raise self._mistake(" or ".join(repr(one) for one in expected))
+            raise self._syntax_error(" or ".join(repr(one) for one in expected))
         self._at += 1
         return self._tokens[self._at - 1][1]
 
@@ -97,7 +97,7 @@ class _Parser:
             return True
         return False
 
-    def _mistake(self, expected: str) -> ValueError:
+    def _syntax_error(self, expected: str) -> ValueError:
         found = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
         return ValueError(f"the query {found} where {expected} is expected")
 
@@ -115,7 +115,7 @@ class _Parser:
     def _name(self, what: str) -> str:
         """Consume a field or topic name. A quoted name may contain spaces or equal a keyword."""
         if self._word == _END or self._tokens[self._at][0] in ("sign", "bad"):
-            raise self._mistake(what)
+            raise self._syntax_error(what)
         return _unquoted(self._take())
 
     def _listed(self, element: Callable[[], Any]) -> list[Any]:
@@ -146,7 +146,7 @@ class _Parser:
                 body["window"] = self._window()
             elif clause == "limit":
                 if not self._word.isdecimal():
-                    raise self._mistake("a number of rows")
+                    raise self._syntax_error("a number of rows")
                 self.limit = int(self._take())
             elif not self._takes("*"):
                 for item in self._listed(self._item):
@@ -155,8 +155,8 @@ class _Parser:
             if fields and not set(fields) <= set(groups):
                 raise ValueError("a query with aggregates can select only fields that are listed in `group by`")
             # Groups always include a count, but a query without `group by` needs at least one explicit measure.
-            told = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
-            body["aggregate"] = {"group_by": groups, "measures": told}
+            explicit = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
+            body["aggregate"] = {"group_by": groups, "measures": explicit}
         elif self._ordering:
             raise ValueError("`order by` can sort only groups, not records; add `group by`")
         elif fields:
@@ -195,7 +195,7 @@ class _Parser:
                 field = self._name("a field")
             self._take(")")
         elif op != "count":
-            raise self._mistake("'('")
+            raise self._syntax_error("'('")
         measure = {"op": op, "field": field, "as": f"{op}_{field}"} if field else dict(_COUNT)
         return {**measure, "as": self._name("a name")} if self._takes("as") else measure
 
@@ -235,7 +235,7 @@ class _Parser:
             self._take(")")
             return {"field": field, "op": "in", "value": values}
         if self._word not in _COMPARE:
-            raise self._mistake("= != > >= < <=, in, contains, prefix, exists, missing, since or before")
+            raise self._syntax_error("= != > >= < <=, in, contains, prefix, exists, missing, since or before")
         op, value = _COMPARE[self._take().lower()], self._value()
         if value is None and op in ("eq", "ne"):  # No value compares equal to null, so test for a missing field.
             return {"field": field, "op": "missing", "value": op == "eq"}

@@ -8,9 +8,9 @@ from typing import Any
 
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import print_json, print_table, tell
+from ayder.cli.listing import print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import amount, records_text
 from ayder.cli.values import duration_ms, duration_text
 
@@ -18,46 +18,50 @@ __all__ = ["ACTIONS"]
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", _path(options), {"limit": options.count}))
+    response = Node(options).json(Call("GET", _path(options), {"limit": options.count}))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
     print(
-        f"{options.topic}, {options.group}: ready {amount(answer['ready'])}, with workers {amount(answer['in_flight'])},"
-        f" waiting {amount(answer['delayed'])}, dead letters so far {amount(answer['dead'])}"
+        f"{options.topic}, {options.group}: ready {amount(response['ready'])}, with workers {amount(response['in_flight'])},"
+        f" waiting {amount(response['delayed'])}, dead letters so far {amount(response['dead'])}"
     )
-    print(_settings(answer))
-    if answer["records"]:
+    print(_settings(response))
+    if response["records"]:
         rows = [
             (one["partition"], one["offset"], one["attempt"], one["state"], f"{math.ceil(one['ends_in_ms'] / 1000)}s")
-            for one in answer["records"]
+            for one in response["records"]
         ]
         print_table(("PARTITION", "OFFSET", "ATTEMPT", "STATE", "FOR"), rows)
     return DONE
 
 
-def _settings(answer: dict[str, Any]) -> str:
-    pauses = ", ".join(map(duration_text, answer["backoff_ms"])) if any(answer["backoff_ms"]) else ""
-    most = answer["max_attempts"]
-    dead = f"moves to {answer['dead_letter']} after {most} attempt{'s' if most != 1 else ''}" if answer["dead_letter"] else ""
+def _settings(response: dict[str, Any]) -> str:
+    pauses = ", ".join(map(duration_text, response["backoff_ms"])) if any(response["backoff_ms"]) else ""
+    attempts = response["max_attempts"]
+    dead = (
+        f"moves to {response['dead_letter']} after {attempts} attempt{'s' if attempts != 1 else ''}"
+        if response["dead_letter"]
+        else ""
+    )
     again = f"retried after {pauses}" if pauses else "retried immediately"
-    order = "" if answer["order"] == "none" else f"; ordered by {answer['order']}"
+    order = "" if response["order"] == "none" else f"; ordered by {response['order']}"
     return f"a failed record is {again}{f', and {dead}' if dead else ', with no limit on attempts'}{order}"
 
 
 def _set(options: Options) -> int:
     if options.attempts is not None and options.dead_letter is None:
-        raise WrongUsage("--attempts requires --dead-letter, the topic that receives a record after its last attempt")
+        raise UsageError("--attempts requires --dead-letter, the topic that receives a record after its last attempt")
     asked = {
         "order": options.order,
         "dead_letter": options.dead_letter,
         "max_attempts": options.attempts,
         "backoff_ms": options.backoff,
     }
-    answer = Node(options).json(
+    response = Node(options).json(
         json_call("PUT", _path(options), {name: value for name, value in asked.items() if value is not None})
     )
-    tell(options, answer, _settings(answer))
+    report_result(options, response, _settings(response))
     return DONE
 
 
@@ -65,18 +69,20 @@ def _redrive(options: Options) -> int:
     body = {"filter": {"field": "reason", "op": "contains", "value": options.reason}} if options.reason else {}
     node, left, given = Node(options), options.count, 0
     while left is None or left > 0:
-        answer = node.json(json_call("POST", f"{_path(options)}/redrive", body if left is None else {**body, "limit": left}))
-        given += answer["redriven"]
-        left = None if left is None else left - answer["redriven"]
-        if not answer["more"] or answer["redriven"] == 0:  # If nothing matched, another request would scan the same dead letters.
+        response = node.json(json_call("POST", f"{_path(options)}/redrive", body if left is None else {**body, "limit": left}))
+        given += response["redriven"]
+        left = None if left is None else left - response["redriven"]
+        if (
+            not response["more"] or response["redriven"] == 0
+        ):  # If nothing matched, another request would scan the same dead letters.
             break
-    tell(options, {"redriven": given}, f"{records_text(given)} returned to the queue")
+    report_result(options, {"redriven": given}, f"{records_text(given)} returned to the queue")
     return DONE
 
 
 def _purge(options: Options) -> int:
-    answer = Node(options).json(json_call("POST", f"{_path(options)}/purge", {}))
-    tell(options, answer, f"{records_text(answer['purged'])} purged from the queue of {options.group}")
+    response = Node(options).json(json_call("POST", f"{_path(options)}/purge", {}))
+    report_result(options, response, f"{records_text(response['purged'])} purged from the queue of {options.group}")
     return DONE
 
 

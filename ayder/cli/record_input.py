@@ -21,24 +21,24 @@ from ayder.cli.json_input import begins_document, read_document, records_of
 if TYPE_CHECKING:
     from ayder.model.csv_numbers import Decimals
 
-__all__ = ["Batch", "NoCsv", "NoKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
+__all__ = ["Batch", "InvalidCsv", "MissingKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
 
 MAX_BATCH_BYTES: Final = 4 << 20
 """Maximum batch size: half of the default body limit, because base64 and JSON escaping enlarge some records."""
 _READ_BYTES: Final = 1 << 18
 _LINES: Final = "application/x-ndjson"
-_NOT_AS_IT_STANDS: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
+_NOT_VERBATIM: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
 """Matches input that the API would not store verbatim: JSON strings, leading whitespace, BOMs, multi-line JSON."""
 
 
-class NoKey(ValueError):
+class MissingKey(ValueError):
     """An input line lacks the key separator."""
 
     def __init__(self, number: int) -> None:
         super().__init__(f"record {number} has no key, because its line does not contain the separator")
 
 
-class NoCsv(ValueError):
+class InvalidCsv(ValueError):
     """The input is not valid CSV, or its decimal separator is ambiguous."""
 
 
@@ -65,18 +65,18 @@ class Batch(NamedTuple):
         return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle)
 
 
-def input_batches(descriptor: int, most: int, linger_s: float | None) -> Iterator[Batch]:
+def input_batches(descriptor: int, limit: int, linger_s: float | None) -> Iterator[Batch]:
     """Batch the lines of a file or pipe, or the records of a multi-line JSON document. May raise ``BrokenDocument``."""
     beginning = os.read(descriptor, _READ_BYTES)
     if begins_document(beginning):
         beginning, is_all = read_document(descriptor, beginning)
         records = records_of(beginning) if is_all else None
         if records is not None:
-            return _cut(records, most)
-    return batches(descriptor, most, linger_s, beginning)
+            return _cut(records, limit)
+    return batches(descriptor, limit, linger_s, beginning)
 
 
-def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
+def batches(descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
     """Yield the non-empty lines (ending in LF or CRLF) of a file or pipe, in batches of at most ``limit``.
 
     ``beginning`` is data that was already read. A partial batch is yielded after ``linger_s`` seconds without input or, if
@@ -95,7 +95,7 @@ def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes
             value = line.removesuffix(b"\r")
             if not value:
                 continue
-            if len(waiting) == most or (waiting and size + len(value) > MAX_BATCH_BYTES):
+            if len(waiting) == limit or (waiting and size + len(value) > MAX_BATCH_BYTES):
                 yield Batch(waiting, number)
                 number, waiting, size = number + len(waiting), [], 0
             waiting.append(value)
@@ -106,7 +106,7 @@ def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes
         yield Batch(waiting, number)
 
 
-def csv_batches(data: bytes, most: int, decimals: Decimals | None) -> Iterator[Batch]:
+def csv_batches(data: bytes, limit: int, decimals: Decimals | None) -> Iterator[Batch]:
     """Batch the rows of a CSV file as JSON objects. Invalid input raises ``InvalidCsv`` before the first batch."""
     from ayder.model.csv_text import csv_objects  # noqa: PLC0415  (no other input needs it)
 
@@ -114,15 +114,15 @@ def csv_batches(data: bytes, most: int, decimals: Decimals | None) -> Iterator[B
         rows = csv_objects(data, sys.maxsize, decimals)
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
-        raise NoCsv(f"cannot read the input as CSV: {said}") from None
-    return _cut(rows, most)
+        raise InvalidCsv(f"cannot read the input as CSV: {said}") from None
+    return _cut(rows, limit)
 
 
-def _cut(rows: Iterable[bytes], most: int) -> Iterator[Batch]:
+def _cut(rows: Iterable[bytes], limit: int) -> Iterator[Batch]:
     """Group records into batches by number and size."""
     waiting, size, number = list[bytes](), 0, 1
     for row in rows:
-        if len(waiting) == most or (waiting and size + len(row) > MAX_BATCH_BYTES):
+        if len(waiting) == limit or (waiting and size + len(row) > MAX_BATCH_BYTES):
             yield Batch(waiting, number)
             number, waiting, size = number + len(waiting), [], 0
         waiting.append(row)
@@ -148,7 +148,7 @@ def _is_plain(body: bytes, count: int) -> bool:
         return False  # A value given as an argument may contain line feeds.
     if body.startswith(b"{") and body.count(b"\n{") == count - 1 and b"}{" not in body:
         return b"\r" not in body and _is_utf8(body)
-    return _NOT_AS_IT_STANDS.search(body) is None and b"\r" not in body
+    return _NOT_VERBATIM.search(body) is None and b"\r" not in body
 
 
 def _is_utf8(body: bytes) -> bool:
@@ -163,7 +163,7 @@ def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
     if form.separator:
         key, found, line = line.partition(form.separator)
         if not found:
-            raise NoKey(number)
+            raise MissingKey(number)
     fields: dict[str, object] = {**_text_or_base64("value", line)}
     if key:
         fields |= _text_or_base64("key", key)

@@ -11,9 +11,9 @@ from typing import Any, Final
 from ayder.cli.values import rfc3339
 from ayder.client import Record
 
-__all__ = ["LETTERS", "as_message", "formatter", "values_in_lines"]
+__all__ = ["PLACEHOLDERS", "as_message", "formatter", "values_in_lines"]
 
-LETTERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
+PLACEHOLDERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
 _PARTS: Final = re.compile(r"%(.)|\\(.)|([^%\\]+)|(.)", re.DOTALL)
 _ESCAPES: Final = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
 _FIELDS: Final[dict[str, Callable[[Record], bytes]]] = {
@@ -52,7 +52,9 @@ def _part(letter: str | None, escaped: str | None, text: str | None, alone: str 
     if escaped is not None and escaped in _ESCAPES:
         return _ESCAPES[escaped]
     if text is None:
-        raise ValueError(f"--format: unknown placeholder {'%' if letter else chr(92)}{letter or escaped or ''}; use {LETTERS}")
+        raise ValueError(
+            f"--format: unknown placeholder {'%' if letter else chr(92)}{letter or escaped or ''}; use {PLACEHOLDERS}"
+        )
     return text.encode()
 
 

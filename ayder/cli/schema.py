@@ -9,9 +9,9 @@ from typing import Any, Final
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options
 from ayder.cli.documents import read_text
-from ayder.cli.listing import each, print_json, print_table, tell
+from ayder.cli.listing import paginate, print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.progress import say
 
 __all__ = ["ACTIONS"]
@@ -20,7 +20,7 @@ _TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "p
 
 
 def _list(options: Options) -> int:
-    found = each(Node(options), path_of("schemas"), "schemas")
+    found = paginate(Node(options), path_of("schemas"), "schemas")
     if options.output == "json":
         print_json(found)
     elif options.long:
@@ -34,42 +34,46 @@ def _list(options: Options) -> int:
 
 def _show(options: Options) -> int:
     version = [] if options.version is None else ["versions", options.version]
-    answer = Node(options).json(Call("GET", path_of("schemas", options.name, *version)))
-    print_json([answer]) if options.output == "json" else print(answer["schema"])
+    response = Node(options).json(Call("GET", path_of("schemas", options.name, *version)))
+    print_json([response]) if options.output == "json" else print(response["schema"])
     return DONE
 
 
 def _body(options: Options) -> dict[str, Any]:
     kind = options.type or _TYPES.get(PurePath(options.file).suffix.lower())
     if kind is None and options.file.lower().endswith(".avdl"):
-        raise WrongUsage(f"{options.file} is Avro IDL; convert it to .avsc files with `avro-tools idl2schemata`")
+        raise UsageError(f"{options.file} is Avro IDL; convert it to .avsc files with `avro-tools idl2schemata`")
     if kind is None:
-        raise WrongUsage(f"cannot tell the schema type from the name {options.file}; pass --type avro or --type proto")
+        raise UsageError(f"cannot tell the schema type from the name {options.file}; pass --type avro or --type proto")
     body = {"type": kind, "schema": read_text(options.file), "message": options.message, "compatibility": options.compatibility}
     return {name: value for name, value in body.items() if value is not None}
 
 
 def _put(options: Options) -> int:
-    answer = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
-    known = "now" if answer["created"] else "already"
-    tell(options, answer, f"the schema is {known} registered as {options.name} version {answer['version']}, id {answer['id']}")
+    response = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
+    known = "now" if response["created"] else "already"
+    report_result(
+        options,
+        response,
+        f"the schema is {known} registered as {options.name} version {response['version']}, id {response['id']}",
+    )
     return DONE
 
 
 def _check(options: Options) -> int:
-    answer = Node(options).json(json_call("POST", path_of("schemas", options.name, "check"), _body(options)))
+    response = Node(options).json(json_call("POST", path_of("schemas", options.name, "check"), _body(options)))
     if options.output == "json":
-        print_json([answer])
-    if not answer["compatible"]:
-        raise Ended(REFUSED, f"the schema is not compatible with {options.name}: {'; '.join(answer['reasons'])}")
+        print_json([response])
+    if not response["compatible"]:
+        raise CommandExit(REFUSED, f"the schema is not compatible with {options.name}: {'; '.join(response['reasons'])}")
     if not options.quiet:
         say(f"the schema is compatible with {options.name}")
     return DONE
 
 
 def _remove(options: Options) -> int:
-    answer = Node(options).json(Call("DELETE", path_of("schemas", options.name)))
-    tell(options, answer, f"{options.name} deleted")
+    response = Node(options).json(Call("DELETE", path_of("schemas", options.name)))
+    report_result(options, response, f"{options.name} deleted")
     return DONE
 
 

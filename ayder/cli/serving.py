@@ -33,7 +33,7 @@ __all__ = ["cluster_greeting", "flags_of", "greeting", "main"]
 EXIT_FAILED = 1
 EXIT_MISCONFIGURED = 2
 EXIT_INTERRUPTED = 130
-_ENOUGH_PROCESSORS = 4
+_MIN_CPUS_FOR_FRONTENDS = 4
 """Minimum CPU count at which ``--workers`` starts frontend processes, so that they do not compete with the node."""
 
 
@@ -105,13 +105,13 @@ def _parser() -> argparse.ArgumentParser:
         action="store_true",
         help="stop when standard input is closed, so that the node cannot outlive a parent that holds the pipe",
     )
-    back = command("restore", _restore)
-    restoring.add_arguments(back)
-    for one in (serve, check, back):
+    restore = command("restore", _restore)
+    restoring.add_arguments(restore)
+    for one in (serve, check, restore):
         _add_setting_flags(one)
-        _add_legacy_flags(one, hidden=one is back)
-    whole = command("verify", _verify)
-    whole.add_argument("path", metavar="DIR|ARCHIVE", help="a stopped node's data directory, or a backup file")
+        _add_legacy_flags(one, hidden=one is restore)
+    verify = command("verify", _verify)
+    verify.add_argument("path", metavar="DIR|ARCHIVE", help="a stopped node's data directory, or a backup file")
     _add_cluster(command("cluster", _cluster))
     return parser
 
@@ -183,15 +183,15 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
             name = re.match(r"[a-z_]*(\.[a-z_]+)?", text)  # Print only the name; the rest may be a token.
             raise ConfigError([f"flag --set {name[0] if name else ''}: expected SECTION.KEY=VALUE"])
         flags[path.strip()] = value
-    fronts = _front_processes(options.workers)
-    return ({"http.workers": str(fronts)} if fronts else {}) | flags, _warnings_of_ignored(options)
+    frontends = _frontend_count(options.workers)
+    return ({"http.workers": str(frontends)} if frontends else {}) | flags, _warnings_of_ignored(options)
 
 
-def _front_processes(workers: str | None) -> int:
+def _frontend_count(workers: str | None) -> int:
     """Return the number of frontend processes for ``--workers N``. N is only a maximum: old scripts pass any number."""
-    processors = platform.cpu_count()
+    cpus = platform.cpu_count()
     wanted = int(workers) if workers is not None and workers.isdecimal() else 0
-    return min(wanted, processors - 1, 64) if wanted > 1 and processors >= _ENOUGH_PROCESSORS else 0
+    return min(wanted, cpus - 1, 64) if wanted > 1 and cpus >= _MIN_CPUS_FOR_FRONTENDS else 0
 
 
 def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
@@ -204,8 +204,8 @@ def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
 
 def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
     warnings = []
-    if options.workers not in (None, "0", "1") and not _front_processes(options.workers):
-        reason = f"frontend processes need at least {_ENOUGH_PROCESSORS} CPUs"
+    if options.workers not in (None, "0", "1") and not _frontend_count(options.workers):
+        reason = f"frontend processes need at least {_MIN_CPUS_FOR_FRONTENDS} CPUs"
         warnings.append(f"--workers {options.workers} is ignored: {reason}")
     if options.aof not in (None, "always"):
         warnings.append(f"--aof {options.aof} is ignored: records are always written to disk before they are acknowledged")
@@ -339,7 +339,7 @@ def greeting(config: Config, generated: str | None, url: str) -> list[str]:
         f"token: {description}",
         *_console(config, url),
         _limit_of_dev(config),
-        *_calls(config, token, url),
+        *_sample_commands(config, token, url),
     ]
     if config.cluster.nodes:
         lines.insert(1, _membership(config))
@@ -364,7 +364,7 @@ def cluster_greeting(config: Config, data_dir: str) -> list[str]:
         f"token: {description}",
         *_console(config, config.cluster.nodes[0].client_url),
         _limit_of_dev(config),
-        *_calls(config, token, config.cluster.nodes[0].client_url),
+        *_sample_commands(config, token, config.cluster.nodes[0].client_url),
         "",
     ]
 
@@ -388,7 +388,7 @@ def _limit_of_dev(config: Config) -> str:
     return f"{DEV_TOKEN} works on this machine only: behind a reverse proxy, clients need tokens of their own (auth.tokens)"
 
 
-def _calls(config: Config, token: str, url: str) -> list[str]:
+def _sample_commands(config: Config, token: str, url: str) -> list[str]:
     # A follower redirects to the leader, and without --location-trusted curl does not send the token there.
     member = bool(config.cluster.nodes)
     curl = f'curl {"-L --location-trusted " if member else ""}-H "Authorization: Bearer {token}"'

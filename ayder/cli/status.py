@@ -11,14 +11,14 @@ from ayder.cli.commands import Options
 from ayder.cli.listing import print_json, print_table
 from ayder.cli.metrics_text import samples
 from ayder.cli.node import Node
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, CommandExit
 from ayder.cli.progress import amount, bytes_text
 from ayder.client import Refused
 
 __all__ = ["add_arguments", "members", "run"]
 
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -47,35 +47,41 @@ def members(node: Node) -> list[Member]:
 
 def run(options: Options) -> int:
     """Print a table of the nodes, followed by their warnings and errors."""
-    found = [_facts(member) for member in members(Node(options))]
-    if all("error" in facts for facts in found):
-        raise Ended(UNAVAILABLE, "; ".join(facts["error"] for facts in found))
+    found = [_node_status(member) for member in members(Node(options))]
+    if all("error" in status for status in found):
+        raise CommandExit(UNAVAILABLE, "; ".join(status["error"] for status in found))
     if options.output == "json":
         print_json(found)
     else:
-        newest = max(facts.get("commit_index", 0) for facts in found)
-        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(facts, newest) for facts in found])
-        for facts in found:
-            for text in (*facts.get("reasons", ()), *facts.get("warnings", ()), *([facts["error"]] if "error" in facts else ())):
-                print(f"{facts['node']}: {text}")
-    is_well = all(facts.get("ready") and not facts["warnings"] for facts in found) and any(facts.get("leader") for facts in found)
-    return DONE if is_well else REFUSED
+        newest = max(status.get("commit_index", 0) for status in found)
+        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(status, newest) for status in found])
+        for status in found:
+            for text in (
+                *status.get("reasons", ()),
+                *status.get("warnings", ()),
+                *([status["error"]] if "error" in status else ()),
+            ):
+                print(f"{status['node']}: {text}")
+    is_healthy = all(status.get("ready") and not status["warnings"] for status in found) and any(
+        status.get("leader") for status in found
+    )
+    return DONE if is_healthy else REFUSED
 
 
-def _facts(member: Member) -> dict[str, Any]:
+def _node_status(member: Member) -> dict[str, Any]:
     """Return a node's self-reported status, or a dictionary with ``error`` if the node does not respond."""
     about = {"node": member.name or member.url, "url": member.url}
     try:
-        state = json.loads(get(member.url, "/ready", timeout_s=_PATIENCE_S)[1])
-        metrics = samples(get(member.url, "/metrics", timeout_s=_PATIENCE_S)[1].decode())
-    except (NoAnswer, ValueError) as error:
+        state = json.loads(get(member.url, "/ready", timeout_s=_TIMEOUT_S)[1])
+        metrics = samples(get(member.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+    except (NoResponse, ValueError) as error:
         return {**about, "error": f"no answer: {error}"}
     return {**about, **state, "log_bytes": int(metrics["ayder_log_bytes", ""])}
 
 
-def _row(facts: dict[str, Any], newest: int) -> tuple[object, ...]:
-    if "error" in facts:
-        return facts["node"], facts["url"], None, "no answer", None, None
-    state = "ready" if facts["ready"] else "not ready"
-    behind = amount(newest - facts["applied_index"])
-    return facts["node"], facts["url"], facts["role"], state, behind, bytes_text(facts["log_bytes"])
+def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:
+    if "error" in status:
+        return status["node"], status["url"], None, "no answer", None, None
+    state = "ready" if status["ready"] else "not ready"
+    lag = amount(newest - status["applied_index"])
+    return status["node"], status["url"], status["role"], state, lag, bytes_text(status["log_bytes"])

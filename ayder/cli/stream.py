@@ -10,9 +10,9 @@ from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options
 from ayder.cli.documents import read_request
 from ayder.cli.join_text import ANY_TIME_MS, is_join, parse_join
-from ayder.cli.listing import print_json, print_table, tell
+from ayder.cli.listing import print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import amount, records_text, say
 from ayder.cli.query_text import parse_query
 
@@ -31,30 +31,30 @@ def _list(options: Options) -> int:
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", path_of("streams", options.name)))
+    response = Node(options).json(Call("GET", path_of("streams", options.name)))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
-    because = f" ({answer['reason'] or answer['waits_for']})" if answer["reason"] or answer.get("waits_for") else ""
-    print(f"{options.name}: {answer['state']}{because}, {records_text(answer['lag'])} to process")
-    print(f"{records_text(answer['records_in'])} in, {amount(answer['rows_out'])} rows out, {amount(answer['late'])} late")
-    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in answer["inputs"]])
+    because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
+    print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
+    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {amount(response['late'])} late")
+    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
     return DONE
 
 
 def _put(options: Options) -> int:
-    answer = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
-    tell(options, answer, f"{options.name} {'is running' if answer['created'] else 'already exists'}")
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
+    report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
     return DONE
 
 
 def _try(options: Options) -> int:
-    answer = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
-    rows = answer["rows"] or answer.get("table", [])
-    print_json([answer] if options.output == "json" else [row["value"] for row in rows])
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
+    rows = response["rows"] or response.get("table", [])
+    print_json([response] if options.output == "json" else [row["value"] for row in rows])
     if not rows:
-        say(f"{records_text(answer['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
-    if answer["truncated"]:
+        say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
+    if response["truncated"]:
         say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
     return DONE
 
@@ -64,16 +64,16 @@ def _definition(options: Options) -> Any:
     text = " ".join(options.query)
     if text == "-" or os.path.exists(text) or not text.strip().count(" "):
         if options.into or options.table:
-            raise WrongUsage("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
+            raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
     try:
         body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
+        raise UsageError(str(error)) from None
     if order or limit is not None:
-        raise WrongUsage("a continuous query never ends, so it cannot use `order by` or `limit`")
+        raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
     if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
-        raise WrongUsage(
+        raise UsageError(
             "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
         )
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
@@ -83,8 +83,8 @@ def _definition(options: Options) -> Any:
 def _control(verb: str, method: str, *names: str) -> Action:
     def run(options: Options) -> int:
         query = {"skip_lost": 1} if getattr(options, "skip_lost", False) else {}
-        answer = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
-        tell(options, answer, f"{options.name}: {answer.get('state', 'deleted')}")
+        response = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
+        report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
         return DONE
 
     return Action(verb, run, _resume_flags if "resume" in names else _name)

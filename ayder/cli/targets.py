@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
 from ayder.cli.environment import settings_path, variable
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 
 __all__ = ["DEFAULT_URL", "DEV_TOKEN", "Context", "Contexts", "Target", "find_target", "read_token", "server_urls"]
 
@@ -50,12 +50,12 @@ class Contexts:
         except FileNotFoundError:
             self.current, self.all = "", {}
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
-            raise WrongUsage(f"{self.path} cannot be read: {error}") from None
+            raise UsageError(f"{self.path} cannot be read: {error}") from None
 
     def named(self, name: str) -> Context:
         """Return the named context, or raise ``UsageError``."""
         if name not in self.all:
-            raise WrongUsage(
+            raise UsageError(
                 f"there is no context {name!r}; list contexts with `ayder context ls`, or create one with `ayder context set`"
             )
         return self.all[name]
@@ -64,11 +64,11 @@ class Contexts:
         """Write the contexts file atomically."""
         os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)
         fields = {name: {key: value for key, value in one._asdict().items() if value} for name, one in self.all.items()}
-        aside = f"{self.path}.{os.getpid()}"
-        with open(os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w", encoding="utf-8") as file:
+        temporary = f"{self.path}.{os.getpid()}"
+        with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w", encoding="utf-8") as file:
             json.dump({"current": self.current, "contexts": fields}, file, indent=1)
             file.write("\n")
-        os.replace(aside, self.path)
+        os.replace(temporary, self.path)
 
 
 def find_target(server: str | None, context_name: str | None, token_file: str | None) -> Target:
@@ -99,13 +99,13 @@ def server_urls(text: str) -> tuple[str, ...]:
         except ValueError:
             wrong = True
         if wrong or parts.username is not None:
-            raise WrongUsage(
+            raise UsageError(
                 f"{part if '@' not in part else 'an address with a user'} is not a valid node URL; expected one like "
                 f"{DEFAULT_URL}"
             )
         urls.append(url)
     if not urls:
-        raise WrongUsage("no node URL given")
+        raise UsageError("no node URL given")
     return tuple(urls)
 
 
@@ -117,9 +117,9 @@ def read_token(path: str) -> str:
         with open(path, "rb") as file:
             token = decode_text(file.read(4096)).strip()
     except (OSError, ValueError) as error:
-        raise WrongUsage(f"--token-file {path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+        raise UsageError(f"--token-file {path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
     if not token or len(token.split()) != 1 or not token.isprintable():
-        raise WrongUsage(f"--token-file {path}: expected a single token on one line")
+        raise UsageError(f"--token-file {path}: expected a single token on one line")
     return token
 
 

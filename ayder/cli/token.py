@@ -14,7 +14,7 @@ import secrets
 from pathlib import Path
 
 from ayder.cli.commands import Options
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import say
 
 __all__ = ["IS_LOCAL", "add_arguments", "run"]
@@ -41,7 +41,7 @@ def run(options: Options) -> int:
     try:
         load_config({}, {}, "\n".join(lines))
     except ConfigError as error:
-        raise WrongUsage(error.mistakes[0].removeprefix("auth.tokens[0].").removesuffix(" (from file)")) from None
+        raise UsageError(error.mistakes[0].removeprefix("auth.tokens[0].").removesuffix(" (from file)")) from None
     if options.file and not kept:
         _keep(Path(options.file), token)
     print("\n".join(lines))
@@ -57,9 +57,9 @@ def _kept(file: str | None) -> str:
     except FileNotFoundError:
         return ""
     except (OSError, UnicodeDecodeError) as error:
-        raise WrongUsage(f"--file {file}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+        raise UsageError(f"--file {file}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
     if file and not token:
-        raise WrongUsage(f"--file {file} is empty; delete it to generate a new token")
+        raise UsageError(f"--file {file} is empty; delete it to generate a new token")
     return token
 
 
@@ -68,4 +68,4 @@ def _keep(file: Path, token: str) -> None:
         with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as out:
             out.write(f"{token}\n")
     except OSError as error:
-        raise WrongUsage(f"--file {file}: {error.strerror}") from None
+        raise UsageError(f"--file {file}: {error.strerror}") from None

@@ -15,8 +15,8 @@ from ayder.cli.environment import is_terminal
 from ayder.cli.listing import print_json, table
 from ayder.cli.metrics_text import labels_of, samples
 from ayder.cli.node import Node
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, UNAVAILABLE, Ended
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, UNAVAILABLE, CommandExit
 from ayder.cli.progress import amount, bytes_text
 from ayder.cli.status import members
 from ayder.cli.values import duration_ms
@@ -24,10 +24,10 @@ from ayder.client import AyderError
 
 __all__ = ["add_arguments", "run"]
 
-_TO_BEGIN: Final = "\x1b[H\x1b[J"
+_CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
-_PATIENCE_S: Final = 5.0
-Look = tuple[float, dict[tuple[str, str], float]]
+_TIMEOUT_S: Final = 5.0
+Sample = tuple[float, dict[tuple[str, str], float]]
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -44,10 +44,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Refresh the display until Ctrl-C or until ``--count`` is reached."""
     node = Node(options)
-    before, shown = _look(node), 0
+    before, shown = _sample(node), 0
     while shown != options.count:
         time.sleep(max(0.1, options.interval / 1000))
-        now = _look(node)
+        now = _sample(node)
         topics, groups = _topics(node, before, now, options.topics), _groups(before, now, options.topics)
         if options.output == "json":
             print_json([*topics, *groups])
@@ -57,24 +57,24 @@ def run(options: Options) -> int:
     return DONE
 
 
-def _look(node: Node) -> Look:
+def _sample(node: Node) -> Sample:
     """Sample the metrics of the leader, which handles all records."""
     known = members(node)
     leader = next((one for one in known if one.is_leader), known[0])
     try:
-        return time.monotonic(), samples(get(leader.url, "/metrics", timeout_s=_PATIENCE_S)[1].decode())
-    except NoAnswer as error:
-        raise Ended(UNAVAILABLE, str(error)) from None
+        return time.monotonic(), samples(get(leader.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+    except NoResponse as error:
+        raise CommandExit(UNAVAILABLE, str(error)) from None
 
 
-def _topics(node: Node, before: Look, now: Look, most: int) -> list[dict[str, Any]]:
+def _topics(node: Node, before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     rates: dict[str, dict[str, Any]] = {}
     for (name, labels), value in now[1].items():
         kind = name.removeprefix("ayder_topic_").removesuffix("_total")
         if kind in _RATES and name.startswith("ayder_topic_"):
             rate = max(0.0, value - before[1].get((name, labels), 0.0)) / (now[0] - before[0])
             rates.setdefault(labels_of(labels)["topic"], {})[_RATES[kind]] = rate
-    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))[:most]
+    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))[:limit]
     return [{"topic": topic, **rates[topic], **_size(node, topic)} for topic in busiest]
 
 
@@ -89,13 +89,13 @@ def _size(node: Node, topic: str) -> dict[str, int]:
     }
 
 
-def _groups(before: Look, now: Look, most: int) -> list[dict[str, Any]]:
+def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     found: list[dict[str, Any]] = []
     for (name, labels), lag in now[1].items():
         if name == "ayder_group_lag_records":
             change = (lag - before[1].get((name, labels), lag)) / (now[0] - before[0])
             found.append({**labels_of(labels), "lag": int(lag), "change": change})
-    return sorted(found, key=lambda group: (-group["lag"], group["group"]))[:most]
+    return sorted(found, key=lambda group: (-group["lag"], group["group"]))[:limit]
 
 
 def _draw(topics: list[dict[str, Any]], groups: list[dict[str, Any]]) -> None:
@@ -111,6 +111,6 @@ def _draw(topics: list[dict[str, Any]], groups: list[dict[str, Any]]) -> None:
     ]
     lines = table(("TOPIC", "IN/s", "OUT/s", "BYTES IN/s", "BYTES OUT/s", "RECORDS", "SIZE"), rows)
     if groups:
-        behind = [(one["group"], one["topic"], amount(one["lag"]), f"{one['change']:+,.0f}") for one in groups]
-        lines += ["", *table(("GROUP", "TOPIC", "LAG", "CHANGE/s"), behind)]
-    print((_TO_BEGIN if is_terminal(error=False) else "") + "\n".join(lines), end="\n\n", flush=True)
+        lagging = [(one["group"], one["topic"], amount(one["lag"]), f"{one['change']:+,.0f}") for one in groups]
+        lines += ["", *table(("GROUP", "TOPIC", "LAG", "CHANGE/s"), lagging)]
+    print((_CLEAR_SCREEN if is_terminal(error=False) else "") + "\n".join(lines), end="\n\n", flush=True)

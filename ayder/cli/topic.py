@@ -8,9 +8,9 @@ from typing import Any
 
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import each, print_json, print_table, tell
+from ayder.cli.listing import paginate, print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.places import offsets_at
 from ayder.cli.progress import bytes_text, records_text, say
 from ayder.cli.values import age_ms, duration_text, position, size_bytes
@@ -23,7 +23,7 @@ _ACK = {"leader": "async", "majority": "sync-majority", "all": "sync-all"}
 
 def _list(options: Options) -> int:
     node = Node(options)
-    topics = [one for one in each(node, _TOPICS, "topics") if one["topic"].startswith(options.prefix)]
+    topics = [one for one in paginate(node, _TOPICS, "topics") if one["topic"].startswith(options.prefix)]
     if options.output == "json":
         print_json(topics)
     elif not options.long:
@@ -61,9 +61,9 @@ def _create(options: Options) -> int:
         "write_mode": _ACK.get(options.ack),
         "schema": {"name": options.schema} if options.schema else None,
     }
-    answer = Node(options).json(json_call("POST", _TOPICS, {name: value for name, value in body.items() if value is not None}))
-    made = "created" if answer["created"] else "already exists"
-    tell(options, answer, f"{options.topic} {made}, with {_partitions_text(answer['partitions'])}")
+    response = Node(options).json(json_call("POST", _TOPICS, {name: value for name, value in body.items() if value is not None}))
+    made = "created" if response["created"] else "already exists"
+    report_result(options, response, f"{options.topic} {made}, with {_partitions_text(response['partitions'])}")
     return DONE
 
 
@@ -77,18 +77,18 @@ def _retention(options: Options) -> dict[str, int]:
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", path_of("broker", "topics", options.topic)))
+    response = Node(options).json(Call("GET", path_of("broker", "topics", options.topic)))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
-    count, size = _sums(answer)
-    facts = [f"{options.topic}: {records_text(count)}, {size}", f"kept {_kept(answer['retention'])}", answer["storage"]]
-    facts += [f"acknowledged {answer['write_mode']}"] if answer["write_mode"] else []
-    facts += [f"values checked by {answer['schema']['name']}"] if answer.get("schema") else []
-    print(", ".join(facts))
+    count, size = _sums(response)
+    parts = [f"{options.topic}: {records_text(count)}, {size}", f"kept {_kept(response['retention'])}", response["storage"]]
+    parts += [f"acknowledged {response['write_mode']}"] if response["write_mode"] else []
+    parts += [f"values checked by {response['schema']['name']}"] if response.get("schema") else []
+    print(", ".join(parts))
     rows = [
         (one["partition"], one["log_start_offset"], one["high_watermark"], bytes_text(one["bytes"]))
-        for one in answer["partitions"]
+        for one in response["partitions"]
     ]
     print_table(("PARTITION", "FIRST", "END", "SIZE"), rows)
     return DONE
@@ -97,11 +97,11 @@ def _show(options: Options) -> int:
 def _set(options: Options) -> int:
     retention, node = _retention(options), Node(options)
     if not retention and not options.schema and not options.no_schema and options.partitions is None:
-        raise WrongUsage("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
+        raise UsageError("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
     if options.partitions is not None:
-        answer = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
-        if answer["changed"] and not options.quiet:
-            say(answer["warning"])
+        response = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
+        if response["changed"] and not options.quiet:
+            say(response["warning"])
     if retention:
         partition = {} if options.partition is None else {"partition": options.partition}
         node.json(json_call("POST", path_of("broker", "retention"), {"topic": options.topic, **partition, **retention}))
@@ -132,7 +132,7 @@ def _trim(options: Options) -> int:
     path = path_of("broker", "delete-before")
     if options.curl:
         if options.before.kind != "offset" or options.partition is None:
-            raise WrongUsage("--curl requires --partition and an offset, because any other trim takes several requests")
+            raise UsageError("--curl requires --partition and an offset, because any other trim takes several requests")
         node.json(
             json_call(
                 "POST", path, {"topic": options.topic, "partition": options.partition, "before_offset": options.before.value}
@@ -141,10 +141,10 @@ def _trim(options: Options) -> int:
     only = None if options.partition is None else [options.partition]
     count = size = 0
     for partition, offset in offsets_at(node, options.topic, only, options.before).items():
-        answer = node.json(json_call("POST", path, {"topic": options.topic, "partition": partition, "before_offset": offset}))
-        count, size = count + answer["deleted_count"], size + answer["freed_bytes"]
+        response = node.json(json_call("POST", path, {"topic": options.topic, "partition": partition, "before_offset": offset}))
+        count, size = count + response["deleted_count"], size + response["freed_bytes"]
         if options.output == "json":
-            print_json([{"partition": partition, **answer}])
+            print_json([{"partition": partition, **response}])
     if not options.quiet:
         say(f"{records_text(count)} deleted from {options.topic}, {bytes_text(size)}")
     return DONE
@@ -153,8 +153,8 @@ def _trim(options: Options) -> int:
 def _remove(options: Options) -> int:
     node = Node(options)
     for topic in options.topics:
-        answer = node.json(Call("DELETE", path_of("broker", "topics", topic)))
-        tell(options, answer, f"{topic} deleted")
+        response = node.json(Call("DELETE", path_of("broker", "topics", topic)))
+        report_result(options, response, f"{topic} deleted")
     return DONE
 
 

@@ -10,11 +10,11 @@ import re
 from collections.abc import Sequence
 from typing import Final, NoReturn
 
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 
-__all__ = ["WordParser"]
+__all__ = ["CommandParser"]
 
-_WORDS: Final = {
+_REWRITES: Final = {
     r"^argument (?=\S+: )": "",
     r"the following arguments are required: ": "missing: ",
     r"invalid (?:int|float) value: (.+)": r"\1 is not a number",
@@ -23,21 +23,21 @@ _WORDS: Final = {
 }
 
 
-class WordParser(argparse.ArgumentParser):
+class CommandParser(argparse.ArgumentParser):
     """A parser that raises ``UsageError`` instead of exiting. Set ``takes_program`` if a program follows ``--``."""
 
     takes_program = False
 
     def error(self, message: str) -> NoReturn:
         """Raise ``UsageError`` with a simplified version of argparse's message."""
-        for theirs, ours in _WORDS.items():
+        for theirs, ours in _REWRITES.items():
             message = re.sub(theirs, ours, message)
         end = "" if message.endswith("?") else "."
-        raise WrongUsage(f"{message}{end} See `{self.prog} --help`")
+        raise UsageError(f"{message}{end} See `{self.prog} --help`")
 
-    def parse_flags(self, words: Sequence[str]) -> argparse.Namespace:
+    def parse_flags(self, arguments: Sequence[str]) -> argparse.Namespace:
         """Parse the arguments, allowing flags between and after positional arguments."""
-        options, unknown = self.parse_known_intermixed_args(words)
+        options, unknown = self.parse_known_intermixed_args(arguments)
         if unknown:
             self.error(self._explained(unknown[0]))
         return options

@@ -13,32 +13,32 @@ from typing import Final
 
 from ayder.cli.progress import say
 
-__all__ = ["waits_are_told"]
+__all__ = ["report_retries"]
 
 _SILENT_S: Final = 0.5
 """Seconds of retrying before the user is told. A leader election usually finishes sooner."""
 
 
 @contextmanager
-def waits_are_told(limit: str) -> Iterator[None]:
+def report_retries(limit: str) -> Iterator[None]:
     """Report retries inside the ``with`` block. ``limit`` is the ``--timeout`` value as the user wrote it."""
-    logger, teller = logging.getLogger("ayder.client"), _Teller(limit)
+    logger, reporter = logging.getLogger("ayder.client"), _RetryReporter(limit)
     before = logger.level
-    logger.addHandler(teller)
+    logger.addHandler(reporter)
     logger.setLevel(logging.DEBUG)
     try:
         yield
     finally:
-        logger.removeHandler(teller)
+        logger.removeHandler(reporter)
         logger.setLevel(before)
 
 
-class _Teller(logging.Handler):
+class _RetryReporter(logging.Handler):
     def __init__(self, limit: str) -> None:
         super().__init__()
         self._limit = limit
         self._waited_s = 0.0
-        self._has_told = False
+        self._has_reported = False
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
@@ -48,6 +48,6 @@ class _Teller(logging.Handler):
         if not isinstance(pause, float):
             return
         self._waited_s += pause
-        if self._waited_s >= _SILENT_S and not self._has_told:
-            self._has_told = True
+        if self._waited_s >= _SILENT_S and not self._has_reported:
+            self._has_reported = True
             say(f"{problem}. Retrying for up to {self._limit}; press Ctrl-C to cancel")

@@ -24,8 +24,8 @@ from typing import Any, Final
 from ayder.cli.calls import json_call, path_of
 from ayder.cli.commands import Options, value_of
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, INTERRUPTED, WrongUsage
-from ayder.cli.programs import signals_to, start, wait
+from ayder.cli.outcomes import DONE, INTERRUPTED, UsageError
+from ayder.cli.programs import handle_signals, start, wait
 from ayder.cli.progress import records_text, say
 from ayder.cli.values import duration_ms
 from ayder.client import AyderError, Conflict, NotFound
@@ -34,7 +34,7 @@ __all__ = ["add_arguments", "run"]
 
 _DRAINED_MS: Final = 500
 """With ``--drain``, the time in milliseconds to wait for a record before exiting."""
-_LOOK_S: Final = 0.5
+_POLL_S: Final = 0.5
 _WAIT_MS: Final = 2_000
 """Long-poll time, in milliseconds. It bounds how long an idle worker takes to react to Ctrl-C."""
 
@@ -64,17 +64,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Process records until a signal arrives, or until ``--count`` or ``--drain`` ends the run."""
     if not options.program:
-        raise WrongUsage("no program given; put it after --, as in: ayder work mails sender -- ./send-mail")
+        raise UsageError("no program given; put it after --, as in: ayder work mails sender -- ./send-mail")
     if options.lease < 1000:
-        raise WrongUsage("--lease must be at least 1s, because the lease is renewed three times per period")
+        raise UsageError("--lease must be at least 1s, because the lease is renewed three times per period")
     workers = _Workers(Node(options), options)
     threads = [threading.Thread(target=partial(workers.work, number)) for number in range(options.concurrency)]
-    with signals_to(workers.stop, signal.SIGINT, signal.SIGTERM):
+    with handle_signals(workers.stop, signal.SIGINT, signal.SIGTERM):
         for thread in threads:
             thread.start()
         for thread in threads:
             while thread.is_alive():
-                thread.join(_LOOK_S)  # Use a timeout: a signal that arrives just before the wait is handled only after it.
+                thread.join(_POLL_S)  # Use a timeout: a signal that arrives just before the wait is handled only after it.
     if workers.error is not None:
         raise workers.error
     if not options.quiet:
@@ -115,7 +115,7 @@ class _Workers:
                 elif self._options.drain:
                     return
                 else:
-                    self._give_up_turn()
+                    self._release_slot()
         except Exception as error:
             self.error = self.error or error
             self.is_stopping = True
@@ -127,7 +127,7 @@ class _Workers:
             self._left = None if self._left is None else self._left - 1
             return True
 
-    def _give_up_turn(self) -> None:
+    def _release_slot(self) -> None:
         with self._lock:
             self._left = None if self._left is None else self._left + 1
 
@@ -147,17 +147,17 @@ class _Workers:
     def _await_topic(self, error: NotFound) -> None:
         """Pause until the next attempt, reporting once that the topic is missing. A worker may start before its producer."""
         with self._lock:
-            is_told, self._awaits_topic = self._awaits_topic, True
-        if not is_told:
+            is_reported, self._awaits_topic = self._awaits_topic, True
+        if not is_reported:
             say(f"{error.message} (waiting for its first record)")
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
 
     def _run(self, message: dict[str, Any]) -> None:
         """Run the program for a record. Acknowledge the record if the program exits with 0, and nack it otherwise."""
         place = f"partition {message['partition']}, offset {message['offset']}"
         lease = _Lease(self._node, self._path, message["receipt"], self._options.lease)
         program = self._options.program
-        process = start(program, b64decode(message["value_b64"]), **_about(self._options, message))
+        process = start(program, b64decode(message["value_b64"]), **_record_environment(self._options, message))
         code = wait(process, lease.is_held)
         try:
             if code == 0:
@@ -201,7 +201,7 @@ class _Lease:
         return not self._is_lost
 
 
-def _about(options: Options, message: dict[str, Any]) -> dict[str, str]:
+def _record_environment(options: Options, message: dict[str, Any]) -> dict[str, str]:
     """Return the environment variables that describe a record to the program."""
     return {
         "AYDER_TOPIC": options.topic,

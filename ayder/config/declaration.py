@@ -15,7 +15,7 @@ __all__ = [
     "KIB",
     "MIB",
     "ONE_DAY_MS",
-    "RefusedValue",
+    "InvalidValue",
     "count",
     "milliseconds",
     "node_name",
@@ -32,7 +32,7 @@ MIB = 1024 * KIB
 ONE_DAY_MS = 24 * 3600 * 1000
 
 
-class RefusedValue(ValueError):
+class InvalidValue(ValueError):
     """An invalid setting value. ``complaint`` is the message without the value, for settings that may be secret."""
 
     def __init__(self, complaint: str, value: object, why: str = "") -> None:
@@ -61,7 +61,7 @@ def setting(
         if at_most is not None and value > at_most:
             raise ValueError(f"must be at most {at_most}, got {value}")
         if one_of and value not in one_of:
-            raise RefusedValue(f"must be one of {', '.join(map(str, one_of))};", value)
+            raise InvalidValue(f"must be one of {', '.join(map(str, one_of))};", value)
         if check is not None and (complaint := check(value)):
             raise ValueError(complaint)
 

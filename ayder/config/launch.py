@@ -1,7 +1,7 @@
 """Loads the settings of the running process, and generates a token for a node that has none.
 
 Both ``ayder serve`` and the ASGI application use this module. The token file is readable only by its owner and is created
-atomically. A node that is reachable from the network never accepts the documented ``dev`` token by default.
+atomically. A node that is reachable from the network does not accept the documented ``dev`` token by default.
 """
 
 import os
@@ -16,7 +16,7 @@ from ayder.config.settings import Config, StartedWith, TokenConfig
 from ayder.model.saved_text import decode_text
 from ayder.runtime import platform
 
-__all__ = ["TOKEN_FILE", "config_from_process", "module_command", "read_again", "refuse_optimised", "token_path", "with_token"]
+__all__ = ["TOKEN_FILE", "config_from_process", "module_command", "refuse_optimised", "reload_config", "token_path", "with_token"]
 
 TOKEN_FILE = "token"
 MAX_CONFIG_FILE_BYTES = 1 << 20
@@ -58,7 +58,7 @@ def config_from_process(
     return attrs.evolve(config, started_with=StartedWith(flags=flags, file=path, bind_known=bind_known))
 
 
-def read_again(started: StartedWith) -> Config:
+def reload_config(started: StartedWith) -> Config:
     """Reload the settings from the configuration file and the token file. Blocks, and may raise ``ConfigError``."""
     config = config_from_process(started.flags, config_path=started.file, bind_known=started.bind_known)
     return with_token(config)[0]
@@ -117,18 +117,18 @@ def _read_token(path: str) -> str | None:
 def _make_token(path: str) -> str:
     """Store and return a new token. If processes race, only one can create the hard link, and all return its token."""
     token = secrets.token_urlsafe(24)
-    aside = f"{path}.{os.getpid()}"
-    descriptor = os.open(aside, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
+    temporary = f"{path}.{os.getpid()}"
+    descriptor = os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600)
     try:
         with open(descriptor, "w", encoding="ascii") as file:
             file.write(token + "\n")
             file.flush()
             platform.fsync(file.fileno())
         try:
-            os.link(aside, path)
+            os.link(temporary, path)
         except FileExistsError:
             token = _read_token(path) or token
     finally:
-        os.unlink(aside)
+        os.unlink(temporary)
     platform.sync_directory(os.path.dirname(path))
     return token

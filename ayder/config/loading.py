@@ -17,7 +17,7 @@ from cattrs.errors import ClassValidationError, ForbiddenExtraKeysError
 from cattrs.gen import make_dict_structure_fn, override
 
 from ayder.config import legacy_environment
-from ayder.config.declaration import RefusedValue
+from ayder.config.declaration import InvalidValue
 from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_hash
 from ayder.config.settings import (
     SECTIONS,
@@ -74,7 +74,7 @@ class Sources:
         """Store a value given as text in the environment or a flag, or record an error if it cannot be parsed."""
         try:
             self.put(path, read_text(TYPES[path], text), origin)
-        except RefusedValue as exc:
+        except InvalidValue as exc:
             self.mistakes.append(f"{path}: {exc.complaint if is_secret(path) else exc} (from {origin})")
 
 
@@ -205,10 +205,10 @@ def _meant_as_settings(near: list[tuple[str, str, str]], config: Config) -> Iter
     for name, path, text in near:
         section, _, setting = path.partition(".")
         try:
-            is_so = CONVERTER.structure(read_text(TYPES[path], text), TYPES[path]) == getattr(getattr(config, section), setting)
+            matches = CONVERTER.structure(read_text(TYPES[path], text), TYPES[path]) == getattr(getattr(config, section), setting)
         except (ValueError, TypeError, ClassValidationError):
-            is_so = False
-        if not is_so:
+            matches = False
+        if not matches:
             yield f"environment {name}: no such setting; did you mean {_variable(path)}?"
 
 
@@ -247,7 +247,7 @@ def read_text(kind: Any, text: str) -> Any:
     if kind == LISTS_OF_TEXT and not text.lstrip().startswith("["):
         return [part.strip() for part in text.split(",") if part.strip()]
     if kind in (int, float):
-        raise RefusedValue(f"expected a {'whole ' if kind is int else ''}number,", text)
+        raise InvalidValue(f"expected a {'whole ' if kind is int else ''}number,", text)
     return _read_array(text)
 
 
@@ -259,13 +259,13 @@ def _read_array(text: str) -> Any:
         try:
             return json.loads(text)
         except ValueError:
-            raise RefusedValue("expected a TOML or JSON array,", text, f": {exc}") from None
+            raise InvalidValue("expected a TOML or JSON array,", text, f": {exc}") from None
 
 
 def _read_bool(text: str) -> bool:
     word = text.strip().lower()
     if word not in ("true", "false", "1", "0", "yes", "no", "on", "off"):
-        raise RefusedValue("expected true or false,", text)
+        raise InvalidValue("expected true or false,", text)
     return word in ("true", "1", "yes", "on")
 
 
@@ -277,7 +277,7 @@ def _exactly(kind: type, what: str) -> Any:
         if kind is float and type(value) is int:
             return float(value)
         if type(value) is not kind:
-            raise RefusedValue(f"expected {what},", value)
+            raise InvalidValue(f"expected {what},", value)
         return value
 
     return structure
@@ -285,7 +285,7 @@ def _exactly(kind: type, what: str) -> Any:
 
 def _structure_texts(value: object, _type: Any) -> tuple[str, ...]:
     if not isinstance(value, list) or not all(isinstance(part, str) for part in value):
-        raise RefusedValue("expected a list of strings,", value)
+        raise InvalidValue("expected a list of strings,", value)
     return tuple(value)
 
 
@@ -319,7 +319,7 @@ def _table_hook(cls: type[Any]) -> Any:
 
     def table(value: object, kind: Any) -> Any:
         if not isinstance(value, dict):
-            raise RefusedValue("expected a table,", value)
+            raise InvalidValue("expected a table,", value)
         return structure(value, kind)
 
     return table
@@ -365,7 +365,7 @@ SETTING_NAME = re.compile(r"[a-z_]{1,24}")
 def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[str]:
     """Convert a cattrs error into messages of the form ``path: message (from source)``."""
     lines = []
-    for text in cattrs.transform_error(error, path="", format_exception=_sentence):
+    for text in cattrs.transform_error(error, path="", format_exception=_format_error):
         what, _, path = text.rpartition(" @ ")
         path = path.lstrip(".")
         without_value, _, with_value = what.partition(OR_WITH_VALUE)
@@ -384,10 +384,10 @@ def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[st
     return lines
 
 
-def _sentence(error: BaseException, _kind: type | None) -> str:
+def _format_error(error: BaseException, _kind: type | None) -> str:
     if isinstance(error, ForbiddenExtraKeysError):
         return UNKNOWN + ", ".join(sorted(error.extra_fields))
-    if isinstance(error, RefusedValue):
+    if isinstance(error, InvalidValue):
         return f"{error.complaint}{OR_WITH_VALUE}{error}"
     if isinstance(error, KeyError):
         return "is missing"

@@ -264,15 +264,15 @@ def _size(nodes: tuple[MemberConfig, ...]) -> str | None:
 
 
 def _members(nodes: tuple[MemberConfig, ...]) -> str | None:
-    if twice := _twice(node.id for node in nodes):
+    if twice := _duplicates(node.id for node in nodes):
         return f"two nodes have the same id: {twice}"
     addresses = [(node.host.lower(), node.raft_port) for node in nodes] + [node.client_address for node in nodes]
-    if twice := _twice(f"{bracketed(host)}:{port}" for host, port in addresses):
+    if twice := _duplicates(f"{bracketed(host)}:{port}" for host, port in addresses):
         return f"one address is used twice (clients are served on raft_port + 1 unless http_url says otherwise): {twice}"
     return None
 
 
-def _twice(values: Iterable[str]) -> str:
+def _duplicates(values: Iterable[str]) -> str:
     return ", ".join(value for value, count in Counter(values).items() if count > 1)
 
 

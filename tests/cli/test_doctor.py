@@ -47,26 +47,26 @@ def test_a_healthy_node_needs_no_fixes() -> None:
         ({"ready": {"reasons": ["no leader is known"], "warnings": []}}, "problem node no leader is known"),
         ({"ready": {"reasons": [], "warnings": ["the disk is full"]}}, "warning node the disk is full"),
         ({"members": [{**MEMBER, "connected": False}]}, "problem members this node cannot reach b"),
-        ({"members": [{**MEMBER, "refusal": "another cluster"}]}, "problem members b refuses this node: another cluster"),
+        ({"members": [{**MEMBER, "refusal": "x"}]}, "problem members b rejects connections from this node: x"),
         ({"members": [{**MEMBER, "older_release": True}]}, "warning members b runs an older release"),
         ({"members": [{**MEMBER, "clock_ahead_ms": -90_000}]}, "warning members the clock of b is 90s behind"),
-        ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 entries"),
-        ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None}]}, "problem copies the leader hears nothing"),
-        ({"sync_s": [0.02, 0.02, 0.03]}, "warning disk a sync takes 20.0 ms, at worst 30.0 ms"),
-        ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a sync takes 1.0 ms, at worst 900.0 ms"),
+        ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 log entries"),
+        ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None}]}, "problem copies the leader cannot reach"),
+        ({"sync_s": [0.02, 0.02, 0.03]}, "warning disk a disk sync takes 20.0 ms (median), at worst 30.0 ms"),
+        ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a disk sync takes 1.0 ms (median), at worst 900.0 ms"),
         ({"disk": {**DISK, "free_bytes": 60 << 20}}, "problem space "),
         ({"disk": {**DISK, "free_bytes": GIB}}, "warning space "),
-        ({"disk": None}, "warning space there is no data directory yet"),
+        ({"disk": None}, "warning space the data directory does not exist yet"),
         ({"history": {"figures": {"log_bytes": [0, GIB], "time_ms": [0, 3_600_000]}}}, "warning growth the log grows by 1.07 GB"),
         ({"clock_synchronised": False}, "warning clock "),
-        ({"open_files": {"limit": 1024, "wanted": 1384}}, "warning limits open files: the settings allow for 1384, and there"),
+        ({"open_files": {"limit": 1024, "wanted": 1384}}, "warning limits open files: the settings may need 1384, but the"),
         ({"memory_bytes": {"limit": 1, "wanted": GIB}}, "warning limits memory: "),
         ({"address_space_bytes": {"limit": 1, "wanted": GIB}}, "problem limits address space: "),
         ({"certificates": [{"for": "nodes", "file": "c", "ends_s": 5}]}, "problem certificates the certificate for nodes"),
         ({"certificates": [{"for": "nodes", "file": "c", "ends_s": NOW_S + 9 * DAY_S}]}, "warning certificates "),
         ({"certificates": [{"for": "nodes", "file": "c", "ends_s": None, "error": "no file"}]}, "problem certificates "),
         ({"clients": "http"}, "warning clients clients send their tokens unencrypted"),
-        ({"dev_token": "everybody"}, "problem tokens anyone may use the token 'dev'"),
+        ({"dev_token": "everybody"}, "problem tokens anyone can use the token 'dev'"),
     ],
     ids=str,
 )  # fmt: skip
@@ -99,7 +99,7 @@ def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
     assert list(data.iterdir()) == []
     settings.write_text("[http]\nport = 0.5\n")
     assert cli("doctor", "--config", str(settings)).code == 2
-    assert "no data directory" in cli("doctor", "--data", str(tmp_path / "absent")).out.decode()
+    assert "does not exist yet" in cli("doctor", "--data", str(tmp_path / "absent")).out.decode()
     assert not (tmp_path / "absent").exists()
 
 
@@ -134,9 +134,7 @@ def test_only_the_given_node_is_contacted(cli: Cli) -> None:
             thread.join()
         other.handle_timeout = lambda: asked.append("nobody")  # type: ignore[method-assign]
         other.handle_request()
-    assert said.code == 1 and said.lines == [
-        "problem  node          no leader is known. Mend: `ayder docs operations` has what to do"
-    ]
+    assert said.code == 1 and said.lines == ["problem  node          no leader is known. Fix: see `ayder docs operations`"]
     assert asked[0] == "/ready" and asked[-1] == "nobody"
 
 
@@ -144,4 +142,4 @@ def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cl
     assert cli("doctor", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
     (tmp_path / "wrong").write_text("guess\n")
     said = cli("doctor", "--token-file", str(tmp_path / "wrong"))
-    assert said.code == 1 and "the scope admin is needed" in said.err
+    assert said.code == 1 and "needs a token with the admin scope" in said.err

@@ -67,7 +67,7 @@ def test_an_interrupted_import_resumes(is_stored: bool, cli: Cli, old: OldProgra
     old.fill(topic, 0, [b"%d" % number for number in range(150)])
     send, calls = import_topics._Import._send, []
 
-    def interrupted(self: object, partition: int, place: import_topics._Place, batch: list[object]) -> None:
+    def interrupted(self: object, partition: int, place: import_topics._Checkpoint, batch: list[object]) -> None:
         calls.append(place.first)
         if len(calls) == 2:
             if is_stored:

@@ -41,13 +41,13 @@ def test_within_and_limit_clauses() -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("a join b", "a join is written as"),
-        ("a join b on x = y where n > 3 select a.n", "a join is written as"),
-        ("a join b on x = y", "say which fields are shown"),
-        ("a join b on x = y select n", "say which fields are shown"),
-        ("a join b on a.x = a.y select a.n", "both fields behind `on` are of a"),
-        ("a join a on x = y select a.n", "joined with itself"),
-        ("a join b on x = y within soon select a.n", "no duration"),
+        ("a join b", "invalid join; write it like"),
+        ("a join b on x = y where n > 3 select a.n", "invalid join; write it like"),
+        ("a join b on x = y", "a join must select fields"),
+        ("a join b on x = y select n", "a join must select fields"),
+        ("a join b on a.x = a.y select a.n", "both fields after `on` belong to a"),
+        ("a join a on x = y select a.n", "joining a topic with itself"),
+        ("a join b on x = y within soon select a.n", "not a duration"),
     ],
 )
 def test_invalid_joins_are_explained(text: str, says: str) -> None:

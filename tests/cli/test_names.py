@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("node")
 
 def test_topics(cli: Cli) -> None:
     assert cli("topic", "new", "n1", "-p", "2", "--keep", "7d").err == "ayder: n1 created, with 2 partitions\n"
-    assert "was there already" in cli("topic", "new", "n1").err
+    assert "already exists" in cli("topic", "new", "n1").err
     assert cli("topic", "new", "n1", "-p", "3").code == 1
     assert "n1" in cli("topic", "ls").lines and cli("topic", "ls", "n1").lines == ["n1"]
     cli("produce", "n1", "-p", "0", "a", "b", "c")
@@ -44,7 +44,7 @@ def test_groups(cli: Cli) -> None:
     assert cli("group", "seek", "g2", "n2", "1").code == 2
     assert (cli("group", "rm", "g2").code, cli("group", "show", "g2").code) == (0, 1)
     absent = cli("group", "rm", "g2")
-    assert (absent.code, absent.err) == (1, "ayder: there was no group g2\n")
+    assert (absent.code, absent.err) == (1, "ayder: group g2 does not exist\n")
 
 
 def test_kv_values_round_trip_byte_for_byte(cli: Cli) -> None:
@@ -74,7 +74,7 @@ def test_watching_keys(cli: Cli) -> None:
     ]
     script = "import os, sys; sys.exit(0 if sys.stdin.read() == 'one' and os.environ['AYDER_KEY'] == 'n4/a' else 5)"
     failed = cli("kv", "watch", "n4", "--since", "0", "--", sys.executable, "-c", script)
-    assert failed.code == 1 and "ended with 5" in failed.err
+    assert failed.code == 1 and "exited with status 5" in failed.err
 
 
 def test_a_lock_is_held_while_the_program_runs(cli: Cli) -> None:
@@ -86,7 +86,7 @@ def test_a_lock_is_held_while_the_program_runs(cli: Cli) -> None:
         assert process.stdout is not None and process.stdout.readline() == b"in\n"
         time.sleep(3.5)  # Longer than the lock's TTL.
         refused = cli("kv", "lock", "n5/l", "--wait", "0", "--", "true")
-        assert (refused.code, refused.err) == (1, "ayder: n5/l is held by another\n")
+        assert (refused.code, refused.err) == (1, "ayder: n5/l is held by another client\n")
         process.send_signal(signal.SIGTERM)
         assert process.wait(30) == 128 + signal.SIGTERM
     assert cli("kv", "lock", "n5/l", "--wait", "0", "--", "true").code == 0
@@ -98,7 +98,7 @@ def test_a_program_is_terminated_when_its_lock_is_lost(cli: Cli) -> None:
         assert process.stdout is not None and process.stdout.readline() == b"in\n" and process.stderr is not None
         assert cli("kv", "put", "n6/l", "mine now").code == 0
         assert process.wait(30) == 3
-        assert b"another program may have held it at the same time; sh was told to end" in process.stderr.read()
+        assert b"another program may have held it at the same time; sh was sent SIGTERM" in process.stderr.read()
     assert cli("kv", "get", "n6/l").out == b"mine now"
 
 
@@ -107,7 +107,7 @@ def test_erase(cli: Cli) -> None:
         cli("produce", "e1", "-p", "0", "-k", key, "home")
         cli("kv", "put", f"e1/{key}", "x")
     said = cli("erase", "ann", "-t", "e1", "--stored", "e1/ann", "--wait")
-    assert said.code == 0 and "is done: no file of any node has anything left" in said.err and said.out == b""
+    assert said.code == 0 and "is done: the data is gone from all nodes" in said.err and said.out == b""
     assert cli("consume", "e1", "--format", "%k=%v\\n").lines == ["=", "bob=home"] and cli("kv", "ls", "e1").lines == ["e1/bob"]
     begun = cli("erase", "bob", "--all-topics", "-o", "json").documents[0]
     assert "e1" in begun["topics"]
@@ -125,7 +125,7 @@ def test_an_invalid_erasure_is_not_sent(words: str, cli: Cli) -> None:
 def test_schemas(cli: Cli, tmp_path: Path) -> None:
     file = tmp_path / "order.proto"
     file.write_text('syntax = "proto3"; message Order { int64 id = 1; }')
-    assert "now this as version 1" in cli("schema", "put", "s1", str(file)).err
+    assert "now registered as s1 version 1" in cli("schema", "put", "s1", str(file)).err
     assert cli("schema", "show", "s1").out.decode().strip() == file.read_text()
     file.write_text(file.read_text().replace("int64", "string"))
     checked = cli("schema", "check", "s1", str(file))
@@ -161,7 +161,7 @@ def test_a_one_line_continuous_query(cli: Cli) -> None:
     cli("produce", "sales", "-p", "0", '{"land":"no","n":1}', '{"land":"no","n":2}', '{"land":"it","n":4}')
     by_land = "sales window hour group by land select sum(n) as total"
     assert [row["total"] for row in cli("stream", "try", "by-land", by_land, "--table", "lands").documents] == [3, 4]
-    assert "3 records read, and no row" in cli("stream", "try", "by-land", "sales window 1h group by land").err
+    assert "3 records read, but no rows" in cli("stream", "try", "by-land", "sales window 1h group by land").err
     assert cli("topic", "show", "by-land").code == 1
     assert cli("stream", "put", "large", "sales", "where", "n > 1").code == 0
     assert cli("stream", "put", "by-land", by_land, "--table", "lands").code == 0

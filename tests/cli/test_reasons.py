@@ -11,9 +11,13 @@ from ayder.client import Unavailable
 @pytest.mark.parametrize(
     ("message", "code", "advice"),
     [
-        ("http://a:1 cannot be reached: Connection refused", "", "`ayder serve` runs a node, and -s URL asks another"),
-        ("http://a:1 did not answer: Remote end closed connection without response", "", "a node with TLS begins with https://"),
-        ("the disk is full; nothing was written", "storage_full", "`ayder docs full-disk` says how to make room"),
+        (
+            "http://a:1 cannot be reached: Connection refused",
+            "",
+            "start a node with `ayder serve`, or choose another with -s URL",
+        ),
+        ("http://a:1 did not answer: Remote end closed connection without response", "", "its URL must start with https://"),
+        ("the disk is full; nothing was written", "storage_full", "see `ayder docs full-disk` for how to free space"),
         ("no leader is known", "no_quorum", "no leader is known"),
     ],
 )

@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from ayder.cli import json_input
 from ayder.cli.calls import RECORDS
 from ayder.cli.json_input import BrokenDocument
-from ayder.cli.record_input import Batch, NoKey, RecordForm, batches, encode, input_batches
+from ayder.cli.record_input import Batch, MissingKey, RecordForm, batches, encode, input_batches
 from ayder.http.calls.ndjson import parse_records, split_lines
 
 
@@ -92,7 +92,7 @@ def test_slowly_arriving_objects_are_read_as_lines(monkeypatch: pytest.MonkeyPat
 
 def test_invalid_json_is_rejected_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b'\n[\n  {\n    "a": 1,\n  }\n]')
-    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="broken in line 5"):
+    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="invalid JSON in line 5"):
         list(input_batches(file.fileno(), 10, None))
 
 
@@ -140,7 +140,7 @@ def test_keys_headers_and_binary_values() -> None:
 
 
 def test_a_line_without_a_key_is_reported_by_number() -> None:
-    with pytest.raises(NoKey, match="record 8 has no key"):
+    with pytest.raises(MissingKey, match="record 8 has no key"):
         encode(Batch([b"a:b", b"c"], 7), RecordForm(separator=b":"))
 
 

@@ -55,10 +55,10 @@ def test_rerunning_with_once_stores_each_line_once(cli: Cli) -> None:
     words = ("produce", "t4", "-p", "0", "--once", "import", "--batch", "100")
     assert cli(*words, stdin=lines[: lines.index(b"199\n") + 4]).code == 0  # An interrupted first run.
     said = cli(*words, stdin=lines)
-    assert (said.code, said.err) == (0, "250 records to t4; 200 of them were there already\n")
+    assert (said.code, said.err) == (0, "250 records to t4; 200 of them were already stored\n")
     assert cli("consume", "t4").out == lines
     changed = cli(*words, stdin=b"another\n" + lines)
-    assert changed.code == 1 and "the input is not that of the first run: call 1 had other records" in changed.err
+    assert changed.code == 1 and "differs from the first run with this --once name, in request 1" in changed.err
 
 
 def test_from_and_to_positions(cli: Cli) -> None:
@@ -176,5 +176,5 @@ def test_a_second_consumer_in_the_same_group_causes_a_warning(cli: Cli, monkeypa
         printed(commits, records)
 
     monkeypatch.setattr(consume._Commits, "printed", slowly)
-    assert "another program reads as shared" in cli("consume", "t9", "-g", "shared", "-n", "1").err
-    assert "another program" not in cli("consume", "t9", "-g", "shared", "-n", "1", "--from", "0").err
+    assert "another process is also reading as group shared" in cli("consume", "t9", "-g", "shared", "-n", "1").err
+    assert "another process" not in cli("consume", "t9", "-g", "shared", "-n", "1", "--from", "0").err

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 from ayder.cli.targets import read_token
 from tests.cli.conftest import Cli
 
@@ -44,7 +44,7 @@ def test_a_token_file_saved_by_powershell(tmp_path: Path, encoding: str) -> None
     path.write_text("secret\r\n", encoding)
     assert read_token(str(path)) == "secret"
     path.write_text("two words", encoding)
-    with pytest.raises(WrongUsage, match="in one line"):
+    with pytest.raises(UsageError, match="on one line"):
         read_token(str(path))
 
 
@@ -60,4 +60,4 @@ def test_a_query_in_a_file_keeps_its_numbers(cli: Cli, tmp_path: Path) -> None:
     assert cli("query", "exact where n = 12345678901234567.89").out == b'{"n":12345678901234567.89}\n'
     query.write_text('{"value":NaN}')
     refused = cli("query", "-F", str(query))
-    assert refused.code == 2 and "write null" in refused.err
+    assert refused.code == 2 and "use null" in refused.err

@@ -14,9 +14,9 @@ def test_a_batch_that_gets_413_is_split(cli):
     with running_node(http__max_produce_body_bytes=4096) as node:
         command = ("produce", "t", "-s", node.url, "-p", "0", "--once", "import", "--batch", "100")
         assert cli(*command, stdin=LINES).err == "250 records to t\n"
-        assert cli(*command, stdin=LINES).err == "250 records to t; 250 of them were there already\n"
+        assert cli(*command, stdin=LINES).err == "250 records to t; 250 of them were already stored\n"
         too_large = cli("produce", "t", "-s", node.url, "-p", "0", stdin=b"a\n" + b"x" * 5000 + b"\nb\n")
-        assert too_large.code == 1 and "1 record stored before" in too_large.err
+        assert too_large.code == 1 and "1 record stored so far" in too_large.err
         assert cli("consume", "t", "-s", node.url).out == LINES + b"a\n"
 
 
@@ -28,7 +28,7 @@ def test_once_stores_nothing_twice_after_the_limit_was_raised(cli, node, form, m
     with monkeypatch.context() as patched:
         patched.setattr(produce, "_MAX_BODY_BYTES", 4096)
         assert len(cli(*command, "-o", "json", stdin=lines).documents) == 4
-    assert cli(*command, stdin=lines).err == f"100 records to {topic}; 100 of them were there already\n"
+    assert cli(*command, stdin=lines).err == f"100 records to {topic}; 100 of them were already stored\n"
     assert len(cli("consume", topic).lines) == 100
 
 

@@ -14,7 +14,7 @@ import pytest
 import trustme
 
 from ayder.cli.calls import Call, as_curl, json_call, path_of
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 from ayder.cli.targets import Target, find_target, server_urls
 from tests.cli.conftest import Cli
 
@@ -66,7 +66,7 @@ def test_the_token_from_the_environment(config: Path, monkeypatch: pytest.Monkey
 
 @pytest.mark.parametrize("text", ["", ",", "ftp://a", "http://", "http://a?x=1", "http://user:secret@a", "http://a:x"])
 def test_invalid_urls_are_rejected(text: str) -> None:
-    with pytest.raises(WrongUsage) as caught:
+    with pytest.raises(UsageError) as caught:
         server_urls(text)
     assert "secret" not in str(caught.value)
 
@@ -123,7 +123,7 @@ def https(tmp_path: Path) -> Iterator[str]:
 
 def test_certificates_are_verified(cli: Cli, https: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     unknown = cli("topic", "ls", "-s", https, "--timeout", "500ms")
-    assert unknown.code == 4 and "certificate verify failed" in unknown.err and "have SSL_CERT_FILE name" in unknown.err
+    assert unknown.code == 4 and "certificate verify failed" in unknown.err and "set SSL_CERT_FILE to" in unknown.err
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "ca.pem"))
     assert cli("topic", "ls", "-s", https).lines == ["safe"]
     port = https.rpartition(":")[2]

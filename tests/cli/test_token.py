@@ -34,7 +34,7 @@ def test_an_existing_token_file_gives_the_same_entry(cli: Cli, tmp_path: Path) -
 @pytest.mark.parametrize(
     ("words", "says"),
     [
-        (["x", "consum"], "scopes: not a scope (*, admin, metrics, produce:TOPIC"),
+        (["x", "consum"], "scopes: invalid scope (expected *, admin, metrics, produce:TOPIC"),
         ([""], "name: must not be empty"),
         (["x", "--file", "/absent/token"], "--file /absent/token: No such file"),
         (["x", "--file", "/dev/null"], "--file /dev/null is empty"),

@@ -29,7 +29,7 @@ def test_durations(text: str, ms: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "s", "5 m", "1y", "-1s", "1m later", "now"])
 def test_invalid_durations(text: str) -> None:
-    with pytest.raises(ValueError, match="is no duration: write 250ms"):
+    with pytest.raises(ValueError, match="is not a duration; use a value such as 250ms"):
         duration_ms(text)
 
 
@@ -48,7 +48,7 @@ def test_sizes(text: str, size: int) -> None:
 
 @pytest.mark.parametrize("text", ["", "K", "-1", "1X", "1KK"])
 def test_invalid_sizes(text: str) -> None:
-    with pytest.raises(ValueError, match="is no size"):
+    with pytest.raises(ValueError, match="is not a size"):
         size_bytes(text)
 
 
@@ -70,7 +70,7 @@ def test_positions(text: str, expected: Position) -> None:
 
 @pytest.mark.parametrize("text", ["", "-0", "+5", "first", "@", "@2026-13", "2026-12-01"])
 def test_invalid_positions(text: str) -> None:
-    with pytest.raises(ValueError, match="write"):
+    with pytest.raises(ValueError, match="use a value such as"):
         position(text, NOW_S)
 
 

@@ -8,7 +8,10 @@ import subprocess
 import sys
 
 WORDS = [sys.executable, "-m", "ayder", "topic", "ls", "-s", "http://127.0.0.1:1", "--timeout", "1500ms"]
-END = "ayder: http://127.0.0.1:1 cannot be reached: Connection refused: `ayder serve` runs a node, and -s URL asks another"
+END = (
+    "ayder: http://127.0.0.1:1 cannot be reached: Connection refused; "
+    "start a node with `ayder serve`, or choose another with -s URL"
+)
 
 
 def test_retries_are_reported_on_a_terminal() -> None:
@@ -18,7 +21,7 @@ def test_retries_are_reported_on_a_terminal() -> None:
     said = os.read(screen, 65536).decode().splitlines()
     os.close(terminal)
     os.close(screen)
-    waits = "ayder: http://127.0.0.1:1 cannot be reached: Connection refused. Trying again for up to 1500ms; Ctrl-C ends it"
+    waits = "ayder: http://127.0.0.1:1 cannot be reached: Connection refused. Retrying for up to 1500ms; press Ctrl-C to cancel"
     assert (done.returncode, done.stdout, said) == (4, b"", [waits, END])
 
 

@@ -89,14 +89,14 @@ def test_members_on_a_network_need_certificates_and_should_have_tokens() -> None
     config = load_config(of_cluster(nodes) | FILES, {}, None)
     assert (config.http.host, config.http.port) == ("a.example", 7001)
     assert config.auth.tokens == ()
-    assert "each node makes a token of its own" in config.warnings[0]
+    assert "each node generates its own token" in config.warnings[0]
     assert load_config(of_cluster(nodes) | FILES, {"RF_BEARER_TOKENS": "x"}, None).warnings == ()
 
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8, 9])
 def test_a_cluster_has_an_odd_number_of_nodes_and_at_most_seven(count: int) -> None:
     (found,) = mistakes(of_cluster([member(f"n{number}", 7000 + 2 * number) for number in range(count)]))
-    assert found.startswith(f"cluster: nodes: a cluster has 1, 3, 5 or 7 nodes, not {count}: an even number survives no more")
+    assert found.startswith(f"cluster: nodes: a cluster has 1, 3, 5 or 7 nodes, not {count}: an even number tolerates no more")
 
 
 @pytest.mark.parametrize("count", [1, 3, 5, 7])
@@ -108,7 +108,7 @@ def test_valid_cluster_sizes(count: int) -> None:
 @pytest.mark.parametrize(
     ("second", "expected"),
     [
-        (member("a", 7002), "cluster.nodes: two nodes have one id: a"),
+        (member("a", 7002), "cluster.nodes: two nodes have the same id: a"),
         (member("b", 7000), "cluster.nodes: one address is used twice"),
         (member("b", 7001), "cluster.nodes: one address is used twice"),
         (member("b", 6999), "cluster.nodes: one address is used twice"),
@@ -118,7 +118,7 @@ def test_valid_cluster_sizes(count: int) -> None:
         (member("b c", 7002), "cluster.nodes[1].id: not a name: 'b c'"),
         (member("b", 7002, host="x\r\ny"), "cluster.nodes[1].host: not a host"),
         (member("b", 7002, host="fe80::1%x\r\ny"), "cluster.nodes[1].host: not a host"),
-        (member("b", 7002, host="0.0.0.0"), "cluster.nodes[1].host: not an address of one machine"),
+        (member("b", 7002, host="0.0.0.0"), "cluster.nodes[1].host: must be a specific address"),
         (member("b", 7002, host=""), "cluster.nodes[1].host: not a host"),
         (member("b", 7002, http_url="http://h/path"), "cluster.nodes[1].http_url: not the URL of a node"),
         (member("b", 7002, http_url="http://u@h"), "cluster.nodes[1].http_url: not the URL of a node"),
@@ -138,13 +138,13 @@ def test_an_invalid_node_entry_is_rejected(second: dict[str, object], expected: 
     ("flags", "expected"),
     [
         ({"raft.node_id": "z"}, "raft.node_id: 'z' is not among cluster.nodes (a, b, c)"),
-        ({"cluster.tls_ca": "x"}, "cluster: tls_ca, tls_certificate and tls_key go together: set all or none"),
+        ({"cluster.tls_ca": "x"}, "cluster: tls_ca, tls_certificate and tls_key must be set together"),
         ({"cluster.write_mode": "quorum"}, "cluster.write_mode: must be one of async, sync-majority, sync-all; got 'quorum'"),
         ({"cluster.redirect_status": "302"}, "cluster.redirect_status: must be one of 307, 308; got 302"),
         ({"cluster.max_frame_bytes": "8388608"}, "cluster.max_frame_bytes must exceed raft.max_block_bytes"),
         ({"kv.max_value_bytes": "16777216"}, "cluster.max_frame_bytes must exceed raft.max_block_bytes, "),
         ({"cluster.name": "a b"}, "cluster.name: not a name"),
-        ({"cluster.nodes": "[{]"}, "cluster.nodes: expected an array of TOML or JSON, got '[{]'"),
+        ({"cluster.nodes": "[{]"}, "cluster.nodes: expected a TOML or JSON array, got '[{]'"),
         ({"cluster.nodes": "7"}, "cluster.nodes: expected an array of tables"),
     ],
 )
@@ -156,7 +156,7 @@ def test_an_invalid_cluster_is_rejected(flags: dict[str, str], expected: str) ->
 def test_a_member_must_set_its_node_id_even_if_the_default_would_match() -> None:
     """Two machines that share a file without ``node_id`` would both use the default id."""
     nodes = [member("node-1", 7000), *THREE[1:]]
-    assert mistakes({"cluster.nodes": json.dumps(nodes)}) == ["raft.node_id: must say which of cluster.nodes this node is"]
+    assert mistakes({"cluster.nodes": json.dumps(nodes)}) == ["raft.node_id: must be set to this node's id in cluster.nodes"]
     assert load_config(of_cluster(nodes) | {"raft.node_id": "node-1"}, {}, None).http.port == 7001
 
 

@@ -87,17 +87,20 @@ def test_all_errors_are_reported_together_with_path_and_source() -> None:
     ):
         assert expected in found
     assert len(found) == 13
-    assert any(line.startswith("auth.tokens[0].scopes: not a scope") for line in found)
+    assert any(line.startswith("auth.tokens[0].scopes: invalid scope") for line in found)
 
 
 @pytest.mark.parametrize(
     ("toml", "expected"),
     [
         ("[raft]\nelection_timeout_ms = 499", "raft: election_timeout_ms (499) must be at least 5 times"),
-        ('[http]\ntls_key = "k.pem"', "http: tls_certificate and tls_key go together"),
+        ('[http]\ntls_key = "k.pem"', "http: tls_certificate and tls_key must be set together"),
         ("[http]\nmax_request_line_bytes = 20000", "http: max_request_line_bytes must not exceed max_head_bytes"),
-        ("[http]\nmax_bodies_in_flight_bytes = 1048576", "http: max_bodies_in_flight_bytes must hold"),
-        ("[raft]\nmax_queued_bytes = 1048576", "raft.max_queued_bytes must hold one body"),
+        (
+            "[http]\nmax_bodies_in_flight_bytes = 1048576",
+            "http: max_bodies_in_flight_bytes must be at least max_produce_body_bytes",
+        ),
+        ("[raft]\nmax_queued_bytes = 1048576", "raft.max_queued_bytes must be at least http.max_produce_body_bytes"),
         ("[topics]\nmax_partitions = 4", "topics: default_partitions must not exceed max_partitions"),
         ('[topics]\ndefault_storage = "paper"', "topics.default_storage: must be one of sealed, rocket; got 'paper'"),
         ("[http]\nport = true", "http.port: expected a whole number, got True"),
@@ -121,7 +124,7 @@ def test_an_invalid_value_is_explained(toml: str, expected: str) -> None:
 def test_two_tokens_must_differ() -> None:
     entry = f'{{name = "%s", sha256 = "{A_HASH}"}}'
     (found,) = mistakes(toml=f"[auth]\ntokens = [{entry % 'x'}, {entry % 'y'}]")
-    assert "two entries are one token" in found
+    assert "two entries have the same sha256" in found
 
 
 @pytest.mark.parametrize(

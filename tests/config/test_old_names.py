@@ -98,7 +98,7 @@ def test_rk5_rf_rocket_sets_the_default_storage_and_warns() -> None:
     [
         ({"RF_HA_ENABLED": "1"}, "RF_HA_ENABLED=1: RF_HA_NODES must name the nodes"),
         ({"RF_HA_ENABLED": "1", "RF_HA_NODES": "a,b,c"}, "expected id:host:raft_port[:priority], got 'a'"),
-        ({"RF_HA_ENABLED": "1", "RF_HA_NODES": " , "}, "environment RF_HA_NODES: names no node"),
+        ({"RF_HA_ENABLED": "1", "RF_HA_NODES": " , "}, "environment RF_HA_NODES: must list at least one node"),
         ({"PORT": "http"}, "environment PORT: expected a port"),
         ({"RF_HTTP_PORT": "70000"}, "http.port: must be at most 65535, got 70000 (from environment RF_HTTP_PORT)"),
         ({"BP_MAX_ACTIVE_CONNS": "-1"}, "environment BP_MAX_ACTIVE_CONNS: expected a whole number"),
@@ -148,7 +148,7 @@ def test_a_legacy_members_id_defaults_to_the_host_name() -> None:
         ({"RF_HA_NODE_ID": "d"}, "raft.node_id: 'd' is not among cluster.nodes (a, b, c)"),
         ({"RF_HA_NODE_ID": "", "HOSTNAME": "d"}, "raft.node_id: 'd' is not among cluster.nodes (a, b, c)"),
         ({"RF_HA_NODE_ID": "", "RF_HA_NODES": "node-1:::1:7000"}, "expected id:host:raft_port[:priority], got 'node-1:::1:7000'"),
-        ({"RF_HA_NODE_ID": "", "RF_HA_NODES": "node-1:localhost:7000"}, "raft.node_id: must say which of cluster.nodes"),
+        ({"RF_HA_NODE_ID": "", "RF_HA_NODES": "node-1:localhost:7000"}, "raft.node_id: must be set to this node's id"),
     ],
 )
 def test_a_legacy_member_missing_from_the_list_never_runs_standalone(changed: dict[str, str], expected: str) -> None:
@@ -165,7 +165,7 @@ def test_a_legacy_member_missing_from_the_list_never_runs_standalone(changed: di
         ({"RF_HA_RETRY_AFTER": "soon"}, "environment RF_HA_RETRY_AFTER: expected a whole number"),
         ({"RF_HA_TLS": "yes"}, "environment RF_HA_TLS: must be 0 or 1, got 'yes'"),
         ({"RF_HA_TLS": "1", "RF_HA_TLS_CA": "x"}, "environment RF_HA_TLS=1: RF_HA_TLS_CERT, RF_HA_TLS_KEY must be set"),
-        ({"RF_HA_TLS_CA": "x"}, "cluster: tls_ca, tls_certificate and tls_key go together"),
+        ({"RF_HA_TLS_CA": "x"}, "cluster: tls_ca, tls_certificate and tls_key must be set together"),
         ({"RF_HA_NODES": OLD_NODES.replace("localhost", "c.example")}, "every node must be on loopback; c.example is not"),
         ({"RF_HA_NODES": OLD_NODES + ",d:localhost:7020"}, "cluster: nodes: a cluster has 1, 3, 5 or 7 nodes, not 4"),
     ],
@@ -188,7 +188,7 @@ def test_rf_ha_enabled_must_be_exactly_1_and_other_values_warn(enabled: str) -> 
     config = load_config({}, OLD_MEMBER | {"RF_HA_ENABLED": enabled, "RF_HA_TLS": "1", "RF_HA_SYNC_MODE": "9"}, None)
     assert config.cluster == Config().cluster
     alone, ignored = config.warnings
-    assert "this node is alone, not a member of a cluster" in alone
+    assert "this node runs standalone, not as a cluster member" in alone
     assert ignored.endswith("ignored: RF_HA_NODES, RF_HA_SYNC_MODE, RF_HA_TLS")
 
 
