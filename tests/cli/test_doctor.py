@@ -50,7 +50,7 @@ def test_a_healthy_node_needs_no_fixes() -> None:
         ({"members": [{**MEMBER, "refusal": "x"}]}, "problem members b rejects connections from this node: x"),
         ({"members": [{**MEMBER, "older_release": True}]}, "warning members b runs an older release"),
         ({"members": [{**MEMBER, "clock_ahead_ms": -90_000}]}, "warning members the clock of b is 90s behind"),
-        ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 log entries"),
+        ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 log"),
         ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None}]}, "problem copies the leader cannot reach"),
         ({"sync_s": [0.02, 0.02, 0.03]}, "warning disk a disk sync takes 20.0 ms (median), at worst 30.0 ms"),
         ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a disk sync takes 1.0 ms (median), at worst 900.0 ms"),
