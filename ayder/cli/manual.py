@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from ayder.cli.outcomes import REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import REFUSED, CommandExit, UsageError
 
 __all__ = ["directory", "files", "found"]
 
@@ -19,11 +19,11 @@ _MOST_PAGES: Final = 3
 
 
 def directory() -> Path:
-    """The folder that has ``docs``, ``deploy`` and ``examples``. Raises ``Ended`` where the manual was not installed."""
+    """The folder that has ``docs``, ``deploy`` and ``examples``. Raises ``CommandExit`` where the manual was not installed."""
     for place in (_PACKAGE / "manual", _PACKAGE.parent):
         if all((place / folder).is_dir() for folder in _FOLDERS):
             return place
-    raise Ended(REFUSED, "this installation has no manual: an image, for one, is built without it")
+    raise CommandExit(REFUSED, "this installation has no manual: an image, for one, is built without it")
 
 
 def files() -> dict[str, Path]:
@@ -51,7 +51,7 @@ def _pages_about(word: str, known: Mapping[str, Path]) -> list[str]:
 
 
 def found(name: str) -> Path:
-    """The file of this name; its last part is enough where only one ends so. Raises ``WrongUsage``."""
+    """The file of this name; its last part is enough where only one ends so. Raises ``UsageError``."""
     known = files()
     wanted = name.removeprefix("docs/").removesuffix(".md")
     if wanted in known:
@@ -67,4 +67,4 @@ def found(name: str) -> Path:
     hint = f"there is {', '.join(near)}" if near else "`ayder docs` lists all"
     if not near and (telling := _pages_about(wanted, known)):
         hint = f"{', '.join(telling)} {'say' if len(telling) > 1 else 'says'} most about it"
-    raise WrongUsage(f"the manual has no page {name!r}: {hint}")
+    raise UsageError(f"the manual has no page {name!r}: {hint}")

@@ -146,7 +146,7 @@ class Tokens(Renewed):
 
     def read(self) -> Callable[[], bool]:
         """See ``Renewed``."""
-        found = launch.read_again(self._started_with)
+        found = launch.reload_config(self._started_with)
         return lambda: self._use(found)
 
     def _use(self, found: Config) -> bool:

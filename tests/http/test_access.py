@@ -158,7 +158,7 @@ async def test_a_follower_forwards_an_anonymous_request() -> None:
 
 
 def test_anonymous_scopes_are_validated_like_those_of_tokens() -> None:
-    with pytest.raises(ConfigError, match="not a scope"):
+    with pytest.raises(ConfigError, match="invalid scope"):
         load_config({"auth.anonymous_scopes": "consumer:gh"}, {}, None)
 
 

@@ -122,7 +122,7 @@ def test_workers_of_old_scripts_are_an_upper_limit(
     assert main(["check-config", "--workers", workers]) == 0
     said = capsys.readouterr()
     assert re.search(r"^http.workers = (\d+)", said.out, re.MULTILINE)[1] == str(fronts)
-    assert ("changes nothing" in said.err) == (not fronts and workers not in ("0", "1"))
+    assert ("is ignored" in said.err) == (not fronts and workers not in ("0", "1"))
 
 
 def test_flags_that_mean_nothing_here_are_warned_about(
@@ -215,16 +215,16 @@ def test_flags_alone_start_a_node_as_the_predecessor_did(in_tmp: pathlib.Path, m
         ),
         (
             OSError(errno.EADDRINUSE, "in use", "127.0.0.1:1109"),
-            "ayder: 127.0.0.1:1109 is taken: another process listens there; --bind HOST:PORT chooses another address\n",
+            "ayder: 127.0.0.1:1109 is already in use by another process; choose another address with --bind HOST:PORT\n",
             False,
         ),
         (
             OSError(errno.EADDRINUSE, "in use", "127.0.0.1:7"),
-            "there; stop it, or give this node another port in cluster.nodes on every node\n",
+            "process; stop it, or give this node another port in cluster.nodes on every node\n",
             False,
         ),
         (OSError(errno.EADDRNOTAVAIL, "Not here", "8.8.8.8:7"), "ayder: 8.8.8.8:7: Not here\n", False),
-        (OSError(errno.EACCES, "Denied", "/x"), "ayder: /x: Denied; --data DIR chooses another directory\n", False),
+        (OSError(errno.EACCES, "Denied", "/x"), "ayder: /x: Denied; choose another directory with --data DIR\n", False),
         (ZeroDivisionError("division by zero"), "ayder: ZeroDivisionError: division by zero\n", True),
         (AssertionError(), "ayder: AssertionError: AssertionError\n", True),
     ],
@@ -298,7 +298,7 @@ def test_a_token_file_without_a_token_is_refused(content: str, tmp_path: pathlib
 
 def test_a_token_that_cannot_be_kept_is_refused(tmp_path: pathlib.Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(ConfigError, match="none can be kept"):
+    with pytest.raises(ConfigError, match="cannot be stored"):
         launch.with_token(open_config(tmp_path / "file"))
 
 
@@ -340,7 +340,7 @@ def test_a_console_that_is_off_is_not_named() -> None:
 
 def test_a_member_of_a_cluster_of_one_has_nobody_else() -> None:
     config = load_config({"cluster.nodes": NODES.split("},")[0] + "}]", "raft.node_id": "a"}, {}, None)
-    assert greeting(config, None, "http://x")[1] == "a of cluster ayder, with nobody else"
+    assert greeting(config, None, "http://x")[1] == "a of cluster ayder, with no other members"
 
 
 def test_a_node_that_is_not_in_its_cluster_does_not_start(in_tmp: pathlib.Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -360,8 +360,8 @@ def test_a_node_that_is_not_in_its_cluster_does_not_start(in_tmp: pathlib.Path, 
         (["restore", "empty", "--data", "new"], "empty is a directory, not a backup"),
         (["restore", "nowhere", "--data", "new"], "nowhere: No such file or directory"),
         (["restore", "file", "--data", "new"], "file is not a whole backup"),
-        (["serve", "--data", "file", "--bind", "127.0.0.1:0"], "a directory is needed here, and there is a file"),
-        (["serve", "--data", "file/below", "--bind", "127.0.0.1:0"], "a directory is needed here, and there is a file"),
+        (["serve", "--data", "file", "--bind", "127.0.0.1:0"], "expected a directory, but found a file"),
+        (["serve", "--data", "file/below", "--bind", "127.0.0.1:0"], "expected a directory, but found a file"),
     ],
 )
 def test_what_is_no_directory_or_no_backup_is_said_and_left_alone(

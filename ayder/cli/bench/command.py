@@ -21,9 +21,9 @@ from ayder.cli.bench.queue_job import QueueJob
 from ayder.cli.bench.results import comparison, lines_of, read_result, result_of, save
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import each, print_json
+from ayder.cli.listing import paginate, print_json
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.progress import say
 from ayder.cli.status import members
 from ayder.cli.values import duration_ms
@@ -44,7 +44,7 @@ _WRONG = (
 
 def _node(options: Options) -> Node:
     if options.curl:
-        raise WrongUsage("a benchmark is many calls, and none of them alone measures anything")
+        raise UsageError("a benchmark is many calls, and none of them alone measures anything")
     return Node(options)
 
 
@@ -100,9 +100,9 @@ def _keys(options: Options) -> int:
     job = KeysJob(namespace, options.keys, options.size, options.reads / 100, options.connections)
     try:
         load = _run(node, job, options)
-        stored = {int(one["key"]): b64decode(one["value"]) for one in each(node, path_of("kv", namespace), "items", values=1)}
+        stored = {int(one["key"]): b64decode(one["value"]) for one in paginate(node, path_of("kv", namespace), "items", values=1)}
     finally:
-        for one in list(each(node, path_of("kv", namespace), "items")):
+        for one in list(paginate(node, path_of("kv", namespace), "items")):
             node.json(Call("DELETE", path_of("kv", namespace, one["key"])))
     wrong = sum(1 for key, value in job.values.items() if value is not None and stored.get(key) != value)
     checked = {"keys": len(stored), "with another value than acknowledged": wrong, "wrong reads": job.wrong}
@@ -124,7 +124,7 @@ def _compare(options: Options) -> int:
 
 def _records(options: Options, batch: int) -> NumberedRecords:
     if not LEAST_SIZE <= options.size <= 1 << 20 or not 1 <= options.batch <= MOST_RECORDS or options.size * batch > 8 << 20:
-        raise WrongUsage(f"--size is {LEAST_SIZE} to 1048576, --batch 1 to {MOST_RECORDS}, and both together at most 8 MiB")
+        raise UsageError(f"--size is {LEAST_SIZE} to 1048576, --batch 1 to {MOST_RECORDS}, and both together at most 8 MiB")
     return NumberedRecords(options.size, batch)
 
 
@@ -177,7 +177,7 @@ def _read_back(node: Node, topic: str, records: NumberedRecords) -> Found:
             try:
                 check(answer.body, records, found)
             except ValueError as error:
-                raise Ended(REFUSED, f"partition {partition} has, from offset {at} on, {error}") from None
+                raise CommandExit(REFUSED, f"partition {partition} has, from offset {at} on, {error}") from None
             at = int(answer.headers["ayder-next-offset"])
     return found
 
@@ -205,7 +205,7 @@ def _draw(path: str, names: list[str], results: list[dict[str, Any]]) -> None:
         with open(path, "w", encoding="utf-8") as file:
             file.write(svg(names, results))
     except OSError as error:
-        raise WrongUsage(f"{path}: {error.strerror}") from None
+        raise UsageError(f"{path}: {error.strerror}") from None
 
 
 # ---- flags ----

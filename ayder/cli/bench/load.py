@@ -24,7 +24,7 @@ from typing import Final, NamedTuple, Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from ayder.cli.bench.latencies import Latencies
-from ayder.cli.outcomes import UNAVAILABLE, Ended
+from ayder.cli.outcomes import UNAVAILABLE, CommandExit
 
 __all__ = ["Job", "Load"]
 
@@ -99,7 +99,7 @@ class Load:
     """One run of a job."""
 
     def __init__(self, job: Job, find_leader: Callable[[], str], token: str, connections: int, accept: str = "*/*") -> None:
-        """``find_leader`` blocks, and raises ``Ended`` if there is none."""
+        """``find_leader`` blocks, and raises ``CommandExit`` if there is none."""
         self.latencies = Latencies()
         self.statuses = Counter[int]()
         """Answers by status; 0: connections that broke."""
@@ -132,7 +132,7 @@ class Load:
             for connection in self._connections:
                 self._connect(connection)
         except OSError as error:
-            raise Ended(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
+            raise CommandExit(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
         own_s = time.process_time()
         self._times = times = _Timetable(seconds, rate)
         last = times.end + _DRAIN_S
@@ -264,7 +264,9 @@ class Load:
                 return None
             fields = dict(line.lower().split(b":", 1) for line in data[:end].split(b"\r\n")[1:])
             if b"content-length" not in fields:
-                raise Ended(UNAVAILABLE, "an answer does not say how long it is: measure the node itself, not a proxy before it")
+                raise CommandExit(
+                    UNAVAILABLE, "an answer does not say how long it is: measure the node itself, not a proxy before it"
+                )
             ends = fields.get(b"connection", b"").strip() == b"close"
             self._known = _Head(data[: end + 4], int(data[9:12]), end + 4 + int(fields[b"content-length"]), ends)
         return self._known
@@ -293,7 +295,7 @@ class Load:
         self._looked = time.perf_counter()
         try:
             url = urlsplit(self._find_leader())
-        except Ended:
+        except CommandExit:
             return
         if url != self._url:
             self._url = url

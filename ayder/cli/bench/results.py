@@ -11,7 +11,7 @@ from typing import Any, Final
 from ayder.cli.bench.load import Load
 from ayder.cli.documents import read_json
 from ayder.cli.listing import table
-from ayder.cli.outcomes import WrongUsage
+from ayder.cli.outcomes import UsageError
 from ayder.cli.progress import amount, bytes_text
 
 __all__ = ["comparison", "lines_of", "read_result", "result_of", "save"]
@@ -76,14 +76,14 @@ def save(result: dict[str, Any], path: str) -> None:
         with open(path, "w", encoding="utf-8") as file:
             file.write(f"{{\n{text}\n}}\n")
     except OSError as error:
-        raise WrongUsage(f"{path}: {error.strerror}") from None
+        raise UsageError(f"{path}: {error.strerror}") from None
 
 
 def read_result(path: str) -> dict[str, Any]:
     """A file that ``save`` wrote."""
     result = read_json(path)
     if not isinstance(result, dict) or result.get("ayder_bench") != VERSION:
-        raise WrongUsage(f"{path} is not a result that `ayder bench --save` wrote")
+        raise UsageError(f"{path} is not a result that `ayder bench --save` wrote")
     return result
 
 

@@ -141,7 +141,7 @@ def test_a_second_node_on_the_same_data_is_refused(launch: Launch, tmp_path: Pat
 def test_a_taken_port_is_said_in_words(tmp_path: Path) -> None:
     with Server(tmp_path / "one") as first:
         first.start()
-        with Server(tmp_path / "two", http__port=first.port) as second, pytest.raises(ServerDied, match="is taken"):
+        with Server(tmp_path / "two", http__port=first.port) as second, pytest.raises(ServerDied, match="already in use"):
             second.start()
         assert second.exit_code == 1
 
