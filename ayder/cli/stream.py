@@ -1,7 +1,4 @@
-"""``ayder stream``: continuous queries, from a line of text or a file with their definition.
-
-Owns: its flags, where the rows of a query in a line go. Must not know: what a definition says (``query_text.py``).
-"""
+"""``ayder stream``: manage continuous queries, defined by a one-line query or a JSON file."""
 
 from __future__ import annotations
 
@@ -13,9 +10,9 @@ from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options
 from ayder.cli.documents import read_request
 from ayder.cli.join_text import ANY_TIME_MS, is_join, parse_join
-from ayder.cli.listing import print_json, print_table, tell
+from ayder.cli.listing import print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import amount, records_text, say
 from ayder.cli.query_text import parse_query
 
@@ -34,49 +31,51 @@ def _list(options: Options) -> int:
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", path_of("streams", options.name)))
+    response = Node(options).json(Call("GET", path_of("streams", options.name)))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
-    because = f" ({answer['reason'] or answer['waits_for']})" if answer["reason"] or answer.get("waits_for") else ""
-    print(f"{options.name}: {answer['state']}{because}, {records_text(answer['lag'])} to process")
-    print(f"{records_text(answer['records_in'])} in, {amount(answer['rows_out'])} rows out, {amount(answer['late'])} late")
-    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in answer["inputs"]])
+    because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
+    print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
+    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {amount(response['late'])} late")
+    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
     return DONE
 
 
 def _put(options: Options) -> int:
-    answer = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
-    tell(options, answer, f"{options.name} {'runs' if answer['created'] else 'was there already'}")
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
+    report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
     return DONE
 
 
 def _try(options: Options) -> int:
-    answer = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
-    rows = answer["rows"] or answer.get("table", [])
-    print_json([answer] if options.output == "json" else [row["value"] for row in rows])
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
+    rows = response["rows"] or response.get("table", [])
+    print_json([response] if options.output == "json" else [row["value"] for row in rows])
     if not rows:
-        say(f"{records_text(answer['records_in'])} read, and no row: a window gives its rows when it has ended")
-    if answer["truncated"]:
-        say("there is more: a trial reads 10,000 records and shows 1,000 rows")
+        say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
+    if response["truncated"]:
+        say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
     return DONE
 
 
 def _definition(options: Options) -> Any:
-    """As the API takes it: a file says where rows go; those of a query in a line go to the topic of its own name."""
+    """Return the query's definition for the API. By default, a one-line query writes to a topic with the query's name."""
     text = " ".join(options.query)
     if text == "-" or os.path.exists(text) or not text.strip().count(" "):
         if options.into or options.table:
-            raise WrongUsage("--into and --table belong to a query in a line: a file says in `into` where its rows go")
+            raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
     try:
         body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
+        raise UsageError(str(error)) from None
     if order or limit is not None:
-        raise WrongUsage("a continuous query has no end: leave out `order by` and `limit`")
+        raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
     if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
-        raise WrongUsage("a continuous join cannot remember all records: say `within 1h`, or how far apart two may be")
+        raise UsageError(
+            "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
+        )
     into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
     return {**body, "into": {name: value for name, value in into.items() if value}}
 
@@ -84,15 +83,15 @@ def _definition(options: Options) -> Any:
 def _control(verb: str, method: str, *names: str) -> Action:
     def run(options: Options) -> int:
         query = {"skip_lost": 1} if getattr(options, "skip_lost", False) else {}
-        answer = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
-        tell(options, answer, f"{options.name}: {answer.get('state', 'deleted')}")
+        response = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
+        report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
         return DONE
 
     return Action(verb, run, _resume_flags if "resume" in names else _name)
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="a table: state, lag")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with state and lag")
 
 
 def _name(parser: argparse.ArgumentParser) -> None:
@@ -105,23 +104,25 @@ def _definition_flags(parser: argparse.ArgumentParser) -> None:
         "query",
         metavar="QUERY",
         nargs="+",
-        help="as `ayder query` takes it, or a file with the definition in JSON; -: standard input",
+        help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
     )
-    parser.add_argument("--into", metavar="TOPIC", help="rows become its records (default: the topic called as the query)")
-    parser.add_argument("--table", metavar="NAMESPACE", help="rows become values of keys, always the latest")
+    parser.add_argument(
+        "--into", metavar="TOPIC", help="write result rows to this topic (default: a topic with the query's name)"
+    )
+    parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
 
 
 def _resume_flags(parser: argparse.ArgumentParser) -> None:
     _name(parser)
-    parser.add_argument("--skip-lost", action="store_true", help="pass over records that were deleted before it read them")
+    parser.add_argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
 
 
 ACTIONS = {
-    "ls": Action("list the names of continuous queries", _list, _list_flags),
-    "show": Action("show state and progress of one", _show, _name),
-    "put": Action("create one", _put, _definition_flags),
-    "try": Action("print what one would write; create nothing", _try, _definition_flags),
-    "pause": _control("pause one", "POST", "pause"),
-    "resume": _control("let one go on that was paused or failed", "POST", "resume"),
-    "rm": _control("delete one; what it wrote stays", "DELETE"),
+    "ls": Action("list continuous queries", _list, _list_flags),
+    "show": Action("show a continuous query's state and progress", _show, _name),
+    "put": Action("create a continuous query", _put, _definition_flags),
+    "try": Action("print what a continuous query would write, without creating it", _try, _definition_flags),
+    "pause": _control("pause a continuous query", "POST", "pause"),
+    "resume": _control("resume a paused or failed continuous query", "POST", "resume"),
+    "rm": _control("delete a continuous query, but keep its output", "DELETE"),
 }

@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from ayder.cli.bench.latencies import Latencies
-from ayder.cli.outcomes import UNAVAILABLE, Ended
+from ayder.cli.outcomes import UNAVAILABLE, CommandExit
 
 __all__ = ["Job", "JobRequest", "Load"]
 
@@ -99,7 +99,7 @@ class Load:
     """One run of a job."""
 
     def __init__(self, job: Job, find_leader: Callable[[], str], token: str, connections: int, accept: str = "*/*") -> None:
-        """``find_leader`` blocks until it has the leader's URL, and raises ``Ended`` if there is no leader."""
+        """``find_leader`` blocks until it has the leader's URL, and raises ``CommandExit`` if there is no leader."""
         self.latencies = Latencies()
         self.statuses = Counter[int]()
         """Number of responses by status. Status 0 counts failed connections."""
@@ -132,7 +132,7 @@ class Load:
             for connection in self._connections:
                 self._connect(connection)
         except OSError as error:
-            raise Ended(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
+            raise CommandExit(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
         cpu_s = time.process_time()
         self._times = times = _Schedule(seconds, rate)
         last = times.end + _DRAIN_S
@@ -263,7 +263,7 @@ class Load:
                 return None
             fields = dict(line.lower().split(b":", 1) for line in data[:end].split(b"\r\n")[1:])
             if b"content-length" not in fields:
-                raise Ended(
+                raise CommandExit(
                     UNAVAILABLE,
                     "a response has no Content-Length header; run the benchmark against the node itself, not through a proxy",
                 )
@@ -293,7 +293,7 @@ class Load:
         self._leader_checked_at = time.perf_counter()
         try:
             url = urlsplit(self._find_leader())
-        except Ended:
+        except CommandExit:
             return
         if url != self._url:
             self._url = url
