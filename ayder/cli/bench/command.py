@@ -50,7 +50,7 @@ def _node(options: Options) -> Node:
 
 def _produce(options: Options) -> int:
     if options.request == APP and options.batch != 1:
-        raise WrongUsage("--request app sends one record per request, so it cannot be combined with --batch")
+        raise UsageError("--request app sends one record per request, so it cannot be combined with --batch")
     records = _records(options, options.batch)
     with _topic(options) as (node, topic):
         job = ProduceJob(topic, options.partitions, records, options.ack, style=options.request)
