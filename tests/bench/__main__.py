@@ -24,8 +24,8 @@ PUBLISHED = {
     "start_up": "start_up",
 }
 DIAGNOSTIC = {
-    "peers": "peers_and_us --seconds 4",
-    "slow_disk": "peers_and_us --no-peers --only produce,batch --seconds 4",
+    "peers": "best_case --seconds 4",
+    "slow_disk": "best_case --no-peers --only produce,batch --seconds 4",
     "archive": "archive",
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",

@@ -1,11 +1,10 @@
-"""What an archive costs: ``python -m tests.bench.archive [--records 8000000] [--rounds 5]``.
+"""The cost of an archive: ``python -m tests.bench.archive [--records 8000000] [--rounds 5]``.
 
-Measures what producers lose by it: one record a request at 64 connections, to a node with and to one without an archive in
-alternating turns. Then, in seconds of wall clock and of processor time: a restore of everything; and how long it takes to erase
-one key from the files of the node, and from the archive. How: numbered records of 64 bytes over 4 partitions, an eighth more with
-keys, in a directory on the same disk.
+Compares produce throughput (one record per request, 64 connections) with and without an archive, in alternating rounds. Then
+times a full restore, and the erasure of one key from the node and from the archive. The records have 64 bytes and are spread
+over 4 partitions, with another eighth that have keys. The archive is a directory on the same disk.
 
-Meaningless when: the machine is not quiet; then only the processor time says something.
+On a busy machine only the CPU times are meaningful.
 """
 
 from __future__ import annotations
@@ -30,16 +29,15 @@ from tests.bench.restart import PARTITIONS, fill
 
 @contextmanager
 def measured(what: str) -> Iterator[None]:
-    """Prints how long the block took, and the processor time of the processes that ended in it."""
+    """Print the block's duration and the CPU time of the child processes that exited during it."""
     began, before = time.perf_counter(), resource.getrusage(resource.RUSAGE_CHILDREN)
     yield
     after = resource.getrusage(resource.RUSAGE_CHILDREN)
     processor = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    print(f"{what}: {time.perf_counter() - began:.1f} s, processor {processor:.1f} s", flush=True)
+    print(f"{what}: {time.perf_counter() - began:.1f} s, CPU {processor:.1f} s", flush=True)
 
 
 def beside_producers(root: Path, rounds: int) -> None:
-    """What producers lose by an archive."""
     rates: dict[str, list[float]] = {"without an archive": [], "with one": []}
     with fresh_directory(root) as one, fresh_directory(root) as other, Node(one) as plain:
         settings = {"archive__url": f"file://{other}/archive", "archive__interval_ms": 1000}
@@ -55,12 +53,12 @@ def beside_producers(root: Path, rounds: int) -> None:
                     archived(copied)
     ratios = [with_one / without for without, with_one in zip(*rates.values(), strict=True)]
     for name, found in rates.items():
-        print(f"one record a request {name}: {statistics.median(found):,.0f}/s")
+        print(f"one record per request {name}: {statistics.median(found):,.0f}/s")
     print(f"  ratio {statistics.median(ratios):.2f}", flush=True)
 
 
 def archived(node: Node) -> None:
-    """Wait until the archive has everything."""
+    """Wait until the archive has caught up."""
     lags = (b"\nayder_archive_lag_entries 0", b"\nayder_archive_lag_seconds 0")
     time.sleep(2.0)
     while not all(lag in node.call("GET", "/metrics")[0] for lag in lags):
@@ -82,7 +80,7 @@ def fill_keyed(node: Node, records: int) -> None:
 
 
 def erase(node: Node) -> None:
-    """Erase one key, and wait until members and archive are done."""
+    """Erase one key, and wait until the nodes and the archive have finished."""
     began, before = time.perf_counter(), node.cpu_s()
     body, _ = node.call("POST", "/broker/erase", b'{"keys":["customer-4711"],"topics":"*"}')
     number = json.loads(body)["id"]
@@ -90,18 +88,16 @@ def erase(node: Node) -> None:
         while not json.loads(node.call("GET", f"/broker/erase/{number}")[0])[what]:
             time.sleep(0.2)
         seconds, processor = time.perf_counter() - began, node.cpu_s() - before
-        print(f"erased, {what}: after {seconds:.1f} s, processor {processor:.1f} s, peak {node.peak_rss_mb():.0f} MB", flush=True)
+        print(f"erased, {what}: after {seconds:.1f} s, CPU {processor:.1f} s, peak {node.peak_rss_mb():.0f} MB", flush=True)
 
 
 def restore(archive: Path, directory: Path) -> None:
-    """A node of its own from the newest state."""
     command = [sys.executable, "-m", "ayder", "restore", f"file://{archive}", "--data", str(directory), "--new-cluster"]
     subprocess.run(command, check=True, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     shutil.rmtree(directory)
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=8_000_000)
     parser.add_argument("--rounds", type=int, default=5)

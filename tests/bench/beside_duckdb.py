@@ -1,15 +1,11 @@
-"""The queries of ``streams.py`` by DuckDB, over the same records, in the same run.
+"""Runs the queries of ``streams.py`` in DuckDB, over the same records, if ``duckdb`` is installed.
 
-Owns: getting the records over and asking. Must not know: what ours took. Where ``duckdb`` cannot be imported nothing is measured,
-and that is said; it is no dependency. Two figures for each question:
+Each query is timed in two ways:
 
-* pages: reading all records from the node (``application/x-ndjson``, ten thousand a page, one connection) into a file, and the
-  question over that file: what it takes to ask DuckDB about a log;
-* file: the question alone, over that file: parsing its lines, the JSON within them, and the answer as Python values. No
-  decompression, no index, nothing kept between rounds: a database of its own, in memory, for each.
+* pages: downloading the records as NDJSON (10,000 per page, on one connection) into a file, plus the query over that file;
+* file: only the query, including parsing the file and converting the result. Each round uses a new in-memory database.
 
-Importing ``duckdb`` (a quarter of a second) and making the connection are not in it. DuckDB takes all processors unless
-``--duckdb-threads`` says less; ours takes one.
+Importing DuckDB and connecting are not timed. DuckDB uses every CPU unless ``--duckdb-threads`` is given; ayder uses one.
 """
 
 from __future__ import annotations
@@ -43,12 +39,12 @@ _QUESTIONS = {"query": (_GROUPS, ("clicks",)), "percentiles": (_RANKS, ("clicks"
 
 
 def installed() -> bool:
-    """Whether there is anything to compare with."""
+    """Return whether DuckDB is installed."""
     return importlib.util.find_spec("duckdb") is not None
 
 
 class Duck:
-    """Asks DuckDB about topics of one node. Files go to ``directory``."""
+    """Queries one node's topics with DuckDB, using ``directory`` for the downloaded files."""
 
     def __init__(self, node: Node, directory: Path, *, threads: int | None) -> None:
         self._node = node
@@ -58,11 +54,11 @@ class Duck:
 
     @property
     def version(self) -> str:
-        """Of DuckDB, and the threads it may use."""
+        """Describe DuckDB's version and thread count."""
         return f"DuckDB {self._duckdb.__version__}, {self._threads or 'all'} threads"
 
     def measure(self, name: str, rounds: int, expected: Callable[[list[Any]], str]) -> None:
-        """One line for one question; ``expected`` looks at the answer and says what it is."""
+        """Time one query and print the result. ``expected`` checks and summarises its rows."""
         if name not in _QUESTIONS:
             return
         text, topics = _QUESTIONS[name]
@@ -78,7 +74,7 @@ class Duck:
         print(f"{name}, DuckDB: pages {_three(pages)}, file {_three(alone)} ({said})", flush=True)
 
     def _fetched(self, topic: str) -> Path:
-        """All of a topic's only partition, a message a line."""
+        """Download a single-partition topic, one record per line."""
         path = self._directory / f"{topic}.ndjson"
         offset = 0
         with path.open("wb") as out:
@@ -91,7 +87,7 @@ class Duck:
                 offset = int(headers["ayder-next-offset"])
 
     def _asked(self, text: str, files: dict[str, Path]) -> tuple[float, list[Any]]:
-        """Seconds, and the rows."""
+        """Return the query's duration in seconds, and its rows."""
         with self._duckdb.connect(config={} if self._threads is None else {"threads": self._threads}) as connection:
             began = time.perf_counter()
             rows = connection.execute(text.format_map({topic: _source(path) for topic, path in files.items()})).fetchall()

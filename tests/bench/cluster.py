@@ -39,7 +39,7 @@ NEAR_ENTRIES = 1000
 
 
 def machine_line(root: Path) -> str:
-    """What a figure of a cluster must be quoted with besides."""
+    """Describe the CPU, the memory and the disk's fdatasync latency."""
     model = next(
         line.partition(":")[2].strip() for line in Path("/proc/cpuinfo").read_text().splitlines() if "model name" in line
     )
@@ -62,12 +62,12 @@ def machine_line(root: Path) -> str:
 
 @attrs.define(eq=False)
 class Nodes:
-    """The cluster, by name."""
+    """The nodes of a cluster, by name."""
 
     nodes: dict[str, Node]
 
     def standing(self, name: str) -> dict[str, Any] | None:
-        """What ``/ready`` says, whatever its status; ``None`` without an answer."""
+        """Return the body and status of ``/ready``, or ``None`` if the node does not respond."""
         try:
             status, body, _ = ask(self.nodes[name].port, "GET", "/ready")
         except (OSError, http.client.HTTPException):
@@ -75,7 +75,7 @@ class Nodes:
         return {**json.loads(body), "status": status}
 
     def leader(self) -> str:
-        """Until one leads and is ready. Raises ``RuntimeError``."""
+        """Wait for a ready leader and return its name."""
         deadline = time.monotonic() + WAIT_S
         while time.monotonic() < deadline:
             for name in self.nodes:
@@ -86,14 +86,13 @@ class Nodes:
         raise RuntimeError("nobody leads")
 
     def healthy(self, name: str) -> bool:
-        """Whether it follows, and how closely."""
+        """Return whether the node is ready and has nearly caught up with the leader."""
         mine, lead = self.standing(name), self.standing(self.leader())
         if mine is None or lead is None or mine["status"] != 200:
             return False
         return bool(mine["applied_index"] + NEAR_ENTRIES >= lead["commit_index"])
 
     def wait_healthy(self, name: str) -> None:
-        """Raises ``RuntimeError``."""
         deadline = time.monotonic() + WAIT_S
         while not self.healthy(name):
             if time.monotonic() > deadline:
@@ -102,7 +101,7 @@ class Nodes:
 
 
 def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, bytes, dict[str, str]]:
-    """One call on a connection of its own. Raises ``OSError``, ``http.client.HTTPException``."""
+    """Send one request on a new connection."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
         connection.request(method, target, body, AUTH)
@@ -114,7 +113,7 @@ def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, by
 
 @contextmanager
 def cluster(root: Path) -> Iterator[Nodes]:
-    """Three nodes that have settled, and a topic of one partition."""
+    """Run three healthy nodes, with a single-partition topic."""
     with fresh_directory(root) as directory:
         nodes = {}
         members = [{"id": name, "host": "127.0.0.1", "raft_port": free_port()} for name in NAMES]
@@ -139,7 +138,6 @@ def cluster(root: Path) -> Iterator[Nodes]:
                 node.kill()
 
 
-# -- what is measured ---------------------------------------------------------------------------------------------------
 def measure_fixed_rate(nodes: Nodes, rates: list[int], seconds: float) -> None:
     """Measure latency at each fixed rate with ``ayder bench``, which counts from the time that a request was scheduled."""
     url = nodes.nodes[nodes.leader()].url
@@ -154,7 +152,7 @@ def measure_fixed_rate(nodes: Nodes, rates: list[int], seconds: float) -> None:
 
 
 def measure_idle(nodes: Nodes, seconds: float) -> None:
-    """Nobody asks for anything."""
+    """Measure the CPU usage of idle nodes."""
     time.sleep(2)
     before, began = {name: node.cpu_s() for name, node in nodes.nodes.items()}, time.perf_counter()
     leader = nodes.leader()
@@ -162,11 +160,11 @@ def measure_idle(nodes: Nodes, seconds: float) -> None:
     took = time.perf_counter() - began
     shares = {name: 100 * (node.cpu_s() - before[name]) / took for name, node in nodes.nodes.items()}
     said = ", ".join(f"{share:.2f} %{' (leader)' if name == leader else ''}" for name, share in shares.items())
-    print(f"idle, processor time of each node: {said}", flush=True)
+    print(f"idle, CPU time of each node: {said}", flush=True)
 
 
 def measure_fail_over(nodes: Nodes, kills: int) -> None:
-    """From the SIGKILL to the first write acknowledged by another node; the killed one comes back each time."""
+    """Time SIGKILL of the leader to the next acknowledged write. The killed node is restarted each time."""
     times = []
     for _ in range(kills):
         leader = nodes.leader()
@@ -189,7 +187,7 @@ def measure_fail_over(nodes: Nodes, kills: int) -> None:
 
 
 def first_acknowledged(ports: list[int]) -> None:
-    """As a client that goes from node to node does. Raises ``RuntimeError``."""
+    """Try the nodes in rotation until one acknowledges a write."""
     deadline, turn = time.monotonic() + WAIT_S, 0
     while time.monotonic() < deadline:
         port, turn = ports[turn % len(ports)], turn + 1
@@ -206,7 +204,7 @@ def first_acknowledged(ports: list[int]) -> None:
 
 
 def measure_catch_up(nodes: Nodes, records: int, seconds: float) -> None:
-    """A follower dies at so many offsets and misses some seconds of 64 connections' writes, which do not stop."""
+    """Kill a follower of a large log under continuous load, restart it, and time its recovery."""
     leader = nodes.leader()
     node = nodes.nodes[leader]
     began = time.perf_counter()

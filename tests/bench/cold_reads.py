@@ -1,14 +1,11 @@
-"""What readers of old offsets cost producers: ``python -m tests.bench.cold_reads [--records 4000000] [--rates 5,20,0]``.
+"""The effect of cold reads on producers: ``python -m tests.bench.cold_reads [--records 4000000] [--rates 5,20,0]``.
 
-Measures: produce (one record a request, 64 connections) alone, with one and with two readers that page sequentially through old
-offsets, at so many MB/s each (0: as fast as they can), in turn, several rounds; the loss of the medians in percent.
+Measures produce throughput (one record per request, 64 connections) with zero, one and two readers that page through old
+offsets at each rate in MB/s (0 is unlimited). The history is much larger than the node's caches, and the page cache is
+dropped before each run. Each reader is a separate process that fetches 1 MiB binary pages. It shares the CPUs with the node,
+so its CPU usage is printed too.
 
-How: history as NDJSON of 1000 in another partition, far beyond all caches of the node; the kernel is asked to forget the files
-before each run. Each reader fetches binary pages of 1 MiB in a process of its own. At full rate this is a test of the machine:
-node, producers and readers share its processors, so what a reader's own process takes counts against the producers (its share is
-printed).
-
-Meaningless when: a line says FAILED; the runs alone differ by more than the loss.
+The results are invalid if a line says FAILED, or if the runs without readers differ by more than the measured loss.
 """
 
 from __future__ import annotations
@@ -27,7 +24,7 @@ from tests.bench.records import Loader, Pages
 
 
 def read(port: int, start: int, mb_per_s: float, seconds: float) -> None:
-    """The reader's process: prints what it read."""
+    """Run a reader process, which prints how much it read."""
     pages = Pages(port, "bench", 1)
     began = time.perf_counter()
     at, total = start, 0
@@ -39,11 +36,11 @@ def read(port: int, start: int, mb_per_s: float, seconds: float) -> None:
         total += len(page)
         at = 0 if at >= end else at
     cpu = sum(os.times()[:2])
-    print(f"    reader: {total / seconds / 1e6:,.0f} MB/s, {100 * cpu / seconds:.0f} % of a processor", flush=True)
+    print(f"    reader: {total / seconds / 1e6:,.0f} MB/s, {100 * cpu / seconds:.0f} % of a CPU", flush=True)
 
 
 def run(node: Node, readers: int, mb_per_s: float, seconds: float, records: int) -> wrk.Seen:
-    """Producers, with so many readers."""
+    """Measure producers with the given number of concurrent readers."""
     node.forget_file_cache()
     words = [sys.executable, "-m", "tests.bench.cold_reads", "--reader", str(node.port), "--seconds", str(seconds + 0.5)]
     processes = [
@@ -57,7 +54,7 @@ def run(node: Node, readers: int, mb_per_s: float, seconds: float, records: int)
 
 
 def compare(node: Node, rate: float, options: argparse.Namespace) -> None:
-    """Rounds of alone, one reader, two readers; prints the medians and the losses."""
+    """Run rounds with zero, one and two readers, and print the median throughput and its loss."""
     rounds = [[run(node, readers, rate, options.seconds, options.records) for readers in range(3)] for _ in range(options.rounds)]
     medians = [statistics.median(one[readers].requests_per_s for one in rounds) for readers in range(3)]
     pace = f"{rate:g} MB/s each" if rate else "as fast as can be"
@@ -69,7 +66,6 @@ def compare(node: Node, rate: float, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=4_000_000)
     parser.add_argument("--rates", default="5,20,0", help="MB/s of each reader, 0: as fast as it can")

@@ -58,21 +58,18 @@ def measure(loads: Sequence[tuple[str, Load]], url: str, nodes: Sequence[Node], 
 
 
 def on_one(root: Path, seconds: float) -> Figures:
-    """One node."""
     with fresh_directory(root) as directory, Node(directory) as node:
         node.create_topic("bench", 1)
         return measure(ONE, node.url, [node], seconds)
 
 
 def on_three(root: Path, seconds: float) -> Figures:
-    """A cluster."""
     with cluster(root) as nodes:
         leader = nodes.nodes[nodes.leader()]
         return measure(THREE, leader.url, list(nodes.nodes.values()), seconds)
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--commit", default="2d9d09e")
     parser.add_argument("--rounds", type=int, default=3)
@@ -97,7 +94,7 @@ def main() -> None:
 
 
 def report(what: str, by_name: dict[str, list[tuple[wrk.Seen, float]]], earlier: str) -> None:
-    """The medians of both, and their ratios."""
+    """Print the medians of both versions and their ratios."""
     medians = {}
     for name, runs in by_name.items():
         rate = statistics.median(seen.records_per_s for seen, _ in runs)
@@ -105,9 +102,9 @@ def report(what: str, by_name: dict[str, list[tuple[wrk.Seen, float]]], earlier:
     failed = sum(seen.failed for runs in by_name.values() for seen, _ in runs)
     print(f"\n{what}{f'  FAILED {failed}' if failed else ''}")
     for name, (rate, cost, p50) in medians.items():
-        print(f"  {name:10} {rate:>11,.0f} records/s  p50 {p50:.2f} ms  {cost:.2f} µs of processor time a record")
+        print(f"  {name:10} {rate:>11,.0f} records/s  p50 {p50:.2f} ms  {cost:.2f} µs of CPU time per record")
     (old_rate, old_cost, _), (rate, cost, _) = medians[earlier], medians["this tree"]
-    print(f"  {'ratio':10} {rate / old_rate:>11.2f} x the rate, {cost / old_cost:.2f} x the processor time", flush=True)
+    print(f"  {'ratio':10} {rate / old_rate:>11.2f} x the rate, {cost / old_cost:.2f} x the CPU time", flush=True)
 
 
 if __name__ == "__main__":

@@ -1,12 +1,10 @@
-"""Continuous queries: ``python -m tests.bench.continuous [--seconds 8] [--rate 50000]``.
+"""Continuous query throughput: ``python -m tests.bench.continuous [--seconds 8] [--rate 50000]``.
 
-One node, one topic of one partition, JSON records of about 65 bytes produced in batches of 1,000 as fast as the rate says, while
+Produces JSON records of about 65 bytes to one partition, in batches of 1,000, while a query counts them by user (100 users,
+one-second tumbling windows) into a topic and a table. Prints the produce and processing rates, the final lag and the time to
+clear it, the node's CPU time, and the latency of ``/health`` probes sent every 5 ms.
 
-* a tumbling count by user (100 users, windows of a second by record time) runs into a topic and a table.
-
-Prints what was produced a second, what the query took in a second while records came, its lag when they ended and how long it
-took to be through, the node's processor seconds, and the waits of a probe of ``/health`` every 5 ms by a process of its own.
-It keeps up if the lag at the end is what one step holds. Meaningless when: less was produced a second than the rate.
+The query keeps up if its final lag is at most one step. The results are invalid if the produce rate was not reached.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ COUNT: dict[str, Any] = {
 
 
 def batches() -> list[bytes]:
-    """Some batches, sent over and over."""
+    """Return a few batches to send repeatedly."""
     chance = random.Random(7)
     return [
         b"\n".join(
@@ -46,7 +44,7 @@ def batches() -> list[bytes]:
 
 
 def produce(node: Node, rate: int, seconds: float) -> float:
-    """Records a second that were taken."""
+    """Produce at the target rate, and return the rate achieved."""
     bodies = batches()
     began = time.perf_counter()
     sent = 0
@@ -60,12 +58,10 @@ def produce(node: Node, rate: int, seconds: float) -> float:
 
 
 def status(node: Node) -> Any:
-    """Of the query."""
     return json.loads(node.call("GET", "/streams/count")[0])
 
 
 def measure(node: Node, rate: int, seconds: float, *, with_query: bool) -> None:
-    """One line."""
     words = [sys.executable, "-m", "tests.bench.continuous", "--probe", str(node.port), "--seconds", str(seconds)]
     process = subprocess.Popen(words, stdout=subprocess.PIPE)
     cpu, before = node.cpu_s(), status(node)["records_in"] if with_query else 0
@@ -75,7 +71,7 @@ def measure(node: Node, rate: int, seconds: float, *, with_query: bool) -> None:
     late = sorted(waits)[len(waits) * 99 // 100]
     wait = f"waits {statistics.median(waits):.1f} ms, 99 % {late:.1f} ms, longest {max(waits):.1f} ms"
     if not with_query:
-        print(f"without a query: {produced:,.0f} produced/s, processor {node.cpu_s() - cpu:.1f} s, {wait}", flush=True)
+        print(f"without a query: {produced:,.0f} produced/s, CPU {node.cpu_s() - cpu:.1f} s, {wait}", flush=True)
         return
     found = status(node)
     lag, taken = found["lag"], found["records_in"] - before
@@ -83,13 +79,12 @@ def measure(node: Node, rate: int, seconds: float, *, with_query: bool) -> None:
         time.sleep(0.02)
     print(
         f"with a query: {produced:,.0f} produced/s, {taken / seconds:,.0f} taken/s, lag at the end {lag:,} "
-        f"({time.perf_counter() - ended:.2f} s to be through), processor {node.cpu_s() - cpu:.1f} s, {wait}",
+        f"({time.perf_counter() - ended:.2f} s to be through), CPU {node.cpu_s() - cpu:.1f} s, {wait}",
         flush=True,
     )
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=8)
     parser.add_argument("--rate", type=int, default=50_000)
@@ -112,7 +107,7 @@ def main() -> None:
 
 
 def caught_up(node: Node) -> None:
-    """A second query of the same kind, from the beginning: records a second of history."""
+    """Measure how fast a second query processes the existing history."""
     began = time.perf_counter()
     node.call("PUT", "/streams/again", json.dumps({**COUNT, "into": {"kv": "again"}}).encode())
     while (found := json.loads(node.call("GET", "/streams/again")[0]))["lag"] or not found["steps"]:

@@ -1,16 +1,13 @@
-"""SSE fan-out: ``python -m tests.bench.fan_out [--subscribers 500] [--rate 1000] [--seconds 10] [--fronts 0]``.
+"""Server-sent event fan-out: ``python -m tests.bench.fan_out [--subscribers 500] [--rate 1000] [--fronts 0]``.
 
-Measures: 500 subscribers of one partition while it takes 1,000 records/s, one a request: whether each got every record, once, in
-order; the time from just before a producer sends a record until a subscriber has its last byte (p50, p99, max over all
-records of all subscribers); processor time of the node and of its front processes, in all and for each time that a subscriber
-was sent something.
+Checks that every subscriber of one partition gets every record once and in order. Measures the latency from producer to
+subscriber, and the CPU time of the node and its frontend processes.
 
-How: three processes. A producer writes the clock (CLOCK_MONOTONIC, one for all processes of a machine) into each record. The
-subscribers live in one process: the first to receive a byte of the stream writes it to a common copy, every other one is compared
-with it, so completeness is byte by byte; the copy is parsed at the end.
+The producer writes CLOCK_MONOTONIC into each record. All subscribers run in one process: the first to receive a byte adds it
+to a reference copy, and the others are compared with that copy, which is parsed at the end.
 
-Meaningless when: the client process is the bottleneck (its share of a processor is printed: near 100 % the latencies are its
-own); the producers did not keep their rate (printed too).
+The results are invalid if the subscriber process uses nearly a whole CPU or the producer falls below its rate. Both are
+printed.
 """
 
 from __future__ import annotations
@@ -34,16 +31,15 @@ from tests.bench.node import Node, fresh_directory, interpreter_line
 
 WARM_UP_S = 1.0
 MOST_LATE_S = 30.0
-"""Then a subscriber that has less than the others misses something."""
+"""After this time, a subscriber that has received less than the others is considered to have missed records."""
 SETTLE_S = 3.0
-"""Until all streams have begun, and the front processes run."""
+"""Time allowed for all streams and frontend processes to start."""
 CONNECTIONS = 8
 FIELDS = b" HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n"
 
 
-# -- the producer process ------------------------------------------------------------------------------------------------
 async def produce(port: int, rate: int, seconds: float) -> None:
-    """``rate`` records/s in all, on a few connections; each sends on time even when its last answer is late (by a little)."""
+    """Produce ``rate`` records per second on a few connections, keeping to the schedule even if responses are slightly late."""
     async with trio.open_nursery() as nursery:
         for n in range(CONNECTIONS):
             nursery.start_soon(_produce_one, port, rate, seconds, n)
@@ -61,9 +57,8 @@ async def _produce_one(port: int, rate: int, seconds: float, number: int) -> Non
             raise RuntimeError(f"produce: {answer!r}")
 
 
-# -- the subscribers -----------------------------------------------------------------------------------------------------
 class Subscriber:
-    """One stream: takes the chunked coding off, compares with the common copy, remembers when it had how much."""
+    """One event stream. Decodes its chunks, compares them with the reference copy, and records when they arrived."""
 
     def __init__(self, port: int, common: bytearray) -> None:
         self.sock = socket.create_connection(("127.0.0.1", port))
@@ -77,7 +72,7 @@ class Subscriber:
         self.pieces = 0
 
     def receive(self) -> bool:
-        """What is there now; False at the end of the stream."""
+        """Read the available data. Return ``False`` at the end of the stream."""
         data = self.sock.recv(1 << 16)
         now = time.monotonic_ns()
         self._raw += data
@@ -112,7 +107,7 @@ class Subscriber:
 
 
 def watch(subscribers: list[Subscriber], producer: subprocess.Popen[bytes] | None, grace_s: float) -> None:
-    """Receive until the producer, if there is one, has ended and everyone has what the fastest has."""
+    """Receive until the producer has exited and every subscriber has caught up with the fastest."""
     selector = selectors.DefaultSelector()
     for one in subscribers:
         selector.register(one.sock, selectors.EVENT_READ, one)
@@ -129,7 +124,7 @@ def watch(subscribers: list[Subscriber], producer: subprocess.Popen[bytes] | Non
 
 
 def report(subscribers: list[Subscriber], common: bytearray, wanted: int) -> None:
-    """Completeness, latencies."""
+    """Print completeness and latency."""
     sent: list[int] = []
     ends: list[int] = []
     at = 0
@@ -173,7 +168,6 @@ def _quantile(histogram: dict[int, int], count: float) -> int:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--subscribers", type=int, default=500)
     parser.add_argument("--rate", type=int, default=1000)

@@ -1,13 +1,11 @@
-"""Cost must not grow with history: ``python -m tests.bench.history [--sizes 100000,1000000] [--partitions 1,100,10000]``.
+"""Checks that cost does not grow with history: ``python -m tests.bench.history [--sizes 100000,1000000] [--partitions 1,100]``.
 
-Measures: produce (one record a request, 64 connections), pages of 100 at random old offsets and at the newest ones (8
-connections), memory, at growing histories of one topic; then the same at growing numbers of partitions, requests going to each in
-turn. How: a fresh node for each row; history loaded as NDJSON of 1000 and, for a tenth of it up to 200,000, by single-record
-requests; 10,000 partitions are 10 topics of 1000.
+Measures produce (one record per request, 64 connections), pages of 100 at old and new offsets (8 connections), and memory:
+first for growing histories, then for growing partition counts. Each row uses a new node. The history is loaded in NDJSON
+batches, except for a tenth (up to 200,000 records) that is sent singly. Many partitions are slower whatever the history,
+because each request then needs its own run.
 
-Meaningless when: a line says FAILED; the machine is not quiet. Each produce run adds its own records to the history, which
-matters for the first row only. With many partitions a block holds as many runs as requests, with one it holds one: that costs,
-whatever the history.
+The results are invalid if a line says FAILED or the machine is busy.
 """
 
 from __future__ import annotations
@@ -22,7 +20,7 @@ from tests.bench.records import Loader
 
 
 def old_pages(end: int, limit: int, pages: int = 5000) -> list[str]:
-    """Targets all over the history; the same ones in each run."""
+    """Return a reproducible list of read targets spread over the history."""
     dice = random.Random(end)
     return [
         f"/broker/topics/bench-0/0/records?encoding=b64&limit={limit}&offset={dice.randrange(end - limit)}" for _ in range(pages)
@@ -30,7 +28,6 @@ def old_pages(end: int, limit: int, pages: int = 5000) -> list[str]:
 
 
 def row(root: Path, seconds: float, *, records: int, partitions: int) -> None:
-    """One history."""
     topics, each = max(partitions // 1000, 1), min(partitions, 1000)
     with fresh_directory(root) as directory, Node(directory) as node:
         for topic in range(topics):
@@ -53,7 +50,6 @@ def row(root: Path, seconds: float, *, records: int, partitions: int) -> None:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sizes", default="100000,1000000,10000000")
     parser.add_argument("--partitions", default="1,100,10000")

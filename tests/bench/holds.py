@@ -1,11 +1,8 @@
-"""The longest hold: ``python -m tests.bench.holds [--only TEXT] [--topics 9700] [--wide 293]``.
+"""How long large requests block the event loop: ``python -m tests.bench.holds [--only TEXT] [--topics 9700] [--wide 293]``.
 
-Measures: how long each permitted call that is large in some way holds the event loop at most, on a node that has about as much as
-one may have: 10,000 topics, 300,000 partitions, 10,000 consumer groups. Nobody else is served meanwhile. The limit is 50 ms.
-
-How: the node records the turns of its event loop (``turns.py``) in processor time, which neighbours on the machine do not
-lengthen. Each call is made three times; the table has the longest turn, in milliseconds: what the loop computed, and with that
-what it stood still for other threads. Meaningless when: not on Linux.
+The node is filled close to its limits: 10,000 topics, 300,000 partitions and 10,000 consumer groups. Each request is sent
+three times, and the table shows the longest event-loop iteration in milliseconds of CPU time (see ``turns.py``), without and
+with the time that the loop waited for other threads. The limit is 50 ms. Linux only.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ TIMES = 3
 GROUPS = 10_000
 AT_ONCE = 64
 COMMITS = 900
-"""As many as fit into a body of 64 KiB."""
+"""The number that fits in a 64 KiB body."""
 TYPED = {"content-type": "application/vnd.ayder.records+ndjson"}
 HEADERS = json.dumps({f"h{number:02}": "v" for number in range(64)}, separators=(",", ":"))
 PAGE = "limit=10000&max_bytes=16777216"
@@ -37,12 +34,10 @@ Call = Callable[[Node], object]
 
 
 def post(path: str, body: bytes, **headers: str) -> Call:
-    """A call with a body."""
     return lambda node: node.call("POST", path, body, **headers)
 
 
 def get(path: str, **headers: str) -> Call:
-    """A call without one."""
     return lambda node: node.call("GET", path, **headers)
 
 
@@ -66,7 +61,7 @@ def records(count: int, line: str) -> bytes:
 
 
 def calls(wide: int) -> Iterator[tuple[str, Call]]:
-    """What is measured, in this order: some calls need what the one before left."""
+    """Return the requests to measure. The order matters, because some depend on earlier ones."""
     headed = records(10_000, f'{{"value":"v","headers":{HEADERS}}}')
     produce = "/broker/topics/records/produce-ndjson"
     yield "produce 10,000 typed records with 64 headers", post(produce, headed, **TYPED)
@@ -244,7 +239,7 @@ def snapshot(node: Node) -> None:
 
 
 def erase(node: Node) -> None:
-    """Until no file has the key any more; a record with it is sent before."""
+    """Produce a record with a key, erase the key, and wait until it is gone from every file."""
     node.call("POST", "/broker/topics/people/produce?partition=0&key=k7", b"v")
     erasure = json.loads(node.call("POST", "/broker/erase", b'{"keys":["k7"],"topics":["people"]}')[0])
     while not json.loads(node.call("GET", f"/broker/erase/{erasure['id']}")[0])["done"]:
@@ -274,7 +269,7 @@ def fill(node: Node, topics: int, wide: int) -> None:
 
 
 def longest(node: Node, call: Call, times: int) -> tuple[float, float]:
-    """Milliseconds of the loop alone, and with what it stood still for."""
+    """Return the longest iteration in milliseconds, without and with the time spent waiting for other threads."""
     node.turns.unlink(missing_ok=True)
     os.kill(node.pid, signal.SIGUSR2)
     time.sleep(0.02)
@@ -292,7 +287,6 @@ def longest(node: Node, call: Call, times: int) -> tuple[float, float]:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="", help="calls whose name has this text")
     parser.add_argument("--topics", type=int, default=9700, help="topics of one partition")

@@ -1,11 +1,9 @@
-"""Keys beside records: ``python -m tests.bench.kv [--seconds 5] [--rounds 3] [--keys 10000]``.
+"""KV store throughput: ``python -m tests.bench.kv [--seconds 5] [--rounds 3] [--keys 10000]``.
 
-Measures, at 64 connections, values of 64 bytes: durable produce and durable put in turns, in one run on one node, so that the
-ratio of the two means something on a machine that is busy; then linearizable gets (JSON, and raw), then the same put at one
-connection. Each line is the run in the middle of the rounds, with the node's processor time for a request (all threads), which
-other programs on the machine change less.
+Alternates durable produce, durable put and linearizable get (JSON and raw) on one node, with 64-byte values, 64 connections
+and a typical application's headers. Each line shows the median round and the node's CPU time per request.
 
-How: wrk, keys of a namespace in turn. Meaningless when: a figure has failures; the data directory is on a RAM disk (``node.py``).
+The results are invalid if any request fails or the data directory is on a RAM disk.
 """
 
 from __future__ import annotations
@@ -22,12 +20,12 @@ CONNECTIONS = 64
 
 
 def targets(keys: int) -> list[str]:
-    """Keys like those people use."""
+    """Return the paths of realistic keys."""
     return [f"/kv/bench/user:{number:06}/profile" for number in range(keys)]
 
 
 def put(node: Node, keys: list[str], seconds: float, connections: int = CONNECTIONS) -> wrk.Seen:
-    """Unconditional puts, answered when durable."""
+    """Send unconditional, durable puts."""
     return wrk.fire(
         node.url, keys, connections=connections, seconds=seconds, METHOD="PUT", BODY_LINE=wrk.VALUE, FEATURES=wrk.APP_HEADERS
     )
@@ -48,21 +46,19 @@ class Measured:
         self._seen: list[tuple[float, float, wrk.Seen]] = []
 
     def again(self) -> None:
-        """One round."""
         before = self._node.cpu_s()
         seen = self._run()
         cpu_us = (self._node.cpu_s() - before) * 1e6 / max(1.0, seen.requests_per_s * self._seconds)
         self._seen.append((seen.requests_per_s, cpu_us, seen))
 
     def show(self, name: str) -> tuple[float, float]:
-        """Print the run in the middle; the medians of rate and processor time."""
+        """Print the median round, and return the median rate and CPU time."""
         _, cpu_us, middle = sorted(self._seen, key=lambda one: one[0])[len(self._seen) // 2]
         print(f"{name:20} {cpu_us:4.0f} µs {middle}", flush=True)
         return statistics.median(one[0] for one in self._seen), statistics.median(one[1] for one in self._seen)
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--rounds", type=int, default=3)
@@ -87,7 +83,7 @@ def main() -> None:
                 one.again()
         figures = {name: one.show(name) for name, one in measured.items()}
         (produced, produce_us), (kept, put_us) = figures["durable produce, 64"], figures["durable put, 64"]
-        ratio = f"put / produce: rate {kept / produced:.2f}, processor {produce_us / put_us:.2f}"
+        ratio = f"put / produce: rate {kept / produced:.2f}, CPU {produce_us / put_us:.2f}"
         print(f"{ratio}; memory {node.rss_mb():.0f} MB")
 
 

@@ -1,11 +1,8 @@
-"""A node to measure: a fresh data directory, a process, its memory and processor time.
+"""Runs a node for a benchmark and reports its memory and CPU time.
 
-Owns: starting, killing and removing what a benchmark needs. Must not know: what is measured.
-
-The data directory is made under ``--data-root`` (default ``./data``) because a figure that includes fdatasync says something
-about the disk the directory is on; a RAM disk makes every durable figure meaningless. ``BENCH_SYNC_MS`` adds so many
-milliseconds to each sync (``slow_disk.py``), to see what a slower disk would leave of a figure. ``BENCH_TURNS`` has it record the
-turns of its event loop (``turns.py``).
+Data directories are created under ``--data-root`` (default: ``./data``), which must be on a real disk for durable writes to
+mean anything. ``BENCH_SYNC_MS`` adds that many milliseconds to each sync (see ``slow_disk.py``), and ``BENCH_TURNS`` records
+the duration of event-loop iterations (see ``turns.py``).
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ START_S = 120.0
 
 
 def free_port() -> int:
-    """A port nobody listens on now."""
+    """Return a port that is currently unused."""
     with socket.socket() as sock:
         sock.bind(("127.0.0.1", 0))
         return int(sock.getsockname()[1])
@@ -42,7 +39,7 @@ def free_port() -> int:
 
 @contextmanager
 def running(source: Path) -> Iterator[None]:
-    """A block in which new nodes run this source or unpacked wheel, wherever they are started."""
+    """Make nodes started in this block run the given source tree or unpacked wheel."""
     changed = {"PYTHONPATH": f"{source}{os.pathsep}{REPOSITORY}", "PYTHONSAFEPATH": "1"}
     before = {name: os.environ.get(name) for name in changed}
     os.environ.update(changed)
@@ -57,19 +54,19 @@ def running(source: Path) -> Iterator[None]:
 
 
 def interpreter_line(source: Path = REPOSITORY) -> str:
-    """What a figure must be quoted with: release, whether compiled, interpreter, kernel, processors, load before the run."""
+    """Describe the version, interpreter, kernel, CPU count and current load."""
     with running(source):
         release = subprocess.check_output([sys.executable, "-m", "ayder", "--version"], text=True).strip()
     uname, load = os.uname(), os.getloadavg()[0]
     slow = os.environ.get("BENCH_SYNC_MS")
     python = f"CPython {sys.version.split()[0]} ({os.path.realpath(sys.executable)})"
-    machine = f"Linux {uname.release}, {os.cpu_count()} processors, load {load:.2f} before"
+    machine = f"Linux {uname.release}, {os.cpu_count()} CPUs, load {load:.2f} before"
     return ", ".join((release, python, machine, *([f"{slow} ms added to each sync"] if slow else [])))
 
 
 @contextmanager
 def fresh_directory(root: Path) -> Iterator[Path]:
-    """A new directory below ``root``, gone afterwards."""
+    """Create a temporary directory under ``root``."""
     root.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="bench-", dir=root))
     try:
@@ -88,9 +85,9 @@ def checkout(root: Path, commit: str) -> Iterator[Path]:
 
 
 class Node:
-    """One server process on a directory. A context manager: nothing runs after it.
+    """A server process, which is killed when the context exits.
 
-    ``settings``: ``section__key=value``; ``program``: what Python runs, but for ``serve`` and its flags; ``python``: which one.
+    ``settings`` are given as ``section__key=value``. ``program`` holds the interpreter's arguments that precede ``serve``.
     """
 
     def __init__(
@@ -124,7 +121,6 @@ class Node:
     def __exit__(self, *exc: object) -> None:
         self.kill()
 
-    # -- life and death ---------------------------------------------------------------------------------------------
     def start(self) -> None:
         """Start and wait until ``/ready`` says 200."""
         self.spawn()
@@ -176,14 +172,15 @@ class Node:
                 pass
             self._process.wait()
 
-    # -- calls ------------------------------------------------------------------------------------------------------
     @property
     def url(self) -> str:
-        """Where it listens."""
         return f"{'https' if self._tls else 'http'}://127.0.0.1:{self.port}"
 
     def call(self, method: str, target: str, body: bytes | None = None, **headers: str) -> tuple[bytes, dict[str, str]]:
-        """One request on a connection of its own; body and headers of a 200. Raises ``OSError``, ``RuntimeError``."""
+        """Send one request on a new connection, and return the body and headers.
+
+        Raise ``RuntimeError`` unless the status is 200.
+        """
         if self._tls:
             connection = http.client.HTTPSConnection("127.0.0.1", self.port, timeout=60, context=self._tls)
         else:
@@ -201,7 +198,6 @@ class Node:
             connection.close()
 
     def create_topic(self, name: str, partitions: int, **more: Any) -> None:
-        """Create a topic."""
         self.call("POST", "/broker/topics", json.dumps({"name": name, "partitions": partitions, **more}).encode())
 
     def end_offset(self, topic: str, partition: int = 0) -> int:
@@ -211,19 +207,17 @@ class Node:
 
     @property
     def turns(self) -> Path:
-        """Where it writes how long its event loop was held, if ``BENCH_TURNS`` is set (``turns.py``)."""
+        """The file in which the node records event-loop iterations if ``BENCH_TURNS`` is set."""
         return self.directory / "turns.json"
 
-    # -- what it costs ----------------------------------------------------------------------------------------------
     @property
     def pid(self) -> int:
-        """Of the process."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def log(self) -> str:
-        """What it printed."""
+        """The end of the node's output."""
         return (self.directory / "node.log").read_text(errors="replace")[-4000:]
 
     def rss_mb(self) -> float:
@@ -231,12 +225,12 @@ class Node:
         return int(Path(f"/proc/{self.pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE") / 1e6
 
     def peak_rss_mb(self) -> float:
-        """The most it ever was since start, megabytes."""
+        """Peak resident memory, in megabytes."""
         line = next(line for line in Path(f"/proc/{self.pid}/status").read_text().splitlines() if line.startswith("VmHWM"))
         return int(line.split()[1]) * 1024 / 1e6
 
     def cpu_s(self) -> float:
-        """Processor seconds used so far, all threads."""
+        """CPU time used so far by all threads, in seconds."""
         fields = Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 

@@ -1,7 +1,7 @@
-"""The peers: Redis Streams with ``appendfsync always``, and etcd as it comes (Debian: redis-server, redis-tools, etcd-server).
+"""Runs the systems to compare with: Redis Streams with ``appendfsync always``, and etcd with its defaults.
 
-Owns: starting them in a directory of their own, their load. Must not know: ours. Every write of both is on disk before its
-answer. redis-benchmark has one thread and is written in C, as wrk is; its protocol is cheaper to parse than HTTP.
+Both sync every write before they respond. Like wrk, redis-benchmark is a single-threaded C program, but its protocol is
+cheaper to parse than HTTP. The Debian packages are redis-server, redis-tools and etcd-server.
 """
 
 from __future__ import annotations
@@ -25,14 +25,12 @@ __all__ = ["Etcd", "Redis", "etcd", "redis"]
 
 
 class Redis:
-    """A running redis-server."""
-
     def __init__(self, port: int) -> None:
         self._port = port
         self._guess: dict[tuple[int, int], float] = {}
 
     def xadd(self, *, connections: int, seconds: float, pipeline: int = 1) -> wrk.Seen:
-        """XADD of one 64-byte field, as many as take about ``seconds``."""
+        """Send XADD commands with one 64-byte field for about ``seconds``."""
         key = (connections, pipeline)
         if key not in self._guess:
             self._guess[key] = self._run(connections, pipeline, 200 * connections * pipeline + 1000).requests_per_s
@@ -62,13 +60,11 @@ class Redis:
 
 
 class Etcd:
-    """A running etcd."""
-
     def __init__(self, url: str) -> None:
         self._url = url
 
     def put(self, *, connections: int, seconds: float) -> wrk.Seen:
-        """Put of one 64-byte value through its JSON gateway, as curl would."""
+        """Put one 64-byte value per request through the JSON gateway."""
         body = f'{{"key":"YmVuY2g=","value":"{base64.b64encode(wrk.VALUE.encode()).decode()}"}}'
         return wrk.fire(
             self._url, ["/v3/kv/put"], connections=connections, seconds=seconds, TOKEN="none", METHOD="POST", BODY_LINE=body
@@ -77,7 +73,7 @@ class Etcd:
 
 @contextmanager
 def redis(directory: Path) -> Iterator[Redis | None]:
-    """Redis on ``directory``, or nothing when it is not installed."""
+    """Run Redis in ``directory``. Yield ``None`` if it is not installed."""
     if shutil.which("redis-server") is None or shutil.which("redis-benchmark") is None:
         yield None
         return
@@ -90,7 +86,7 @@ def redis(directory: Path) -> Iterator[Redis | None]:
 
 @contextmanager
 def etcd(directory: Path) -> Iterator[Etcd | None]:
-    """etcd on ``directory``, or nothing when it is not installed."""
+    """Run etcd in ``directory``. Yield ``None`` if it is not installed."""
     if shutil.which("etcd") is None:
         yield None
         return

@@ -1,15 +1,12 @@
-"""Speed beside the peers, in one run: ``python -m tests.bench.peers_and_us [--seconds 5] [--only produce,batch,consume,health]``.
+"""Best-case throughput against Redis and etcd: ``python -m tests.bench.peers_and_us [--only produce,batch,consume,health]``.
 
-Measures: one record a request at 1, 16, 64, 256 connections against Redis Streams (``appendfsync always``) and etcd; NDJSON of
-100 and 1000 against Redis in pipelines of 100; pages in base64 JSON and binary; ``/health`` by both launches.
+Measures minimal single-record requests at 1 to 256 connections, NDJSON batches (against Redis pipelines of 100), JSON and
+binary pages, and ``/health`` under both servers. Each workload runs on ayder, then on the others, then on ayder again, and
+the ratio uses the mean of the two. Pages are read both from records written singly and from batches. ``--source FOLDER`` runs
+an unpacked wheel.
 
-How: each workload runs on a fresh node, then on the peers, then on the node again; the ratio is of our mean to the peer's
-figure. All processes live on one machine, the idle ones cost next to nothing. Pages are read from a topic written by
-single-record requests at 64 connections and from one written as NDJSON of 1000: what a page costs may depend on that.
-With ``--source FOLDER`` our nodes run an unpacked wheel, a compiled one for example.
-
-Meaningless when: the data directory is on a RAM disk; anything else runs (see the load in the first line); a line says FAILED;
-our two figures differ by more than a few percent.
+The results are invalid if the data directory is on a RAM disk, the machine is busy, a line says FAILED, or ayder's two
+figures differ by more than a few percent.
 """
 
 from __future__ import annotations
@@ -29,7 +26,7 @@ Measure = Callable[[], wrk.Seen]
 
 
 def beside(what: str, ours: Measure, **peers: Measure | None) -> None:
-    """Ours, the peers, ours again; prints figures and ratios."""
+    """Measure ayder, the other systems and ayder again, and print the ratios."""
     first = ours()
     others = {name: measure() for name, measure in peers.items() if measure is not None}
     second = ours()
@@ -43,7 +40,7 @@ def measure_produce(node: Node, peer: Redis | None, other: Etcd | None, seconds:
     """One record a request."""
     for connections in (1, 16, 64, 256):
         beside(
-            f"one record a request, {connections} connections",
+            f"one record per request, {connections} connections",
             partial(wrk.produce, node.url, connections=connections, seconds=seconds),
             redis=partial(peer.xadd, connections=connections, seconds=seconds) if peer else None,
             etcd=partial(other.put, connections=connections, seconds=seconds) if other else None,
@@ -51,7 +48,6 @@ def measure_produce(node: Node, peer: Redis | None, other: Etcd | None, seconds:
 
 
 def measure_batches(node: Node, peer: Redis | None, seconds: float) -> None:
-    """NDJSON."""
     for lines in (100, 1000):
         beside(
             f"NDJSON of {lines}, 8 connections",
@@ -77,19 +73,18 @@ def measure_consume(node: Node, seconds: float) -> None:
 
 
 def measure_health(root: Path, node: Node, seconds: float) -> None:
-    """The cheapest answer there is, 64 connections, by ``ayder serve`` and by hypercorn."""
+    """Measure ``/health``, the cheapest endpoint, under ``ayder serve`` and under hypercorn."""
     beside("/health, ayder serve", lambda: wrk.fire(node.url, ["/health"], connections=64, seconds=seconds))
     with fresh_directory(root) as directory, Node(directory, hypercorn=True) as launched:
         beside("/health, hypercorn's launch", lambda: wrk.fire(launched.url, ["/health"], connections=64, seconds=seconds))
         launched.create_topic("bench", 4)
         beside(
-            "one record a request, 64 connections, hypercorn's launch",
+            "one record per request, 64 connections, hypercorn's launch",
             lambda: wrk.produce(launched.url, connections=64, seconds=seconds),
         )
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--only", default="produce,batch,consume,health")

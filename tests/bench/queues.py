@@ -1,10 +1,9 @@
-"""Queues beside records: ``python -m tests.bench.queues [--seconds 3] [--rounds 5]``.
+"""Queue throughput: ``python -m tests.bench.queues [--seconds 3] [--rounds 5]``.
 
-Measures, in turns on one node: durable produce at 64 connections; whole cycles of receive and ack of single records at 64
-connections, and of batches of 100 at 16, each with two requests and with one for both. Prints the medians, and how a rate
-stands to produce; the node's processor time (all threads) for a record is what other programs on the machine change least.
+Measures receive-and-acknowledge cycles of single records (64 connections) and of batches of 100 (16 connections), both as two
+requests and combined into one. Prints the medians, their ratio to produce throughput, and the node's CPU time per record.
 
-How: wrk. Meaningless when: a figure has failures (a receive that finds nothing is one); the data directory is on a RAM disk.
+The results are invalid if any request fails (an empty receive counts as a failure) or the data directory is on a RAM disk.
 """
 
 from __future__ import annotations
@@ -22,14 +21,13 @@ PARTITIONS = 8
 
 
 def fill(node: Node, topic: str) -> None:
-    """Some hundred thousand records, so that no worker comes to the end."""
+    """Write enough records that no worker runs out."""
     node.create_topic(topic, PARTITIONS)
     for partition in range(PARTITIONS):
         wrk.ndjson(node.url, lines=1000, connections=2, seconds=1, topic=topic, partition=partition)
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=3)
     parser.add_argument("--rounds", type=int, default=5)
@@ -45,7 +43,7 @@ def main() -> None:
             seen = run(options.seconds)
             spent_us = (node.cpu_s() - before) * 1e6 / max(1.0, seen.records_per_s * options.seconds)
             found.setdefault(name, []).append((seen.records_per_s, spent_us))
-            print(f"{name:24} {spent_us:6.1f} µs a record {seen}", flush=True)
+            print(f"{name:24} {spent_us:6.1f} µs per record {seen}", flush=True)
 
         node.create_topic("bench", PARTITIONS)
         for number in range(options.rounds):

@@ -1,7 +1,4 @@
-"""Records that can be told apart: numbered lines sent by several connections, and binary pages decoded and compared.
-
-Owns: what record number N looks like, which numbers were acknowledged at which offsets. Must not know: what is measured.
-"""
+"""Writes numbered records, remembers their acknowledged offsets, and reads them back from binary pages."""
 
 from __future__ import annotations
 
@@ -115,7 +112,7 @@ class Pages:
 
     @staticmethod
     def values(page: bytes) -> Iterator[tuple[int, bytes]]:
-        """Offset and value of each record of a page whose records have no key and no headers."""
+        """Yield the offset and value of each record in a page without keys or headers."""
         at = 0
         while at < len(page):
             length, _, base, _, count, flags, gap, _, start, _, _ = _FRAME.unpack_from(page, at)

@@ -1,12 +1,11 @@
-"""Restart after SIGKILL with a long history: ``python -m tests.bench.restart [--records 8000000]``.
+"""Restart time with a long history: ``python -m tests.bench.restart [--records 8000000]``.
 
-Measures: seconds from process start to the first record served, by a client that connects again and again; how long until all
-offsets were read; memory after start, and at 64 connections that produce and consume. How: 8M numbered records of 64 bytes over
-4 partitions (most as NDJSON of 1000, some by single-record requests, of one connection and of 64), SIGKILL while 64 connections
-produce, start, read, then every partition is paged from the log start to the end: offsets must be dense, and every acknowledged
-record must stand at its offset with its bytes. Once with the files in the kernel's cache, once after it was asked to forget them.
+Loads 64-byte records into 4 partitions, mostly in batches, and sends SIGKILL while 64 connections produce. Measures the time
+from process start to the first record served, and the memory used after the start and under load. Then reads everything,
+checking that offsets have no gaps and that every acknowledged record is intact. Runs once with a warm page cache and once
+with a cold one.
 
-Meaningless when: the check at the end does not say that every record was found; the machine is not quiet.
+The results are invalid if the final check fails or the machine is busy.
 """
 
 from __future__ import annotations
@@ -25,7 +24,7 @@ PARTITIONS = 4
 
 
 def fill(node: Node, records: int) -> list[Batch]:
-    """The history."""
+    """Load the history."""
     node.create_topic("bench", PARTITIONS)
     few, some = min(records // 100, 5000), min(records // 50, 100_000)
     acknowledged = []
@@ -55,7 +54,7 @@ def kill_under_load(node: Node) -> None:
 
 
 def first_record(node: Node, offset: int) -> float:
-    """Start the node; seconds until a record was read whole."""
+    """Start the node, and return the time in seconds until it has served a record."""
     target = f"/broker/topics/bench/0/records?offset={offset}&limit=1"
     request = f"GET {target} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n\r\n".encode()
     node.spawn()
@@ -103,7 +102,7 @@ def check(node: Node, acknowledged: list[Batch]) -> None:
 
 
 def memory(node: Node) -> None:
-    """At 64 connections: half produce, half read random old pages."""
+    """Measure memory while 32 connections produce and 32 read old pages."""
     print(f"  memory after reading all: {node.rss_mb():.0f} MB, peak {node.peak_rss_mb():.0f} MB")
     end = node.end_offset("bench")
     old = [f"/broker/topics/bench/0/records?limit=100&offset={end * n // 997}" for n in range(997)]
@@ -116,7 +115,6 @@ def memory(node: Node) -> None:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=8_000_000)
     parser.add_argument("--data-root", type=Path, default=Path("data"))

@@ -1,15 +1,10 @@
-"""Rocket topics: ``python -m tests.bench.rocket [--seconds 4]``.
+"""Rocket topics against sealed topics: ``python -m tests.bench.rocket [--seconds 4]``.
 
-Measures: one record a request into a rocket topic against one into a sealed topic of the same node, at 1 and 64 connections, in
-turn (sealed, rocket, sealed, rocket); then what a sealed producer of one connection sees while nothing else runs, while 64
-connections fill a rocket topic, and while 64 connections hammer one that is full (every call answered 429); and the memory the
-node has then.
+First alternates single-record requests to both kinds of topic, at 1 and 64 connections; this rocket topic retains 32 MiB.
+Then measures the latency of one sealed producer when the node is idle, when 64 connections fill a rocket topic, when they get
+429 from a full one (``topics.rocket_memory_bytes``) and, for comparison, when they write to a sealed topic.
 
-How: wrk against one node. The rocket topic of the first part keeps 32 MiB and drops its oldest; that of the second has no
-retention and meets ``topics.rocket_memory_bytes``.
-
-Meaningless when: the data directory is on a RAM disk; anything else runs; a line of the first part says FAILED. The load
-generators take processor time from the node, so "hammered" is compared with a sealed producer beside 64 *sealed* ones too.
+The results are invalid if the data directory is on a RAM disk, the machine is busy or a line of the first part says FAILED.
 """
 
 from __future__ import annotations
@@ -43,7 +38,7 @@ def measure_speed(node: Node, seconds: float) -> None:
 
 
 def measure_harm(node: Node, seconds: float) -> None:
-    """A sealed producer of one connection beside others."""
+    """Measure one sealed producer under each kind of competing load."""
     target = "/broker/topics/{}/produce?partition=0"
     node.create_topic("other", 1)
     node.create_topic("full", 1, storage="rocket")
@@ -67,7 +62,6 @@ def measure_harm(node: Node, seconds: float) -> None:
 
 
 def main() -> None:
-    """Both parts."""
     parser = argparse.ArgumentParser()
     parser.add_argument("--seconds", type=float, default=4)
     parser.add_argument("--data-root", type=Path, default=Path("data"))

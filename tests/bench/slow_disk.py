@@ -1,6 +1,6 @@
-"""``ayder`` with a slower disk: ``python -m tests.bench.slow_disk MILLISECONDS serve …`` sleeps that long after each fdatasync.
+"""Runs ayder with a simulated slow disk: ``python -m tests.bench.slow_disk MILLISECONDS serve ...``.
 
-Meaningless for anything but a feeling: a real disk's syncs vary, and slow down under load.
+This is only a rough guide, because a real disk's sync time varies and grows under load.
 """
 
 from __future__ import annotations

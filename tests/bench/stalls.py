@@ -1,21 +1,17 @@
-"""The longest stall: ``python -m tests.bench.stalls [--only quiet,partitions,keys,more-keys,trims,snapshots] [--seconds 15]
-[--turns]``.
+"""Event-loop stalls under load: ``python -m tests.bench.stalls [--only SCENARIOS] [--seconds 15] [--turns]``.
 
-Measures: round trips of ``/health``, asked for every 5 ms on one connection by a process of its own, while one-record requests
-come from 8 connections and (by small segments) a segment is sealed and the state checkpointed several times:
+A separate process requests ``/health`` every 5 ms while 8 connections produce and small segments force frequent sealing and
+checkpoints. The event loop serves ``/health``, so the round trip is at least as long as any stall. The scenarios are:
 
-* quiet: no seal at all, what the machine and the load alone do to a round trip;
+* quiet: no sealing, as a baseline;
 * partitions: 10,000 partitions;
-* keys: one topic of 8 partitions whose idempotency windows are full (16,384 keys each), each request has a key;
-* more-keys: 64 partitions, windows full: a million keys;
-* trims: 10,000 partitions that keep two seconds, so that retention trims all of them again and again, and space is collected;
-* snapshots: as partitions, with 50,000 keys, and ``POST /admin/snapshot`` and ``GET /admin/backup`` one after the other all the
-  time, a key being changed before each so that there is something to export.
+* keys: 8 partitions with full idempotency windows, and an idempotency key on every request;
+* more-keys: 64 partitions with full windows, which is a million keys;
+* trims: 10,000 partitions with two seconds of retention;
+* snapshots: 10,000 partitions and 50,000 KV keys, with snapshots and backups running back to back.
 
-How: the node answers ``/health`` in its event loop, so a round trip cannot be shorter than what holds the loop. The time the
-probe waited beyond its own schedule is not counted. With ``--turns`` the node says itself how long each turn of its loop took, in
-processor time, which neighbours on the machine do not lengthen. Meaningless when: the quiet line shows stalls as long as the
-others do.
+``--turns`` also reports the node's own measurements in CPU time. The results are invalid if the baseline stalls as long as
+the rest.
 """
 
 from __future__ import annotations
@@ -60,7 +56,7 @@ def probe(port: int, seconds: float) -> None:
 
 
 def measure(node: Node, targets: list[str], seconds: float, *, keyed: bool) -> None:
-    """Load and probe; prints one line."""
+    """Run the load and the probe, and print the result."""
     sealed = len(list((node.data / "log").glob("seg-*")))
     words = [sys.executable, "-m", "tests.bench.stalls", "--probe", str(node.port), "--seconds", str(seconds)]
     process = subprocess.Popen(words, stdout=subprocess.PIPE)
@@ -85,7 +81,7 @@ def measure(node: Node, targets: list[str], seconds: float, *, keyed: bool) -> N
 
 
 def wait_for(path: Path) -> None:
-    """Until the node wrote it. Raises ``TimeoutError``."""
+    """Wait for the node to write the file. Raise ``TimeoutError`` if it does not."""
     deadline = time.monotonic() + 10
     while not path.exists() or not path.stat().st_size:
         if time.monotonic() > deadline:
@@ -95,7 +91,7 @@ def wait_for(path: Path) -> None:
 
 @contextmanager
 def backups(node: Node, count: list[int]) -> Iterator[None]:
-    """Meanwhile, snapshots and backups, one after the other; ``count`` gets how many, and their bytes."""
+    """Take snapshots and backups continuously, recording their number and size in ``count``."""
     stop = threading.Event()
 
     def run() -> None:
@@ -118,18 +114,17 @@ def backups(node: Node, count: list[int]) -> Iterator[None]:
 
 
 def produce_targets(topics: int, partitions: int) -> list[str]:
-    """To each partition of each topic in turn."""
+    """Return a produce target for every partition."""
     return [f"/broker/topics/bench-{t}/produce?partition={p}" for p in range(partitions) for t in range(topics)]
 
 
 def fill_windows(node: Node, targets: list[str]) -> None:
-    """Until every partition's window is full."""
+    """Fill every partition's idempotency window."""
     while node.end_offset("bench-0", len(targets) - 1) < WINDOW:
         wrk.fire(node.url, targets, connections=256, seconds=4, METHOD="POST", BODY_LINE=wrk.VALUE, FEATURES="idempotency_key")
 
 
 def scenario(root: Path, name: str, seconds: float) -> None:
-    """One line of the module's list."""
     topics, partitions = {"keys": (1, 8), "more-keys": (1, 64)}.get(name, (10, 1000))
     blocks, size = (1 << 20, 1 << 33) if name == "quiet" else (4096, 1 << 26)
     with fresh_directory(root) as directory, Node(directory, storage__segment_blocks=blocks, storage__segment_bytes=size) as node:
@@ -154,7 +149,6 @@ def scenario(root: Path, name: str, seconds: float) -> None:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default="quiet,partitions,keys,more-keys,trims,snapshots")
     parser.add_argument("--seconds", type=float, default=15)

@@ -1,9 +1,7 @@
-"""How long commands take from the shell's view: ``python -m tests.bench.start_up [--times 20]``.
+"""CLI start-up time: ``python -m tests.bench.start_up [--times 20]``.
 
-Measures: the shortest and the median time of a process, for Python itself and for commands of ``ayder``, beside a node. The
-limits are 0.1 s more than Python for ``--help`` and completion, 0.2 s more for a command that talks to a node.
-
-Meaningless when: other programs keep the processors busy; then compare with the line of Python.
+Prints the minimum and median duration of a bare interpreter and of several commands. Relative to the interpreter, the budget
+is 0.1 s for ``--help`` and completion, and 0.2 s for a command that contacts a node.
 """
 
 from __future__ import annotations
@@ -27,7 +25,6 @@ COMMANDS = {
 
 
 def main() -> None:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.bench.start_up", description=__doc__)
     parser.add_argument("--times", type=int, default=20)
     times = parser.parse_args().times

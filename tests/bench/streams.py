@@ -1,18 +1,15 @@
-"""Queries and joins: ``python -m tests.bench.streams [--records 100000] [--rounds 5]``.
+"""Query and join speed: ``python -m tests.bench.streams [--records 100000] [--rounds 5]``.
 
-Measures, in one request each, while ``/health`` is asked for every 5 ms on a connection of its own by a process of its own:
+Times these requests over JSON records of about 65 bytes, while a separate process probes ``/health`` every 5 ms:
 
-* query: filter, group-by of 100 users, tumbling windows, ``sum min max`` over all records (JSON of about 65 bytes);
-* join: all records with a tenth as many, each of which has one partner; rows with a field of each side;
-* outer: the same as a left join, so that every record is a row (11 MB of answer for 100,000);
-* merge: the query over the same number of records in 8 partitions, merged by log time;
-* percentiles: one group of all records, ``p50 p95 p99 distinct``.
+* query: a filter, 100 groups, tumbling windows, and ``sum``, ``min`` and ``max``;
+* join: an inner join with a topic a tenth of the size;
+* outer: the same as a left join, which returns a row for every record;
+* merge: the query over 8 partitions, merged by log time;
+* percentiles: ``p50``, ``p95``, ``p99`` and ``distinct`` over one group.
 
-Prints seconds of the request (the client's clock; fastest, median, slowest), the node's processor seconds in it, and of the
-probe the longest wait, with what it is when nothing runs. Meaningless when: that last figure is as long as the others.
-
-Where ``duckdb`` is installed it answers query, percentiles and join too, over the same records (``beside_duckdb.py`` says what
-each of its figures includes); its answers must be ours.
+Prints each request's duration, the node's CPU time and the slowest probe. The probe's figure is invalid if it is as slow on
+an idle node. If ``duckdb`` is installed, it runs the same queries and must give the same results.
 """
 
 from __future__ import annotations
@@ -51,7 +48,7 @@ def load(node: Node, topic: str, records: int, *, partitions: int, users: int) -
 
 
 def requests(records: int) -> dict[str, tuple[str, dict[str, Any]]]:
-    """Name → path and body."""
+    """Return the path and body of each request, by name."""
     source = {"topic": "clicks", "partition": 0, "offset": 0, "limit": records}
     measures = [{"op": op, "field": "amount"} for op in MEASURES]
     grouped = {
@@ -78,7 +75,7 @@ def requests(records: int) -> dict[str, tuple[str, dict[str, Any]]]:
 
 
 def check(name: str, answer: dict[str, Any], records: int) -> str:
-    """What the answer says, after making sure that it is whole."""
+    """Check that the response is complete, and summarise it."""
     assert not answer["truncated"], answer["stopped_by"]
     if name in ("join", "outer"):
         rows, partners = len(answer["rows"]), sum(1 for row in answer["rows"] if row["right"] is not None)
@@ -90,7 +87,7 @@ def check(name: str, answer: dict[str, Any], records: int) -> str:
 
 
 def measure(node: Node, name: str, path: str, body: bytes, rounds: int, records: int) -> None:
-    """Rounds of one request beside the probe; one line."""
+    """Time several rounds of one request while the probe runs."""
     words = [sys.executable, "-m", "tests.bench.streams", "--probe", str(node.port), "--seconds", "2"]
     seconds, cpu, waits, said = list[float](), list[float](), list[float](), ""
     for _ in range(rounds):
@@ -104,18 +101,18 @@ def measure(node: Node, name: str, path: str, body: bytes, rounds: int, records:
         said = check(name, json.loads(answer), records)
     times = f"{min(seconds):.2f} / {statistics.median(seconds):.2f} / {max(seconds):.2f} s"
     waited = f"longest wait {min(waits):.1f} / {statistics.median(waits):.1f} / {max(waits):.1f} ms"
-    print(f"{name}: {times}, processor {min(cpu):.2f} s, {waited} ({said})", flush=True)
+    print(f"{name}: {times}, CPU {min(cpu):.2f} s, {waited} ({said})", flush=True)
 
 
 def quiet(node: Node) -> None:
-    """The longest wait while nothing runs."""
+    """Measure the slowest probe on an idle node."""
     words = [sys.executable, "-m", "tests.bench.streams", "--probe", str(node.port), "--seconds", "2"]
     taken = json.loads(subprocess.run(words, stdout=subprocess.PIPE, check=True, timeout=60).stdout)
     print(f"nothing: longest wait {max(taken):.1f} ms", flush=True)
 
 
 def same_as(name: str, answer: dict[str, Any]) -> Any:
-    """Checks DuckDB's rows against our answer of the same question."""
+    """Return a function that compares DuckDB's rows with ayder's response."""
 
     def check_rows(rows: list[Any]) -> str:
         if name == "query":
@@ -142,7 +139,7 @@ def same_as(name: str, answer: dict[str, Any]) -> Any:
 
 
 def beside(node: Node, directory: Path, options: argparse.Namespace) -> None:
-    """The same questions, by DuckDB."""
+    """Run the same queries in DuckDB."""
     if not installed():
         print("DuckDB: not installed", flush=True)
         return
@@ -155,13 +152,12 @@ def beside(node: Node, directory: Path, options: argparse.Namespace) -> None:
 
 
 def main() -> None:
-    """Command line."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--records", type=int, default=100_000)
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--only", default="query,merge,percentiles,join,outer")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
-    parser.add_argument("--duckdb-threads", type=int, help="as many as there are processors unless given")
+    parser.add_argument("--duckdb-threads", type=int, help="as many as there are CPUs unless given")
     parser.add_argument("--probe", type=int, metavar="PORT", help=argparse.SUPPRESS)
     parser.add_argument("--seconds", type=float, default=2, help=argparse.SUPPRESS)
     options = parser.parse_args()

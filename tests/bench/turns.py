@@ -1,16 +1,14 @@
-"""``ayder`` that records how long its event loop was held: ``python -m tests.bench.turns FILE serve …``.
+"""Runs ayder and records how long its event loop is blocked: ``python -m tests.bench.turns FILE serve ...``.
 
-Measures: each turn of the event loop, from the moment it has something to do until it waits again. Of a turn two figures count
-that neighbours on the machine cannot lengthen: the processor time of the loop itself, and that of all other threads meanwhile, as
-far as the loop stood still for them (they held the interpreter, or did what it waited for). Collections of the oldest generation
-are recorded with their processor time too. From SIGUSR2 to the next one; the second one has ``FILE`` written, JSON.
+For each event-loop iteration it records two CPU times, which other processes cannot inflate: that of the loop itself, and
+that of other threads while the loop was waiting for them. Full garbage collections are recorded too. SIGUSR2 starts
+recording, and a second SIGUSR2 writes ``FILE`` as JSON.
 
-A thread that holds the GIL while the loop is idle delays the loop's wake-up instead. That delay is recorded as a turn of its own.
-With ``BENCH_TURNS=wake`` the loop wakes every 2 ms while recording, so that no such delay is missed.
+A thread that holds the GIL while the loop is idle delays the loop's wake-up, which is recorded as an iteration of its own.
+With ``BENCH_TURNS=wake`` the loop wakes every 2 ms, so that no such delay is missed.
 
-How: a Trio instrument reads the scheduler's statistics of each thread (``/proc/self/task/*/schedstat``) at each turn, about
-0.1 ms. ``python -m tests.bench.stalls --turns`` starts nodes so. Meaningless when: rates are high, for that reason; on anything
-but Linux.
+Reading ``/proc/self/task/*/schedstat`` costs about 0.1 ms per iteration, so do not use this at high request rates. Linux
+only.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ _MIN_DELAY_NS = 2_000_000
 
 
 class Turns(trio.abc.Instrument):
-    """See the module header."""
+    """A Trio instrument that records the duration of event-loop iterations."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -50,12 +48,11 @@ class Turns(trio.abc.Instrument):
         self._wait: tuple[float, tuple[int, int, int, int]] | None = None
         self._collection_began = 0
         self.turns: list[tuple[float, float]] = []
-        """Milliseconds: of the loop; of the loop and of those it stood still for."""
+        """The duration of each iteration in milliseconds, without and with the threads that it waited for."""
         self.collections: list[float] = []
-        """Milliseconds of processor time, oldest generation only."""
+        """The CPU time of each full garbage collection, in milliseconds."""
 
     def toggle(self, *_: object) -> None:
-        """The handler of the signal."""
         self._on = not self._on
         if self._on:
             self.turns.clear()
@@ -64,12 +61,12 @@ class Turns(trio.abc.Instrument):
             self._path.write_text(json.dumps({"turns": self.turns, "collections": self.collections}))
 
     def before_io_wait(self, timeout: float) -> None:
-        """A turn ends."""
+        """Record the iteration that has just ended."""
         if self._on and self._began is not None:
             self._wait = timeout, self._record(self._began, 0)
 
     def after_io_wait(self, timeout: float) -> None:
-        """A turn begins."""
+        """Start timing an iteration."""
         if self._on and self._wait is not None and self._wait[0] > 0:
             self._record(self._wait[1], self._wait[0], only_delays=True)
         self._wait = None
@@ -84,19 +81,17 @@ class Turns(trio.abc.Instrument):
         return look
 
     async def keep_awake(self) -> None:
-        """See the module header."""
         while True:
             await trio.sleep(0.002 if self._on else 0.01)
 
     def collected(self, phase: str, info: dict[str, Any]) -> None:
-        """See ``gc.callbacks``."""
         if phase == "start":
             self._collection_began = time.thread_time_ns()
         elif self._on and info["generation"] == 2:
             self.collections.append((time.thread_time_ns() - self._collection_began) / 1e6)
 
     def _look(self) -> tuple[int, int, int, int]:
-        """Nanoseconds: the time, what the loop ran, what it waited for a processor, what all other threads ran."""
+        """Return, in nanoseconds: the clock, the loop's CPU time, its time waiting for a CPU, and other threads' CPU time."""
         self._looks += 1
         if self._looks % _LOOK_FOR_THREADS_EVERY == 1:
             self._find_threads()
@@ -104,7 +99,7 @@ class Turns(trio.abc.Instrument):
         for name, fd in list(self._others.items()):
             try:
                 others += int(os.pread(fd, 100, 0).split()[0])
-            except OSError:  # it ended
+            except OSError:
                 os.close(self._others.pop(name))
         ran, queued, _ = os.pread(self._loop, 100, 0).split()
         return time.perf_counter_ns(), int(ran), int(queued), others
@@ -115,11 +110,11 @@ class Turns(trio.abc.Instrument):
                 try:
                     self._others[name] = os.open(_TASKS / name / "schedstat", os.O_RDONLY)
                 except OSError:
-                    continue  # it ended
+                    continue
 
 
 def line(path: Path) -> str:
-    """What a file says, for people."""
+    """Summarise a recording in one line."""
     found = json.loads(path.read_text())
     held = sorted((both for _, both in found["turns"]), reverse=True)
     loop = sorted((own for own, _ in found["turns"]), reverse=True)
@@ -136,7 +131,6 @@ def line(path: Path) -> str:
 
 
 def main() -> int:
-    """Run it."""
     turns = Turns(Path(sys.argv[1]))
     signal.signal(signal.SIGUSR2, turns.toggle)
     gc.callbacks.append(turns.collected)
@@ -154,7 +148,7 @@ def main() -> int:
     serve_sockets = Poller._turn
 
     def measured(poller: Poller) -> None:
-        """The poller has turns of its own, and may wait between them outside of Trio."""
+        """Time the poller's own iterations, which run outside Trio's scheduler."""
         turns.after_io_wait(0)
         serve_sockets(poller)
         turns.before_io_wait(0)

@@ -1,7 +1,6 @@
-"""wrk, the load generator (Debian's package ``wrk``), and what it saw.
+"""Runs the wrk load generator and parses its results.
 
-Owns: the command line and the environment of ``load.lua``. Must not know: what a figure is for. wrk takes about half a
-processor for 50,000 requests/s, on the same machine as the node: figures are of both together.
+wrk needs about half a CPU for 50,000 requests per second, and shares the machine with the node.
 """
 
 from __future__ import annotations
@@ -50,7 +49,7 @@ class Seen:
 
 
 class Run:
-    """wrk while it runs."""
+    """A running wrk process."""
 
     def __init__(
         self, url: str, targets: Sequence[str], connections: int, seconds: float, environment: dict[str, str], script: Path = LUA
@@ -82,12 +81,12 @@ class Run:
 
 
 def start(url: str, targets: Sequence[str], *, connections: int, seconds: float, **environment: object) -> Run:
-    """Begin to send ``targets`` in turn; ``environment`` in capitals as ``load.lua`` says."""
+    """Start sending ``targets`` in rotation. ``environment`` holds the settings of ``load.lua``."""
     return Run(url, targets, connections, seconds, {name: str(value) for name, value in environment.items()})
 
 
 def fire(url: str, targets: Sequence[str], *, connections: int, seconds: float, **environment: object) -> Seen:
-    """The same, to its end."""
+    """Like ``start``, but wait for the result."""
     return start(url, targets, connections=connections, seconds=seconds, **environment).result()
 
 
@@ -101,7 +100,7 @@ def queue(url: str, path: str, *, limit: int, connections: int, seconds: float, 
 
 
 def produce(url: str, *, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:
-    """One record of 64 bytes a request."""
+    """Produce one 64-byte record per minimal request."""
     target = f"/broker/topics/{topic}/produce?partition={partition}"
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=VALUE)
 
@@ -120,7 +119,7 @@ def produce_app(url: str, *, connections: int, seconds: float) -> Seen:
 
 
 def ndjson(url: str, *, lines: int, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:
-    """``lines`` records of 64 bytes a request."""
+    """Produce ``lines`` 64-byte records per request."""
     target = f"/broker/topics/{topic}/produce-ndjson?partition={partition}"
     body = {"BODY_LINE": LINE, "LINES": lines, "PER_REQUEST": lines}
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", **body)
