@@ -1,1 +1,6 @@
-"""The archive: a copy of log and state in a bucket or directory, never more than seconds behind, and the way back from it."""
+"""Continuous archiving of the log and of snapshots to a bucket or directory, and point-in-time recovery from it.
+
+An archive holds one or more *histories*: gapless sequences of log objects, each with periodic snapshots whose files are
+stored in chunks (``layout.py``). On the leader, ``writer.py`` uploads the log and schedules snapshots, erasures and pruning.
+For a restore, ``restore_point.py`` chooses the history and the snapshot, and ``reader.py`` downloads them.
+"""

@@ -1,4 +1,4 @@
-"""The protocol of the node whose log and state are archived: everything the archive asks of it."""
+"""The interface through which the archive accesses its node."""
 
 from __future__ import annotations
 
@@ -14,43 +14,41 @@ __all__ = ["ArchivedNode"]
 
 
 class ArchivedNode(Protocol):
-    """The node, as its archive sees it. Event loop."""
+    """The node whose log and state are archived. Use it only on the event loop."""
 
     @property
-    def node_id(self) -> str:
-        """The name of the node."""
-        ...
+    def node_id(self) -> str: ...
 
     @property
     def leads(self) -> bool:
-        """Whether this node leads, and has applied the log it was started with."""
+        """Whether this node is the leader and has applied the log that it started with."""
         ...
 
     def position(self) -> Position:
-        """How far the log is applied."""
+        """Return the position of the last applied entry."""
         ...
 
     @property
     def is_following(self) -> bool:
-        """Whether another member leads the cluster, or nobody does."""
+        """Whether this node is not the leader, including when there is no leader."""
         ...
 
     @property
     def is_erasing(self) -> bool:
-        """Whether this node has yet to remove an erasure from its files."""
+        """Whether this node still has to remove erased data from its files."""
         ...
 
     def oldest_held(self) -> LogIndex:
-        """The entry after which the log is small enough to be kept for the archive (``archive.max_lag_bytes``)."""
+        """Return the index after which the log fits within ``archive.max_lag_bytes`` and can be retained for the archive."""
         ...
 
     def erased_everywhere(self) -> LogIndex:
-        """The newest erasure of which no member of the cluster has anything left, as far as this node knows."""
+        """Return the index of the newest erasure that every member is known to have completed."""
         ...
 
     def pinned(self) -> AbstractAsyncContextManager[tuple[BackupManifest, PinnedParts]]:
-        """A new snapshot of everything that is applied; its files do not change for the length of the block.
+        """Take a snapshot of the applied state, and keep its files unchanged until the block exits.
 
-        Raises ``AyderError``, ``CorruptLog``, ``LookupError``, ``OSError``.
+        Raise ``AyderError``, ``CorruptLog``, ``LookupError`` or ``OSError`` on failure.
         """
         ...

@@ -1,6 +1,6 @@
-"""The protocol of a place that keeps an archive, and which one a URL names.
+"""The interface to the storage that holds an archive.
 
-Owns: the protocol, its errors. Must not know: what objects hold. Everything here blocks; worker threads call it, several at once.
+All calls block. They are made from worker threads, several at a time.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ __all__ = ["Bucket", "BucketError", "MissingObject", "Stored", "bucket_of"]
 
 
 class BucketError(Exception):
-    """The place did not answer, or refused. Whether a write happened is unknown."""
+    """The storage did not respond or rejected the request. The outcome of a write is unknown."""
 
 
 class MissingObject(BucketError):
-    """There is no object of that name."""
+    """The requested object does not exist."""
 
 
 @attrs.frozen(slots=True)
@@ -31,38 +31,38 @@ class Stored:
     name: str
     size: int
     modified_ms: int
-    """When it was written, by the clock of the place."""
+    """The modification time, according to the storage's own clock."""
 
 
 class Bucket(Protocol):
-    """Objects by name. Every method raises ``BucketError`` and returns within a bounded time."""
+    """A store of named objects. Every method returns within a bounded time and may raise ``BucketError``."""
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """Durably write an object, which appears whole or not at all; False, and nothing changes, if the name is taken.
+        """Create an object atomically and durably. Return ``False``, changing nothing, if the name already exists.
 
-        Either way an object of that name is durably stored on return, so callers may delete what it replaces.
+        Either way, an object of that name is durably stored on return, so callers may delete the object that it replaces.
         """
         ...
 
     def get(self, name: str) -> bytes:
-        """The bytes of an object. Raises ``MissingObject``."""
+        """Return an object's bytes. Raise ``MissingObject`` if it does not exist."""
         ...
 
     def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
-        """The objects below the folder ``prefix`` whose names come after ``after``, in the order of their names."""
+        """Yield, in name order, the objects under the folder ``prefix`` whose names sort after ``after``."""
         ...
 
     def folders(self) -> list[str]:
-        """The names of the folders at the top, in order."""
+        """Return the sorted names of the top-level folders."""
         ...
 
     def delete(self, names: Iterable[str]) -> None:
-        """Delete objects; those that are gone already do not matter."""
+        """Delete objects, ignoring any that do not exist."""
         ...
 
 
 def bucket_of(url: str, config: ArchiveConfig) -> Bucket:
-    """The place that ``url`` names, with the keys in ``config``. It is not called yet."""
+    """Return the bucket for ``url``, using the credentials in ``config``. No request is made yet."""
     kind = "directory" if url.startswith("file:") else "object_store"
     opened: Bucket = import_module(f"ayder.archive.{kind}").open_bucket(url, config)
     return opened

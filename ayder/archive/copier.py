@@ -1,9 +1,7 @@
-"""Makes a full copy of a node in its archive, beside the log that goes on, and prunes the archive after it.
+"""Uploads snapshots while log archiving continues, and prunes the archive after each one.
 
-Owns: the order of pinning, writing and pruning, and when a copy is given up. Must not know: what a piece is, when a copy is due.
-
-The files of the copy are pinned until it is whole, so removed segments take disk space meanwhile. When the bucket does not answer
-for ``_GIVE_UP_S``, they are released. The next copy refers to the segments that this one had written.
+A snapshot's files stay pinned until its upload completes, so deleted segments use disk space in the meantime. They are
+released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses the segments that were already uploaded.
 """
 
 from __future__ import annotations
@@ -30,18 +28,21 @@ __all__ = ["Copier"]
 logger = logging.getLogger("ayder.archive")
 
 _LIMIT_S: Final = YOUNG_MS / 2000
-"""A copy takes half as long as young pieces are kept, or it is given up."""
+"""Maximum duration of an upload, in seconds: half the grace period for which unreferenced chunks are kept."""
 _GIVE_UP_S: Final = 600.0
 _RETRY_S: Final = 5.0
 _PAUSE_S: Final = 60.0
-"""After a copy that was given up: each one ends a segment of the log."""
+"""Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
 _PRUNE_INTERVAL_S: Final = 24 * 3600
 _REST_SHARE: Final = 4
-"""After a piece that took a second, the next one waits a quarter of one."""
+"""After each chunk, pause for a quarter of the time that it took."""
 
 
 class Copier:
-    """Makes the copies of one node, one at a time. ``clock_ms`` is the wall clock; ``new_nonce`` draws 8 hexadecimal digits."""
+    """Uploads one node's snapshots, one at a time.
+
+    ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits.
+    """
 
     def __init__(
         self,
@@ -60,35 +61,34 @@ class Copier:
         self._pruner = Pruner(archived, keep_ms, clock_ms)
         self._threads = trio.CapacityLimiter(1)
         self._whole: tuple[Course, CopyName, int] | None = None
-        """A copy that its course has not been told of."""
+        """A completed snapshot that has not been reported to its cursor yet."""
         self._unfinished: tuple[float, KnownSegments] = (0.0, {})
-        """The segments that a copy had written when it was given up, and when it had begun."""
+        """The start time of the last upload attempt, and the segments that it uploaded."""
         self._pruned_at: float | None = None
         self.busy = False
         self.problem = ""
-        """Why the last copy failed; empty: it did not."""
+        """The reason that the last upload failed, or empty if it succeeded."""
 
     @property
     def unrelated(self) -> list[LineName]:
-        """See ``Pruner.unrelated``."""
         return self._pruner.unrelated
 
     def note_copy(self) -> None:
-        """Tell its course of a copy that became whole."""
+        """Report a newly completed snapshot to its cursor."""
         if self._whole is not None:
             course, name, log_bytes = self._whole
             self._whole = None
             course.copied(name, log_bytes)
 
     async def copy(self, course: Course) -> None:
-        """Make a copy in the line of ``course``, then prune. An error is logged: the next copy is due at once."""
+        """Upload a snapshot to the cursor's history, then prune. Errors are logged, and the snapshot remains due."""
         try:
             with trio.fail_after(_LIMIT_S):
                 await self._copy(course)
             self.problem = ""
         except (AyderError, BucketError, CorruptLog, LookupError, OSError, trio.TooSlowError) as error:
             self.problem = str(error) or type(error).__name__
-            logger.error("a full copy was given up; another one is begun later", extra={"reason": self.problem})
+            logger.error("snapshot upload failed and will be retried later", extra={"reason": self.problem})
             await trio.sleep(_PAUSE_S)
         finally:
             self.busy = False
@@ -110,11 +110,11 @@ class Copier:
         if is_whole:
             self._whole = (course, name, log_bytes)
             seconds = round(trio.current_time() - began, 1)
-            logger.info("full copy archived", extra={"index": name.index, "bytes": writer.written_bytes, "seconds": seconds})
+            logger.info("snapshot archived", extra={"index": name.index, "bytes": writer.written_bytes, "seconds": seconds})
             await self._prune(course)
 
     async def _write(self, writer: CopyWriter) -> bool:
-        """Write the copy; False when another node leads before it is whole."""
+        """Upload the snapshot. Return ``False`` if this node loses leadership first."""
         answered = trio.current_time()
         while self._node.leads:
             began = trio.current_time()
@@ -130,13 +130,13 @@ class Copier:
         return False
 
     def prune_is_due(self) -> bool:
-        """Whether the last pruning was long ago: what is kept goes by time, also where nothing is written."""
+        """Return whether a day has passed since the last pruning. Objects expire even when nothing is being written."""
         if self._pruned_at is None:
             self._pruned_at = trio.current_time()
         return trio.current_time() - self._pruned_at > _PRUNE_INTERVAL_S
 
     async def prune(self, course: Course) -> None:
-        """Prune without a new copy."""
+        """Prune the archive without uploading a snapshot."""
         try:
             await self._prune(course)
         finally:
@@ -147,8 +147,8 @@ class Copier:
         try:
             removed = await self._in_thread(partial(self._pruner.prune, course.line))
             logger.info("archive pruned", extra={"objects": removed})
-        except BucketError as error:  # the next copy prunes again
-            logger.warning("the archive was not pruned", extra={"reason": str(error)})
+        except BucketError as error:  # pruning is retried after the next snapshot
+            logger.warning("could not prune the archive", extra={"reason": str(error)})
 
     async def _in_thread(self, call: Callable[[], Any]) -> Any:
         return await trio.to_thread.run_sync(call, limiter=self._threads, abandon_on_cancel=True)

@@ -1,7 +1,4 @@
-"""The manifest of a full copy: the facts of a backup, and the pieces that its files are made of.
-
-Owns: its fields and their encoding, JSON. Must not know: how pieces are written or read.
-"""
+"""The JSON manifest of an archived snapshot: backup metadata, plus the chunks that make up each file."""
 
 from __future__ import annotations
 
@@ -19,12 +16,12 @@ FORMAT_VERSION: Final = 1
 
 
 class CopyPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Where the bytes of one file are."""
+    """The location of one file's contents."""
 
     pieces: tuple[str, ...]
-    """The names of the objects that hold them, in order."""
+    """The names of the file's chunks, in order."""
     identity: str = ""
-    """Of a sealed segment: the hash of its trailer, which names all checksums in the file."""
+    """For a sealed segment, the hash of its trailer, which covers every checksum in the file."""
 
 
 class _Version(msgspec.Struct):
@@ -32,37 +29,36 @@ class _Version(msgspec.Struct):
 
 
 class CopyManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A full copy: a snapshot set of one node."""
+    """Describes an archived snapshot of one node."""
 
     format: int
     backup: BackupManifest
-    """The same facts as in a backup."""
+    """The same metadata as in a backup."""
     written_ms: int
-    """The wall clock of the writer when the copy was whole."""
+    """The writer's wall clock when the upload completed."""
     parts: tuple[CopyPart, ...]
-    """Of each part of ``backup``, in its order."""
+    """The location of each file in ``backup.parts``, in the same order."""
 
     @property
     def mark(self) -> Mark:
-        """The entry at which the copy stands."""
+        """The last entry that the snapshot includes."""
         return Mark(self.backup.index, self.backup.term, self.backup.log_time_ms)
 
     @property
     def pieces(self) -> set[str]:
-        """The names of all objects that the copy needs."""
+        """The names of all chunks that the snapshot references."""
         return {name for part in self.parts for name in part.pieces}
 
     def encode(self) -> bytes:
-        """The content of the object."""
         return msgspec.json.encode(self)
 
     @classmethod
     def decode(cls, name: str, data: bytes) -> CopyManifest:
-        """The inverse of ``encode``. Raises ``CorruptLog``, which names the object."""
+        """Decode the object ``name``. Raise ``CorruptLog`` if it is invalid."""
         try:
             version = msgspec.json.decode(data, type=_Version).format
             if version != FORMAT_VERSION:
-                raise CorruptLog(f"{name}: format version {version}, this release reads {FORMAT_VERSION}")
+                raise CorruptLog(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
             found = msgspec.json.decode(data, type=cls)
             if len(found.parts) != len(found.backup.parts):
                 raise CorruptLog(f"{name}: has {len(found.parts)} of {len(found.backup.parts)} parts")

@@ -1,10 +1,7 @@
-"""Writes a full copy of a node into its archive, piece by piece, and its manifest last.
+"""Uploads a snapshot chunk by chunk, with its manifest last. All calls block and run in a worker thread, one at a time.
 
-Owns: the pieces, and which of an earlier copy are referred to instead of written. Must not know: Trio, where a snapshot set comes
-from. Everything here blocks and runs in a worker thread, one call at a time.
-
-A sealed segment never changes, but for a rewritten one, which takes its name. The trailer names the checksums of everything in
-the file, so two segments of one node with equal trailers are equal.
+Segments from an earlier snapshot are referenced instead of uploaded again. A rewritten segment keeps its name, but a
+segment's trailer covers every checksum in the file, so two segments of one node are identical if their trailers are.
 """
 
 from __future__ import annotations
@@ -30,22 +27,22 @@ __all__ = ["PIECE_BYTES", "CopyWriter", "KnownSegments", "PinnedParts", "known_s
 PIECE_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
-"""The version that release 0.2.0 reports. Its encrypted manifests may refer to pieces from before the key was set."""
+"""The version that release 0.2.0 reports. Its encrypted manifests may reference chunks from before the key was set."""
 
 KnownSegments = dict[tuple[str, int, str], CopyPart]
-"""Sealed segments whose pieces are in the archive, by name, size and identity."""
+"""Sealed segments that are already in the archive, by name, size and identity."""
 
 
 class PinnedParts(Protocol):
-    """The files of a snapshot set, which do not change."""
+    """The files of a snapshot, pinned so that they cannot change."""
 
     def read(self, part: int, offset: int, length: int) -> bytes:
-        """Read bytes of a part, by its number in the manifest."""
+        """Read from the file with the number ``part`` in the manifest."""
         ...
 
 
 class CopyWriter:
-    """Writes one copy. ``known``: segments of the same node that need not be written again."""
+    """Uploads one snapshot. ``known`` holds the node's segments that do not need to be uploaded again."""
 
     def __init__(
         self,
@@ -59,7 +56,7 @@ class CopyWriter:
     ) -> None:
         self.name = name
         self.written_bytes = 0
-        """Bytes of pieces that were written, as stored."""
+        """Bytes uploaded so far, after compression."""
         self._archived = archived
         self._line = line
         self._backup = backup
@@ -68,20 +65,20 @@ class CopyWriter:
         self._known = known
         self._done: list[CopyPart] = []
         self._pieces: list[str] = []
-        """Of the part that is being written."""
+        """The uploaded chunks of the current file."""
         self._crc = 0
         self._numbers = 0
 
     @property
     def segments(self) -> KnownSegments:
-        """The segments that are archived so far."""
+        """The segments of this snapshot that are in the archive so far."""
         done = zip(self._backup.parts, self._done, strict=False)
         return {(facts.name, facts.size, part.identity): part for facts, part in done if part.identity}
 
     def step(self) -> bool:
-        """Write the next piece, or the manifest; False when the copy is whole. After an error, call it again.
+        """Upload the next chunk or the manifest. Return ``False`` once the snapshot is complete.
 
-        Raises ``BucketError``, ``CorruptLog`` when a file is not what the manifest says.
+        Raise ``BucketError``, after which the call may be retried, or ``CorruptLog`` if a file does not match the manifest.
         """
         number = len(self._done)
         if number == len(self._backup.parts):
@@ -97,7 +94,7 @@ class CopyWriter:
         data = self._pinned.read(number, at, min(PIECE_BYTES, part.size - at))
         name = f"{self._line}/{PIECES}/{self.name}/{self._numbers:06x}"
         packed = self._archived.envelope.close(name, data)
-        self._archived.bucket.put_new(name, packed)  # where it is taken, an earlier try had written the same
+        self._archived.bucket.put_new(name, packed)  # if the name exists, an earlier attempt wrote the same data
         self._numbers += 1
         self._pieces.append(name)
         self._crc = crc32c(data, self._crc)
@@ -109,7 +106,7 @@ class CopyWriter:
     def _end_part(self, number: int) -> None:
         part = self._backup.parts[number]
         if f"{self._crc:08x}" != part.crc32c:
-            raise CorruptLog(f"{part.name} fails its checksum: it is not archived")
+            raise CorruptLog(f"{part.name} failed its checksum and was not archived")
         self._done.append(CopyPart(tuple(self._pieces), self._identity(number)))
         self._pieces, self._crc = [], 0
 
@@ -127,17 +124,14 @@ class CopyWriter:
 
 
 def still_there(archived: Archived, segments: KnownSegments) -> KnownSegments:
-    """Those of the segments that have all their pieces: no copy names these, and an erasure may have removed some.
-
-    Raises ``BucketError``.
-    """
+    """Return the segments whose chunks all still exist. No manifest references them, so an erasure may have deleted some."""
     folders = {piece.rpartition("/")[0] for part in segments.values() for piece in part.pieces}
     there = {one.name for folder in folders for one in archived.bucket.objects(folder)}
     return {name: part for name, part in segments.items() if there.issuperset(part.pieces)}
 
 
 def known_segments(archived: Archived, node_id: str, now_ms: int, keep_ms: int) -> KnownSegments:
-    """The segments in the newest copy of a node that stays for long enough. Raises ``BucketError``."""
+    """Return the reusable segments of the node's newest snapshot, provided that it will not be pruned soon."""
     found = ((copy, line.name) for line in archived.find_lines() for copy in line.copies)
     copies = sorted(found, key=lambda one: one[0].timestamp_ms, reverse=True)
     for copy, line in copies[:_MANIFESTS_READ]:

@@ -1,15 +1,12 @@
-"""Where the writer of an archive stands, and what it does next.
+"""Tracks the last archived entry of the current history, and decides when the next snapshot is due.
 
-Owns: which line is continued, which entries come next, when a new copy is due. Must not know: buckets, files, time (an argument),
-how an object is written.
+A committed index has the same entry on every node, so any leader may continue another's work. Histories must never be mixed,
+though: a node restored to an earlier time has different entries at the same indices. A node therefore continues a history
+only if its own log contains that history's last entry. A new cluster restored from an archive has a different id and starts
+its own history.
 
-There is one entry for each index that is committed, so any node may continue what another one wrote. What may not happen is that
-two histories are mixed: a node that was restored to an earlier moment has other entries under the same indices. So a line is
-continued only by a node whose own log has the last entry in it. A line also belongs to one cluster: a new cluster that was
-restored from it has other members and another id, so it begins a line of its own.
-
-Invariant: the log objects of a line follow each other, without a gap and without an entry in two of them: whoever writes begins
-where one ends, and a name is written once.
+Invariant: a history's log objects have no gaps and no overlaps, because each starts where the previous one ends and a name
+can be written only once.
 """
 
 from __future__ import annotations
@@ -24,26 +21,26 @@ from ayder.model.entries import LogIndex
 __all__ = ["Course", "CourseLimits", "FoundLine"]
 
 Recall = Callable[[LogIndex], Mark | None]
-"""The entry at an index in this node's own log; ``None`` where it has none that can be read."""
+"""Returns the id of the entry at an index in this node's log, or ``None`` if that entry cannot be read."""
 
 
 @attrs.frozen(slots=True)
 class FoundLine:
-    """A line that is in the archive."""
+    """The state of one history, as found in the archive."""
 
     name: LineName
     end: Mark
-    """Its last entry."""
+    """The last archived entry."""
     copies: tuple[CopyName, ...]
     log_bytes: int
-    """Size of the log objects behind the newest copy."""
+    """Total size of the log objects after the newest snapshot."""
     cluster_id: str = ""
-    """The cluster that made the newest copy; empty if there is no copy."""
+    """The cluster that wrote the newest snapshot, or empty if there is no snapshot."""
 
 
 @attrs.frozen(slots=True)
 class CourseLimits:
-    """When a new copy is due."""
+    """The amount of log, or of time, after which a new snapshot is due."""
 
     copy_bytes: int
     copy_interval_ms: int
@@ -51,20 +48,20 @@ class CourseLimits:
 
 @attrs.define(slots=True)
 class Course:
-    """The position of one writer in one line. ``Course.take_up`` finds it."""
+    """A writer's position in one history."""
 
     line: LineName
     end: Mark
-    """The last entry that is archived, or the one before the line."""
+    """The last archived entry or, in a new history, the entry that precedes it."""
     copy: CopyName | None
-    """The newest whole copy of the line."""
+    """The history's newest complete snapshot."""
     limits: CourseLimits
     log_bytes: int = 0
-    """Bytes of log that were archived since that copy."""
+    """Bytes of log archived since that snapshot."""
 
     @classmethod
     def take_up(cls, lines: Sequence[FoundLine], recall: Recall, limits: CourseLimits) -> Course | None:
-        """Continue the line that reaches furthest among those whose end this node's log has; ``None``: a new one must begin."""
+        """Resume the longest history whose last entry is in this node's log. Return ``None`` if a new history is needed."""
         fitting = [one for one in lines if recall(one.end.index) == one.end]
         if not fitting:
             return None
@@ -72,26 +69,26 @@ class Course:
         return cls(found.name, found.end, max(found.copies, default=None), limits, found.log_bytes)
 
     def follows(self, first_index: LogIndex) -> bool:
-        """Whether the next entry can be read from a log that begins with ``first_index``; else the line has ended."""
+        """Return whether a log that starts at ``first_index`` still has the next entry. If not, the history cannot continue."""
         return self.end.index + 1 >= first_index
 
     def stored(self, end: Mark, size: int) -> None:
-        """A log object that ends with the entry ``end`` is in the archive."""
+        """Advance past a newly archived log object whose last entry is ``end``."""
         assert end.index > self.end.index
         self.end = end
         self.log_bytes += size
 
     def copy_is_due(self, timestamp_ms: int, applied_index: LogIndex) -> bool:
-        """Whether a full copy shall be made now."""
+        """Return whether a snapshot should be uploaded now."""
         if self.copy is None:
             return True
         if applied_index <= self.copy.index:
             return False
-        made_ms = max(self.copy.timestamp_ms, self.line.began_ms)  # the first entries of a log may have no time
+        made_ms = max(self.copy.timestamp_ms, self.line.began_ms)  # the first entries of a log may have no timestamp
         return self.log_bytes >= self.limits.copy_bytes or timestamp_ms - made_ms >= self.limits.copy_interval_ms
 
     def copied(self, copy: CopyName, log_bytes_before: int) -> None:
-        """A copy is whole. ``log_bytes_before``: ``log_bytes`` when it was begun."""
+        """Record a completed snapshot. ``log_bytes_before`` is the value that ``log_bytes`` had when it was started."""
         if self.copy is None or copy.index > self.copy.index:
             self.copy = copy
             self.log_bytes = max(0, self.log_bytes - log_bytes_before)

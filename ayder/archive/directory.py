@@ -1,8 +1,7 @@
-"""An archive in a directory: another disk, or a file system of the network.
+"""A ``Bucket`` backed by a directory, typically on another disk or a network file system.
 
-Owns: durable files that appear whole. Must not know: what they hold.
-
-The directory must exist. Otherwise a disk that is not mounted would go unnoticed, and the archive would grow on the disk below.
+The directory must already exist. Otherwise an unmounted disk would go unnoticed, and the archive would fill the disk beneath
+it.
 """
 
 from __future__ import annotations
@@ -22,26 +21,25 @@ from ayder.runtime import platform
 __all__ = ["DirectoryBucket", "open_bucket"]
 
 _INCOMPLETE: Final = ".part"
-"""The end of the name under which a file is written. What a crash leaves is listed, and removed by ``pruning.py``."""
+"""Suffix of a file that is still being written. Files left by a crash appear in listings and are pruned later."""
 
 
 def open_bucket(url: str, _config: ArchiveConfig) -> DirectoryBucket:
-    """The directory that a ``file://`` URL names. It is missed by the first call that needs it."""
+    """Return the bucket for a ``file://`` URL. A missing directory is reported by the first call that needs it."""
     return DirectoryBucket(unquote(urlsplit(url).path))
 
 
 class DirectoryBucket:
-    """See ``Bucket``. A name is a path below the directory."""
+    """A ``Bucket`` whose object names are paths under a root directory."""
 
     def __init__(self, root: str) -> None:
         self._root = root.rstrip("/") or "/"
 
     def _demand_root(self) -> None:
         if not os.path.isdir(self._root):
-            raise BucketError(f"{self._root}: there is no such directory. Mount its disk, or make the directory")
+            raise BucketError(f"{self._root}: there is no such directory. Mount its disk, or create the directory")
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """See ``Bucket.put_new``."""
         path = f"{self._root}/{name}"
         aside = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
         try:
@@ -70,7 +68,6 @@ class DirectoryBucket:
                 platform.sync_directory(parent)
 
     def get(self, name: str) -> bytes:
-        """See ``Bucket.get``."""
         try:
             with open(f"{self._root}/{name}", "rb") as file:
                 return file.read()
@@ -81,7 +78,6 @@ class DirectoryBucket:
             raise BucketError(f"{self._root}/{name}: {error.strerror}") from error
 
     def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
-        """See ``Bucket.objects``."""
         try:
             self._demand_root()
             yield from self._below(prefix, after)
@@ -97,14 +93,13 @@ class DirectoryBucket:
             try:
                 facts = os.stat(f"{self._root}/{name}")
             except FileNotFoundError:
-                continue  # it was pruned meanwhile
+                continue  # pruned since the listing
             if stat.S_ISDIR(facts.st_mode):
                 yield from self._below(name, after)
             elif name > after:
                 yield Stored(name, facts.st_size, facts.st_mtime_ns // 1_000_000)
 
     def folders(self) -> list[str]:
-        """See ``Bucket.folders``."""
         self._demand_root()
         try:
             return sorted(one.name for one in os.scandir(self._root) if one.is_dir())
@@ -112,7 +107,7 @@ class DirectoryBucket:
             raise BucketError(f"{self._root}: {error.strerror}") from error
 
     def delete(self, names: Iterable[str]) -> None:
-        """See ``Bucket.delete``. Folders that become empty go too."""
+        """Delete objects, and any folders that become empty."""
         self._demand_root()
         try:
             for name in names:

@@ -1,12 +1,12 @@
-"""The form of every object in an archive: compressed, encrypted where a key is given, and closed by a checksum.
+"""The container format of every archive object: compression, optional encryption and a checksum.
 
-Owns: version, checksum, compression, encryption. Must not know: what is inside, where objects are kept. One of two modules that
-import the libraries of the extra ``ayder[archive]``.
+The layout is little-endian:
 
-Little-endian: 4 bytes magic "AYAR" | u32 crc32c of all that follows | u16 format version | u8 compression (1 = Zstandard)
-| u8 encryption (0 = none, 1 = AES-256-GCM) | u32 0 | u64 length of the content | content. The content is compressed first. When
-it is encrypted, it is 12 bytes nonce, ciphertext, 16 bytes tag; the associated data are the 16 bytes before it and the name of
-the object, so an object that was put in another's place is refused.
+    4 bytes magic "AYAR" | u32 crc32c of everything that follows | u16 format version | u8 compression (1 = Zstandard)
+    | u8 encryption (0 = none, 1 = AES-256-GCM) | u32 0 | u64 length of the content | content
+
+The content is compressed first. Encrypted content is a 12-byte nonce, the ciphertext and a 16-byte tag. The associated data
+is the preceding 16 bytes plus the object's name, so an object stored under another object's name is rejected.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ __all__ = ["FORMAT_VERSION", "MAX_CONTENT_BYTES", "DamagedObject", "Envelope"]
 
 FORMAT_VERSION: Final = 1
 MAX_CONTENT_BYTES: Final = 1 << 31
-"""An object that says it is larger is damaged: the writer stays far below that."""
+"""An object that declares a larger size is corrupt, because the writer stays far below this limit."""
 _MAGIC: Final = b"AYAR"
 _HEADER: Final = struct.Struct("<HBBIQ")
 _ZSTANDARD: Final = 1
@@ -42,34 +42,34 @@ _FEW: Final = 16
 
 
 class DamagedObject(CorruptLog):
-    """An object of an archive that cannot be used; the text begins with its name."""
+    """An archive object is unusable. The message starts with the object's name."""
 
 
 class Envelope:
-    """Closes and opens objects. With a key it encrypts them, and rejects unencrypted ones, which anybody could have written."""
+    """Encodes and decodes objects. With a key, it encrypts them and rejects unencrypted ones, which could be forged."""
 
     def __init__(self, key: bytes = b"", *, allow_unencrypted: bool = False) -> None:
-        """``key`` has 32 bytes, or none."""
+        """``key`` must be 32 bytes long, or empty for no encryption."""
         self._key = key
         self._cipher: Any = AESGCM(key) if key else None
         self._allows_unencrypted = allow_unencrypted or not key
 
     @property
     def encrypts(self) -> bool:
-        """Whether there is a key."""
+        """Whether an encryption key is set."""
         return bool(self._key)
 
     def allowing_unencrypted(self) -> Envelope:
-        """An envelope with the same key that also opens unencrypted objects."""
+        """Return an envelope with the same key that also accepts unencrypted objects."""
         return Envelope(self._key, allow_unencrypted=True)
 
     def like(self, data: bytes) -> Envelope:
-        """The envelope for rewriting the valid object ``data``. Encrypting an unencrypted object would authenticate it."""
+        """Return the envelope for rewriting the valid object ``data``. Encrypting an unencrypted object would authenticate it."""
         return self if _HEADER.unpack_from(data, PREFIX_BYTES)[2] == _AES_GCM else Envelope()
 
     def close(self, name: str, *content: bytes) -> bytes:
-        """The object that holds ``content``, in one piece, under ``name``."""
-        if len(content) > _FEW:  # each call of the compressor gives the interpreter away, and a busy node returns it late
+        """Encode the concatenation of ``content`` as the object ``name``."""
+        if len(content) > _FEW:  # each compressor call releases the GIL, which is slow to reacquire on a busy node
             content = (b"".join(content),)
         compressor = zstd.ZstdCompressor(_LEVEL)
         packed = b"".join((*map(compressor.compress, content), compressor.flush()))
@@ -80,13 +80,13 @@ class Envelope:
         return with_checksum(_MAGIC, header, packed)
 
     def open(self, name: str, data: bytes) -> bytes:
-        """The content of an object. Raises ``DamagedObject``."""
+        """Return an object's content. Raise ``DamagedObject`` if it cannot be decoded."""
         if len(data) < PREFIX_BYTES + _HEADER.size or not data.startswith(_MAGIC) or not checksum_holds(data):
-            raise DamagedObject(f"{name}: {len(data)} bytes that are no whole object of an archive")
+            raise DamagedObject(f"{name}: is truncated, corrupt or not an archive object ({len(data)} bytes)")
         header = data[PREFIX_BYTES : PREFIX_BYTES + _HEADER.size]
         version, compression, encryption, _, length = _HEADER.unpack(header)
         if version != FORMAT_VERSION or compression != _ZSTANDARD or encryption not in (_PLAIN, _AES_GCM):
-            raise DamagedObject(f"{name}: format version {version}, this release reads {FORMAT_VERSION}")
+            raise DamagedObject(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
         packed = data[PREFIX_BYTES + _HEADER.size :]
         if encryption == _AES_GCM:
             packed = self._decrypt(name, header, packed)
@@ -96,13 +96,13 @@ class Envelope:
                 "restore with --allow-unencrypted"
             )
         if length > MAX_CONTENT_BYTES:
-            raise DamagedObject(f"{name}: says that it holds {length} bytes")
+            raise DamagedObject(f"{name}: is corrupt, because it declares an impossible size of {length} bytes")
         try:
             content = bytes(zstd.ZstdDecompressor().decompress(packed, length + 1))
         except zstd.ZstdError as error:
             raise DamagedObject(f"{name}: {error}") from error
         if len(content) != length:
-            raise DamagedObject(f"{name}: holds {len(content)} bytes and says {length}")
+            raise DamagedObject(f"{name}: is corrupt, because it holds {len(content)} bytes but declares {length}")
         return content
 
     def _decrypt(self, name: str, header: bytes, packed: bytes) -> bytes:

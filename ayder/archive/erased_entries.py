@@ -1,11 +1,10 @@
-"""Which records and keys in archived entries are erased, and what an entry is without them.
+"""Removes erased records and KV keys from archived log entries.
 
-An archived entry will be applied again, at a restore. So it keeps all its commands, and each has the effect that it had: offsets,
-counters, revisions and refusals stay what they were. An erased record becomes an empty one, an erased key gets another name.
+A restore applies archived entries again, so each entry keeps all its commands and their effects on offsets, counters,
+revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
-Owns: the rule. Must not know: objects, files, where erasures are listed (``erasure_list.py``).
-
-An erasure counts for entries before its own. In another line the indices may belong to another history; there the time decides.
+An erasure applies to the entries that precede it. Indices are not comparable between histories, so in other histories the
+timestamp decides.
 """
 
 from __future__ import annotations
@@ -28,30 +27,30 @@ from ayder.model.runs import KEYS, Run
 __all__ = ["ArchivedErasure", "EntryMask", "EntryMasks"]
 
 _RUN_HEAD: Final = struct.Struct("<4xxB2xI")
-"""Flags and topic id of a run."""
+"""The flags and topic id in a run's header."""
 _NEVER: Final = 1 << 62
 _Digests = dict[bytes, dict[bytes, list["_Limit"]]]
-"""For each salt and digest the erasures that name it."""
+"""The erasures that cover each key, by salt and digest."""
 
 
 class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
-    """An erasure as the archive lists it: hashes of keys, never a key."""
+    """An erasure as stored in the archive. It holds only hashes of keys, never the keys themselves."""
 
     line: str
-    """The line of the archive whose log has it."""
+    """The history whose log contains the erasure."""
     index: LogIndex
     timestamp_ms: int
     topic_ids: tuple[int, ...]
     salt: bytes
     digests: tuple[bytes, ...]
-    """Of keys of records."""
+    """The digests of the erased record keys."""
     keys: dict[bytes, LogIndex]
-    """By the digest of a stored key, the entry that deleted it: who wrote it after that has another value there."""
+    """For each KV key digest, the entry that deleted the key. Values written after that entry are not erased."""
 
 
 @attrs.frozen
 class _Limit:
-    """How far an erasure reaches in one line."""
+    """The last index and log time that an erasure covers in one history."""
 
     erasure: ArchivedErasure
     topics: frozenset[int]
@@ -63,9 +62,9 @@ class _Limit:
 
 
 class EntryMasks:
-    """Several erasures at once, in any line. Worker threads may share it.
+    """Applies several erasures to any history. Worker threads may share an instance.
 
-    ``looked`` is called with the size of each payload that is searched: that keeps the interpreter busy.
+    ``on_scanned`` is called with the size of each scanned payload, so that the caller can release the GIL periodically.
     """
 
     def __init__(self, erasures: Sequence[ArchivedErasure], looked: Callable[[int], None] = lambda _size: None) -> None:
@@ -74,14 +73,14 @@ class EntryMasks:
         self._last: tuple[LineName, int, EntryMask] | None = None
 
     def of(self, line: LineName, correction_ms: int) -> EntryMask:
-        """The mask for the entries of a line; ``correction_ms`` is what is added to log times there to get timestamps."""
+        """Return the mask for a history in which timestamps are log times plus ``correction_ms``."""
         last = self._last
         if last is None or last[:2] != (line, correction_ms):
             self._last = last = line, correction_ms, EntryMask(self.erasures, line, correction_ms, self._looked)
         return last[2]
 
     def without(self, line: LineName, found: LogObject) -> LogObject:
-        """A log object without what is erased; the same object when it has nothing of that. Raises ``CorruptLog``."""
+        """Return the log object with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
         mask, entries = self.of(line, found.correction_ms), []
         for entry in found.entries:
             is_block = entry.kind is EntryKind.BLOCK
@@ -91,7 +90,7 @@ class EntryMasks:
 
 
 class EntryMask:
-    """What is erased of the entries in one line (``EntryMasks``)."""
+    """Applies a set of erasures to the entries of one history."""
 
     def __init__(
         self, erasures: Iterable[ArchivedErasure], line: LineName, correction_ms: int, looked: Callable[[int], None]
@@ -101,7 +100,7 @@ class EntryMask:
         self._keys: _Digests = {}
         self._topics: set[int] = set()
         self._last = 0
-        """Nothing is erased in entries behind this one."""
+        """Entries after this index are unaffected."""
         for one in erasures:
             is_own = one.line == str(line)
             until_ms = _NEVER if is_own else one.timestamp_ms - correction_ms
@@ -116,17 +115,18 @@ class EntryMask:
 
     @property
     def names_keys(self) -> bool:
-        """Whether any key of the key-value store is erased."""
+        """Whether any KV key is erased."""
         return bool(self._keys)
 
     def ends_before(self, index: LogIndex) -> bool:
-        """Whether nothing is erased from entry ``index`` on."""
+        """Return whether all entries from ``index`` on are unaffected."""
         return self._last < index
 
     def renamed_at(self, index: LogIndex, log_time_ms: int, *, expiring: bool = False) -> Renamed:
-        """The other names of the keys that are erased in what was written at an entry.
+        """Return a function that gives the replacement name of each KV key that is erased in the given entry.
 
-        ``expiring``: it removes expired keys. One may have been there when it was deleted: this counts up to the erasure.
+        ``expiring`` marks a command that removes expired keys. Such a command may mention a key after its deletion, so it is
+        covered up to the erasure itself.
         """
 
         def counts(limit: _Limit) -> bool:
@@ -142,13 +142,13 @@ class EntryMask:
         return renamed
 
     def applied(self, index: LogIndex, log_time_ms: int, payload: bytes) -> bytes:
-        """The payload of a block without what is erased; the same object when it has nothing of that. Raises ``CorruptLog``."""
+        """Return a block's payload with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
         if self._last < index:
             return payload
         self._looked(len(payload))
         changed: dict[int, bytes] = {}
         passed: list[tuple[bytes, ...]] = []
-        """Erasures in this very block: they do not mean what follows them."""
+        """The erasures seen so far in this block. They do not apply to the commands that follow them."""
         for tag, at, length, command in decode_block(payload):
             if tag == RUN:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
@@ -169,7 +169,7 @@ class EntryMask:
         return encode_block([(tag, changed.get(at) or payload[at : at + length]) for tag, at, length, _ in decode_block(payload)])
 
     def _named_in(self, run: Run) -> list[tuple[int, list[_Limit]]]:
-        """The places of the records whose key is erased anywhere, and by what. Nearly always there is none."""
+        """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""
         keys, found = run.keys(0, run.count), []
         for salt, digests in self._records.items():
             for place, key in enumerate(keys):
@@ -181,7 +181,7 @@ class EntryMask:
     def _meant(
         named: list[tuple[int, list[_Limit]]], topic_id: int, entry: tuple[LogIndex, int], passed: list[tuple[bytes, ...]]
     ) -> set[int]:
-        """Those that are erased in this topic, at this entry and log time."""
+        """Return the positions of the candidate records that are erased in this topic, at this index and log time."""
 
         def counts(limit: _Limit) -> bool:
             erasure = limit.erasure

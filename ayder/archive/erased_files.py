@@ -1,7 +1,6 @@
-"""Writes the files of a snapshot set anew without what was erased: sealed segments, the export of the keys, the checkpoint.
+"""Rewrites a snapshot's segments, KV export and checkpoint without erased data.
 
-Owns: what each kind of file needs. Must not know: which records and keys are erased (``erased_entries.py``), where the files are:
-in the pieces of an archive, or in a data directory that is being restored.
+The files may be in an archive's chunks or in a data directory that is being restored.
 """
 
 from __future__ import annotations
@@ -25,13 +24,13 @@ from ayder.storage.snapshots.snapshot_set import LOG
 __all__ = ["Replace", "erase_file", "forget_keys", "opened_segment"]
 
 Replace = Callable[[str, Callable[[Files, str], None]], None]
-"""Called with the name of a file, and with what writes the new one to the path that it is given, front to back."""
+"""Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
 
 
 def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:
-    """Have a file of a set replaced if it holds something erased. ``name`` is its place below ``root``.
+    """Replace the snapshot file ``name``, relative to ``root``, if it contains erased data.
 
-    Raises ``CorruptLog``, ``OSError``, and what ``source`` and ``replace`` raise.
+    Raise ``CorruptLog`` or ``OSError``. Errors from ``source`` and ``replace`` propagate.
     """
     if name.startswith(f"{LOG}/seg-"):
         _erase_segment(source, root, name, mask, replace)
@@ -40,7 +39,7 @@ def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Re
 
 
 def forget_keys(source: Files, root: str, name: str, replace: Replace) -> None:
-    """Have a checkpoint replaced, where keys were erased from other files: it has a checksum of all their changes."""
+    """Rewrite a checkpoint without its checksum of KV changes, which no longer matches once KV keys have been erased."""
     index, state = read_checkpoint(read_file(source, root + name))
     replace(name, lambda files, path: write_pieces(files, path, iter((write_checkpoint(index, state, 0),))))
 
@@ -56,7 +55,7 @@ def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace
 
 @contextmanager
 def opened_segment(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
-    """Open a sealed segment for the length of the block. Raises ``CorruptLog``, ``OSError``."""
+    """Open a sealed segment for the duration of the block. Raise ``CorruptLog`` or ``OSError`` on failure."""
     trailer, size = read_trailer(files, f"{directory}/{name}")
     if trailer is None:
         raise CorruptLog(f"{directory}/{name} is not a sealed segment")

@@ -1,9 +1,7 @@
-"""Has an archive written anew without what was erased, once the members of the cluster have nothing of it left.
+"""Schedules the passes that remove erased data from the archive.
 
-Owns: when a pass begins, waits and is given up. Must not know: what a pass does (``erasing_pass.py``).
-
-It waits for the members because a copy of their files would bring the records back. It runs beside the log that goes on, and lets
-a full copy that is due go first.
+A pass starts only when every cluster member has completed the erasure, because a snapshot of a member's files would otherwise
+bring the records back. It runs concurrently with log archiving, and yields to a snapshot that is due.
 """
 
 from __future__ import annotations
@@ -28,23 +26,23 @@ __all__ = ["ArchiveEraser"]
 logger = logging.getLogger("ayder.archive")
 
 _REST_SHARE: Final = 4
-"""After a step that took a second, the next one waits a quarter of one: the node has clients to serve."""
+"""After each step, pause for a quarter of the time that it took, to leave CPU time for clients."""
 _RETRY_S: Final = 10.0
 _DAMAGE_RETRY_S: Final = 3600.0
 
 
 @attrs.frozen
 class _Begun:
-    """A pass that is under way."""
+    """A pass that is in progress."""
 
     lists: list[str]
-    """The erasures that it carries out, by the names of their objects."""
+    """The names of the erasure lists that the pass applies."""
     work: ErasingPass
     steps: Iterator[None]
 
 
 class ArchiveEraser:
-    """Carries out the erasures of one archive while its node leads. ``new_nonce`` draws 8 hexadecimal digits."""
+    """Applies pending erasures to the archive while this node leads. ``new_nonce`` returns 8 random hex digits."""
 
     def __init__(self, node: ArchivedNode, archived: Archived, erasures: ErasureList, new_nonce: Callable[[], str]) -> None:
         self._node = node
@@ -56,22 +54,22 @@ class ArchiveEraser:
         self._retry_at = 0.0
         self.busy = False
         self.has_to_wait = False
-        """Whether a full copy is due."""
+        """Whether to pause because a snapshot is due."""
         self.problem = ""
-        """Why the last pass failed; empty: it did not."""
+        """The reason that the last pass failed, or empty if it succeeded."""
 
     def is_due(self, course: Course) -> bool:
-        """Whether there is anything to do now."""
+        """Return whether a pass should start or continue now."""
         return trio.current_time() >= self._retry_at and (self._begun is not None or bool(self._ready(course)))
 
     def _ready(self, course: Course) -> list[str]:
-        """The lists whose erasures are archived, and of which no member has anything left."""
+        """Return the lists whose erasures are all archived and have been completed by every member."""
         reached, line = min(course.end.index, self._node.erased_everywhere()), str(course.line)
         lists = self._erasures.open.items()
         return [name for name, erasures in lists if all(one.line != line or one.index <= reached for one in erasures)]
 
     async def run(self, course: Course) -> None:
-        """Go on with a pass, or begin one, until it is done or has to wait. An error is logged: it is tried again."""
+        """Start or continue a pass, until it finishes or has to pause. Errors are logged and retried later."""
         try:
             if self._begun is None:
                 lists = self._ready(course)
@@ -91,7 +89,7 @@ class ArchiveEraser:
             self.busy = False
 
     async def _go_on(self, begun: _Begun) -> bool:
-        """Returns whether all is done."""
+        """Run steps until the pass finishes or has to pause, and return whether it finished."""
         while not self.has_to_wait:
             if not self._node.leads:
                 self._begun = None
@@ -109,12 +107,12 @@ class ArchiveEraser:
             return
         await self._in_thread(lambda: self._erasures.remove(begun.lists))
         self._begun, self.problem = None, ""
-        logger.info("what was erased is gone from the archive", extra={"objects": begun.work.written})
+        logger.info("erased data has been removed from the archive", extra={"objects": begun.work.written})
 
     def _pause(self, problem: str, retry_s: float) -> None:
         self._retry_at = trio.current_time() + retry_s
         if problem != self.problem:
-            logger.error("the archive still has what was erased; it is tried again", extra={"reason": problem})
+            logger.error("could not remove erased data from the archive; will retry", extra={"reason": problem})
         self.problem = problem
 
     async def _in_thread(self, call: Callable[[], object]) -> object:

@@ -1,13 +1,10 @@
-"""Writes an archive anew without what was erased, object by object; then nothing of that is left in it.
+"""Rewrites an archive without erased data, one object at a time. Calls block and run in a worker thread, one at a time.
 
-Owns: the order, in which a restore finds every kept moment after each step. Must not know: Trio, when it is time
-(``eraser.py``), what is erased (``erased_entries.py``). Blocking; worker threads, one call at a time.
+The order of the steps keeps every retained point in time restorable. A replacement is written under a new name before the
+original is deleted: a log object gets a new revision, and a snapshot gets new chunks and then a new manifest. Unreferenced
+chunks are deleted at the end, and the erasure list last of all. Until then, a restore applies the erasures itself.
 
-The new object is written first, under another name; then the old one is deleted. A log object gets another edition. A copy gets
-another name: first the pieces of its new files, then its manifest, and the old manifest goes. Pieces that no manifest names any
-more go at the end, and last of all the list of what was to be erased: until then a restore leaves it out by itself.
-
-Interrupted anywhere, a later pass finds clean objects clean, and does the rest.
+If a pass is interrupted, a later one skips the objects that are already clean and finishes the work.
 """
 
 from __future__ import annotations
@@ -36,17 +33,17 @@ from ayder.storage.snapshots.archive import PartFacts
 __all__ = ["ErasingPass"]
 
 _AT_ONCE: Final = 4
-"""Log objects that are read at the same time, if they are small."""
+"""Maximum number of small log objects that are read concurrently."""
 _TOGETHER_BYTES: Final = 64 << 10
-"""As stored: they may be many times as large when they are unpacked."""
+"""Maximum stored size of such a batch. The objects may be many times larger once decompressed."""
 _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
-"""Hashing keys holds the interpreter lock, which the event loop needs."""
+"""Hashing keys holds the GIL, so pause regularly to let the event loop run."""
 _Described = tuple[PartFacts, CopyPart]
 
 
 class ErasingPass:
-    """Carries out ``erasures`` in a whole archive. ``began`` is what was applied when the pass began."""
+    """Applies ``erasures`` to a whole archive. ``began`` is the node's applied position when the pass started."""
 
     def __init__(
         self, archived: Archived, erasures: Sequence[ArchivedErasure], began: Position, new_nonce: Callable[[], str]
@@ -56,20 +53,20 @@ class ErasingPass:
         self._began = began
         self._new_nonce = new_nonce
         self._seen: dict[tuple[LineName, CopyPart], _Described | None] = {}
-        """Copies share segments: what became of each, ``None`` where it had nothing of it."""
+        """The replacement of each file, or ``None`` if it was clean. Snapshots share segments, so this avoids repeated work."""
         self._log_done: dict[LineName, LogIndex] = {}
-        """By line the newest log object that has nothing left, by its first entry."""
+        """For each history, the first index of the newest log object that has been processed."""
         self._copies_done: set[tuple[LineName, CopyName]] = set()
         self._since_pause = 0
         self.problems: list[str] = []
-        """A sentence for each object that cannot be read: it may hold what was erased."""
+        """A message for each unreadable object, which may still contain erased data."""
         self.written = 0
-        """Objects that were written anew."""
+        """The number of objects rewritten."""
 
     def steps(self) -> Iterator[None]:
-        """Do it. Each step handles some objects, or one file of a copy.
+        """Run the pass, yielding after each batch of log objects or snapshot file.
 
-        Raises ``BucketError``; then call this again, and it goes on there.
+        After a ``BucketError``, call this method again to resume.
         """
         for line in lines_of(self._archived.bucket):
             yield from self._erase_log(line)
@@ -82,7 +79,7 @@ class ErasingPass:
             self._drop_pieces()
 
     def _rewriter_of(self, name: str) -> Archived:
-        """The archive with the envelope for objects that replace the object ``name``."""
+        """Return the archive with the right envelope for objects that replace the object ``name``."""
         bucket, envelope = self._archived.bucket, self._archived.envelope
         return Archived(bucket, envelope.like(bucket.get(name)) if envelope.encrypts else envelope)
 
@@ -92,7 +89,6 @@ class ErasingPass:
             self._since_pause = 0
             time.sleep(_PAUSE_S)
 
-    # -- log ------------------------------------------------------------------------------------------------------
     def _erase_log(self, line: LineName) -> Iterator[None]:
         mask = self._masks.of(line, 0)
         listed = [one for one in self._archived.bucket.objects(f"{line}/{LOG}") if log_index_of(one.name) is not None]
@@ -105,7 +101,7 @@ class ErasingPass:
                 found = list(threads.map(self._read_log, [group[-1].name for group in batch]))
             for group, log in zip(batch, found, strict=True):
                 if log is not None and self._erase_log_object(line, group[-1].name, log):
-                    self._archived.bucket.delete([one.name for one in group[:-1]])  # left by a pass that was interrupted
+                    self._archived.bucket.delete([one.name for one in group[:-1]])  # older revisions left by an interrupted pass
                 self._log_done[line] = log_index_of(group[0].name) or 0
             yield
 
@@ -119,7 +115,7 @@ class ErasingPass:
             return None
 
     def _erase_log_object(self, line: LineName, name: str, found: LogObject) -> bool:
-        """Returns whether the newest edition has nothing of it."""
+        """Rewrite a log object if necessary. Return whether its newest revision is now free of erased data."""
         try:
             new = self._masks.without(line, found)
         except CorruptLog as damage:
@@ -132,17 +128,16 @@ class ErasingPass:
         if self._archived.bucket.put_new(new_name, envelope.close(new_name, *new.encode())):
             self.written += 1
         elif (theirs := self._read_log(new_name)) is None or not self._erase_log_object(line, new_name, theirs):
-            return False  # another node did the same, perhaps for fewer erasures
+            return False  # another node wrote this revision, perhaps for fewer erasures
         self._archived.bucket.delete([name])
         return True
 
-    # -- copies ---------------------------------------------------------------------------------------------------
     def _single_copies(self, line: LineName) -> list[CopyName]:
-        """The copies, without the older of two of one moment, which a pass left that was interrupted."""
+        """Return the history's snapshots, after deleting duplicates left by an interrupted pass."""
         copies = copies_of(self._archived.bucket, line)
         for copy, following in pairwise(tuple(copies)):
             if (copy.index, copy.timestamp_ms) == (following.index, following.timestamp_ms):
-                self._archived.read_copy(line, following)  # it can take the place of the other
+                self._archived.read_copy(line, following)  # check that the replacement is readable
                 self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])
                 copies.remove(copy)
         return copies
@@ -152,9 +147,7 @@ class ErasingPass:
             manifest = self._archived.read_copy(line, copy)
             yield from self._erase_files(line, copy, manifest)
         except MissingObject:
-            self._archived.bucket.delete(
-                [f"{line}/{COPIES}/{copy}"]
-            )  # it was pruned, or a piece is missing: nobody can restore it
+            self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])  # pruned, or missing a chunk and so impossible to restore
         except (CorruptLog, OSError) as damage:
             self.problems.append(f"{line}/{COPIES}/{copy}: {damage}")
 
@@ -194,7 +187,7 @@ class ErasingPass:
         yield
 
     def _drop_pieces(self) -> None:
-        """Delete the pieces that no copy names, but those of a copy that was begun since by another node."""
+        """Delete unreferenced chunks, except those of a snapshot that another node started after this pass."""
         lines = lines_of(self._archived.bucket)
         needed: set[str] = set()
         for line in lines:
@@ -206,12 +199,12 @@ class ErasingPass:
 
     def _is_older(self, piece: str) -> bool:
         copy = CopyName.read(piece.split("/")[2])
-        began = self._began  # the index decides for a copy that was made while the clock was ahead
+        began = self._began  # the index decides for a snapshot taken while the clock was ahead
         return copy is None or copy.timestamp_ms <= began.timestamp_ms or copy.index <= began.mark.index
 
 
 class _PieceWriter:
-    """Writes the pieces of one copy."""
+    """Uploads the chunks of one snapshot."""
 
     def __init__(self, archived: Archived, line: LineName, copy: CopyName) -> None:
         self._archived = archived
@@ -226,7 +219,7 @@ class _PieceWriter:
 
 
 def _together(groups: Sequence[list[Stored]]) -> Iterator[Collection[list[Stored]]]:
-    """The same, several at once as long as they are small."""
+    """Group log objects into batches that are small enough to read concurrently."""
     batch: list[list[Stored]] = []
     size = 0
     for group in groups:

@@ -1,9 +1,7 @@
-"""The erasures that an archive has not carried out yet, each list of them an object of its own.
+"""The pending erasures of an archive, stored as MessagePack objects. Calls block and run in worker threads.
 
-A restore leaves out what they mean, and ``eraser.py`` writes the archive anew without it; then the object is deleted. It is there
-before the log object that has the erasure: at no moment is the log archived and the list is not.
-
-Owns: these objects, MessagePack. Must not know: what an erasure means for an entry (``erased_entries.py``). Worker threads.
+A restore omits the data that these lists cover. ``eraser.py`` removes that data from the archive and then deletes the list. A
+list is always written before the log object that contains its erasures.
 """
 
 from __future__ import annotations
@@ -32,15 +30,15 @@ _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
 
 
 class ErasureList:
-    """The lists of one archive. ``open`` is what this process knows of them."""
+    """Reads and writes an archive's erasure lists. ``open`` holds the lists that this process knows about."""
 
     def __init__(self, archived: Archived) -> None:
         self._archived = archived
         self.open: dict[str, tuple[ArchivedErasure, ...]] = {}
-        """By the name of the object. Each change replaces it, so that every thread may read it."""
+        """The pending erasures by object name. The dict is replaced, never modified, so any thread may read it."""
         self._changing = Lock()
         self.damages: list[str] = []
-        """A sentence for each list that cannot be read: what it means is unknown."""
+        """A message for each unreadable list, whose erasures are therefore unknown."""
 
     def load(self) -> None:
         """Read all lists. Raises ``BucketError``."""
@@ -50,7 +48,7 @@ class ErasureList:
                 try:
                     found[one.name] = self.open.get(one.name) or self._read(one.name)
                 except MissingObject:
-                    continue  # it was carried out meanwhile
+                    continue  # completed since the listing
                 except (CorruptLog, msgspec.MsgspecError) as damage:
                     damages.append(str(damage) if isinstance(damage, CorruptLog) else f"{one.name}: {damage}")
         with self._changing:
@@ -61,7 +59,6 @@ class ErasureList:
 
     @property
     def erasures(self) -> list[ArchivedErasure]:
-        """All of them."""
         return [one for erasures in self.open.values() for one in erasures]
 
     def add(self, line: LineName, erasures: Sequence[ArchivedErasure]) -> None:
@@ -73,18 +70,18 @@ class ErasureList:
                 self.open = {**self.open, name: tuple(erasures)}
 
     def remove(self, names: Collection[str]) -> None:
-        """They are carried out. Raises ``BucketError``."""
+        """Delete lists whose erasures are complete. May raise ``BucketError``."""
         self._archived.bucket.delete(names)
         with self._changing:
             self.open = {name: erasures for name, erasures in self.open.items() if name not in names}
 
     def has(self, index: LogIndex) -> bool:
-        """Whether the erasure with this entry is still to be carried out, as far as is known here."""
+        """Return whether the erasure at ``index`` may still be pending."""
         return bool(self.damages) or any(one.index == index for one in self.erasures)
 
 
 def erasures_in(entry: LogEntry, line: LineName, correction_ms: int) -> list[ArchivedErasure]:
-    """The erasures that an entry of the log begins."""
+    """Return the erasures that a log entry starts."""
     commands = (command for _, _, _, command in decode_block(entry.payload) if isinstance(command, Erase))
     return [
         _archived(line, entry.index, entry.log_time_ms + correction_ms, one.topic_ids, one.salt, one.digests) for one in commands
@@ -92,7 +89,7 @@ def erasures_in(entry: LogEntry, line: LineName, correction_ms: int) -> list[Arc
 
 
 def archived_erasure(erasure: Erasure, line: LineName, correction_ms: int) -> ArchivedErasure:
-    """An erasure whose entry has left the log. Of its topics those are known that had records then."""
+    """Convert an erasure whose entry is no longer in the log. Only the topics that had records at the time are known."""
     topics = tuple(dict.fromkeys(map(topic_of, erasure.ends)))
     return _archived(line, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
 

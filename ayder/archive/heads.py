@@ -1,8 +1,8 @@
-"""Heads: small objects that record up to which time a line of the archive is complete.
+"""Heads: small objects that record up to which time a history is complete. All calls block.
 
-Log objects cannot tell an idle cluster from an archive that has lost its end, or never received it. A head can: it says that a
-given entry was still the last one at a given log time. Only the newest head of a line matters. Release 0.2.0 neither writes nor
-reads heads. Everything here blocks.
+Log objects alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says that a
+given entry was still the last one at a given log time. Only a history's newest head matters. Release 0.2.0 neither writes nor
+reads heads.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ def write_head(archived: Archived, line: LineName, head: Head) -> None:
 
 
 def newest_head(archived: Archived, line: LineName) -> Head | None:
-    """The newest readable head of a line. Raises ``BucketError``."""
+    """Return a history's newest readable head. May raise ``BucketError``."""
     names = [one.name for one in archived.bucket.objects(f"{line}/{HEADS}") if _NAME.fullmatch(one.name)]
     for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):

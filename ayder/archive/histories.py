@@ -1,12 +1,14 @@
-"""Works out how the histories (lines) in an archive relate to each other, and which one a restore may use.
+"""Works out how the histories in an archive relate to each other, and which one a restore may use.
 
-A history *supersedes* another if the same cluster's log went on in it, for example after a gap. It *descends* from another if it
-was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was typically
-written by a node that started on an empty disk. Cluster ids cannot tell, because they derive from the cluster name and change
-with ``--new-cluster``. The oldest entry of each log can: a descendant inherits old entries, whereas an unrelated log has newer
-entries at the same indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+A history *supersedes* another if the same cluster's log continued in it, for example after a gap. It *descends* from another
+if it was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was
+typically written by a node that started on an empty disk.
 
-Everything here blocks and may raise ``BucketError``.
+Cluster ids cannot distinguish these cases, because they derive from the cluster name and change with ``--new-cluster``. The
+oldest entry of each log can: a descendant inherits old entries, whereas an unrelated log has newer entries at the same
+indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+
+All calls block and may raise ``BucketError``.
 """
 
 from __future__ import annotations
@@ -31,7 +33,7 @@ __all__ = ["Histories", "History"]
 
 
 class History:
-    """One line of the archive, as it was when this object was made."""
+    """One history of the archive, as it was when this object was created."""
 
     def __init__(self, archived: Archived, name: LineName) -> None:
         self.archived = archived
@@ -40,14 +42,14 @@ class History:
         self.copies = copies_of(archived.bucket, name)
         self.log = log_of(archived.bucket, name, 0)
         self.damage = ""
-        """The first unreadable object that was met, if any."""
+        """The error from the first unreadable object, if any."""
         self.newest = self._first_readable(reversed(self.copies))
-        """The manifest of the newest readable copy."""
+        """The manifest of the newest readable snapshot."""
         self.last = self._read_log(self.log[-1].name) if self.log else None
         """The last log object, unless it is unreadable."""
 
     def read_copy(self, copy: CopyName) -> CopyManifest | None:
-        """The manifest of a copy, unless it is unreadable."""
+        """Return a snapshot's manifest, or ``None`` if it is unreadable."""
         try:
             return self.archived.read_copy(self.name, copy)
         except (CorruptLog, MissingObject) as damage:
@@ -66,7 +68,7 @@ class History:
 
     @cached_property
     def oldest(self) -> CopyManifest | None:
-        """The manifest of the oldest readable copy."""
+        """The manifest of the oldest readable snapshot."""
         return self._first_readable(self.copies)
 
     @cached_property
@@ -79,7 +81,7 @@ class History:
 
     @property
     def written_ms(self) -> int:
-        """When it was last written, preferably by the writer's clock: the times in a listing change when an archive is moved."""
+        """The time of the last write, preferably by the writer's clock, because listed times change when an archive is moved."""
         times = [one.written_ms for one in (self.head, self.last, self.newest) if one is not None]
         if self.log and self.last is None and self.head is None:
             times.append(self.log[-1].modified_ms)
@@ -110,7 +112,7 @@ class History:
         return next((mark for mark in marks if mark.log_time_ms), None)
 
     def supersedes(self, other: History) -> bool:
-        """Whether the log of ``other`` went on in this history, so that this one has the newer state."""
+        """Return whether the log of ``other`` continued in this history, which therefore has the newer state."""
         is_newer = self.written_ms >= other.name.began_ms
         return self.may_continue(other) and (is_newer or self._has_end_of(other))
 
@@ -128,7 +130,7 @@ class History:
         return _follows(self.oldest.mark, other.end) and (other.origin is None or self._inherits_from(other))
 
     def descends_from(self, other: History) -> bool:
-        """Whether this history began with data of ``other``."""
+        """Return whether this history started from the data of ``other``."""
         if self.origin is not None and self.origin.index <= other.end.index and other.origin is not None:
             return self._inherits_from(other)
         return (other.origin is not None or other.newest is None) and self.may_continue(other)
@@ -170,13 +172,13 @@ class Histories:
         return related
 
     def unrelated_to(self, line: LineName) -> list[LineName]:
-        """The histories that are unrelated to ``line`` and may hold data that can be restored."""
+        """Return the histories that are unrelated to ``history_id`` and may hold restorable data."""
         related = [other for one in self.all if one.name == line for other in self._related_to(one)]
         others = [one for one in self.all if one not in related and one.name != line]
         return [one.name for one in others if one.copies and (one.newest is None or one.origin is not None or one.damage)]
 
     def newest(self) -> History | None:
-        """The history that has the newest state; ``None`` if that is ambiguous. The archive must not be empty."""
+        """Return the history with the newest state, or ``None`` if that is ambiguous. The archive must not be empty."""
         remaining = _not_superseded(self.all)
         chosen = max(remaining, key=lambda one: (one.written_ms, one.name))
         others = [one for one in remaining if one is not chosen and (one.copies or _follows(one.end, chosen.end))]
@@ -185,7 +187,7 @@ class Histories:
         return None if chosen.copies and others and self._has_rival(chosen, others, others) else chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
-        """Of the histories that cover a time, the one that was in use then; ``None`` if that is ambiguous."""
+        """Return the history in ``covering`` that was in use at the given time, or ``None`` if that is ambiguous."""
         remaining = _not_superseded(covering)
         chosen = min(remaining, key=lambda one: (one.written_ms, one.name))  # a descendant inherits times at which it did not run
         earlier = [one for one in _not_superseded(self.all) if one.copies and one.name.began_ms <= timestamp_ms]

@@ -30,8 +30,11 @@ __all__ = ["LaterErasures"]
 
 _DIGESTS_PER_ENTRY: Final = 2000
 _TERMS_PER_KEY: Final = 1000
-"""Founders that are restored at different times may find different erasures. Raft takes entries with the same index and term to
-be equal, so the term depends on the number of erased keys, in steps that the elections of a new cluster do not reach."""
+"""Founding members that are restored at different times may find different erasures.
+
+Raft assumes that entries with the same index and term are equal, so the term depends on the number of erased keys, in steps
+larger than a new cluster's elections reach.
+"""
 
 
 class LaterErasures:
@@ -42,12 +45,12 @@ class LaterErasures:
         self._end = end
         self._timestamp_ms = timestamp_ms
         self._digests: dict[tuple[bytes, tuple[int, ...]], set[bytes]] = {}
-        """By salt and topics."""
+        """The digests of the erased keys, by salt and topic ids."""
         self.damages: list[str] = []
         """The objects that could not be searched."""
 
     def add(self, erasures: Iterable[ArchivedErasure]) -> None:
-        """Add those erasures that are later."""
+        """Add the erasures that come after the restore point, and ignore the others."""
         for one in erasures:
             if self._is_later(one) and one.digests and one.topic_ids:
                 self._digests.setdefault((one.salt, tuple(sorted(one.topic_ids))), set()).update(one.digests)
@@ -57,7 +60,7 @@ class LaterErasures:
         return erasure.index > self._end.index if is_own else erasure.timestamp_ms > self._timestamp_ms
 
     def search(self, history: History) -> None:
-        """Add the later erasures of a history, going back from its newest copy as far as necessary."""
+        """Add the later erasures of a history, searching back from its newest snapshot as far as necessary."""
         known_from: LogIndex | None = None
         until_ms: int | None = None
         for copy in reversed(history.copies):
@@ -78,7 +81,7 @@ class LaterErasures:
             until_ms = manifest.mark.log_time_ms
 
     def _search_from(self, history: History, copy: FoundCopy, files: ArchivedSet, until_ms: int | None) -> ArchivedErasure | None:
-        """Search the checkpoint of a copy and the log after it. Returns the oldest erasure that the checkpoint remembers."""
+        """Search a snapshot's checkpoint and the log after it. Return the oldest erasure that the checkpoint remembers."""
         image = decode_image(read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))[1])
         timestamps = Timestamps(image.timestamps)
         known = [archived_erasure(one, copy.line, correction_at(timestamps.stretches, one.log_time_ms)) for one in image.erasures]
@@ -94,7 +97,7 @@ class LaterErasures:
         return known[0] if known else None
 
     def entries(self) -> Iterator[LogEntry]:
-        """The entries to append after ``end``."""
+        """Yield the log entries to append after ``end``."""
         index, term = self._end.index, self._end.term + _TERMS_PER_KEY * sum(map(len, self._digests.values()))
         for (salt, topic_ids), found in sorted(self._digests.items()):
             digests = sorted(found)

@@ -1,19 +1,17 @@
-"""The names of the objects in an archive, and what they say.
-
-Owns: how names are made and read. Must not know: buckets, what is inside an object.
+"""The naming scheme of the objects in an archive.
 
 ```
-<line>/log/<first index>[-<edition>]          committed entries, from that one on
-<line>/copies/<copy>                          the manifest of a full copy, written last
-<line>/pieces/<copy>/<number>                 the pieces of its files
-<line>/heads/<index>-<log time>               up to that log time, that entry was the last one
-erasures/<timestamp>-<line>-<index>           what is to be erased from all of these; it goes when that is done
+<history>/log/<first index>[-<revision>]   committed entries, starting at that index
+<history>/copies/<snapshot>                a snapshot's manifest, written last
+<history>/pieces/<snapshot>/<number>       the chunks of the snapshot's files
+<history>/heads/<index>-<log time>         that entry was still the last one at that log time
+erasures/<timestamp>-<history>-<index>     pending erasures; deleted once they have been applied
 ```
 
-A *line* is one history of the log without a gap; its name begins with the wall clock at which it was begun. The name of a *copy*
-has the index and the timestamp of its last entry. A log object without what was erased is another *edition*: the newest one
-counts. Numbers are hexadecimal and of fixed width, so names sort as what they name.
-Objects with other names are passed over.
+A *history* is a gapless sequence of log entries, and its id starts with the wall-clock time at which it began. A *snapshot*
+is named after the index and timestamp of its last entry. Rewriting a log object without erased data creates a new *revision*,
+and only the newest revision is used. Numbers are fixed-width hexadecimal, so names sort numerically. Objects with other names
+are ignored.
 """
 
 from __future__ import annotations
@@ -46,7 +44,7 @@ _LOG: Final = re.compile(r"([0-9a-f]{16})(?:-([0-9a-f]{4}))?")
 
 @attrs.frozen(slots=True)
 class Mark:
-    """One entry of the log, as two histories tell it apart: they may have another entry at the same index."""
+    """Identifies a log entry across histories, which may have different entries at the same index."""
 
     index: LogIndex
     term: Term
@@ -58,11 +56,11 @@ BEFORE_ALL: Final = Mark(0, 0, 0)
 
 @attrs.frozen(slots=True)
 class Position:
-    """How far a node has applied its log."""
+    """A node's last applied entry, with its clock state and cluster id."""
 
     mark: Mark
     correction_ms: int
-    """What is added to log time to get timestamps now."""
+    """The current difference between timestamps and log time."""
     now_ms: int = 0
     """The current log time."""
     cluster_id: str = ""
@@ -77,30 +75,30 @@ class Position:
 
 @attrs.frozen(slots=True, order=True)
 class LineName:
-    """The name of a line."""
+    """The id of a history, which is also the name of its folder."""
 
     began_ms: int
     nonce: str
-    """Eight hexadecimal digits, drawn: two nodes may begin a line in the same millisecond."""
+    """Eight random hex digits, because two nodes may start a history in the same millisecond."""
 
     def __str__(self) -> str:
         return f"{self.began_ms:012x}-{self.nonce}"
 
     @classmethod
     def read(cls, text: str) -> Self | None:
-        """The inverse of ``str``; ``None`` for any other name."""
+        """Parse the result of ``str()``. Return ``None`` for any other text."""
         found = _LINE.fullmatch(text)
         return None if found is None else cls(int(found[1], 16), found[2])
 
 
 @attrs.frozen(slots=True, order=True)
 class CopyName:
-    """The name of a full copy."""
+    """The id of an archived snapshot."""
 
     index: LogIndex
-    """The entry at which it stands."""
+    """The last entry that the snapshot includes."""
     timestamp_ms: int
-    """The timestamp of that entry, as records show it."""
+    """The timestamp of that entry, as shown on records."""
     nonce: str
 
     def __str__(self) -> str:
@@ -108,33 +106,33 @@ class CopyName:
 
     @classmethod
     def read(cls, text: str) -> Self | None:
-        """The inverse of ``str``; ``None`` for any other name."""
+        """Parse the result of ``str()``. Return ``None`` for any other text."""
         found = _COPY.fullmatch(text)
         return None if found is None else cls(int(found[1], 16), int(found[2], 16), found[3])
 
 
 def log_name(line: LineName, first: LogIndex, edition: int = 0) -> str:
-    """The name of the log object that begins with entry ``first``."""
+    """Return the name of the log object that starts at entry ``first``."""
     return f"{line}/{LOG}/{first:016x}" + (f"-{edition:04x}" if edition else "")
 
 
 def log_index_of(name: str) -> LogIndex | None:
-    """The first entry in a log object, by the last part of its name; ``None`` for any other name."""
+    """Return the first index in a log object's name, or ``None`` if the name is not that of a log object."""
     found = _LOG.fullmatch(name.rpartition("/")[2])
     return None if found is None else int(found[1], 16)
 
 
 def edition_of(name: str) -> int:
-    """The edition of a log object, by its name; 0: it is as it was written first."""
+    """Return the revision in a log object's name. The original is revision 0."""
     return int(name.rpartition("-")[2], 16) if len(name.rpartition("/")[2]) > _INDEX_DIGITS else 0
 
 
 def erasure_name(line: LineName, index: LogIndex, timestamp_ms: int) -> str:
-    """The name of a list of erasures, of which the last one has this entry and time."""
+    """Return the name of an erasure list whose last erasure has this index and timestamp."""
     return f"{ERASURES}/{timestamp_ms:012x}-{line}-{index:016x}"
 
 
 def erasure_time_of(name: str) -> int | None:
-    """The time in the name of a list of erasures; ``None`` for any other name."""
+    """Return the timestamp in an erasure list's name, or ``None`` for any other name."""
     found = _ERASURE.fullmatch(name)
     return None if found is None else int(found[1], 16)

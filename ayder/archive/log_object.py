@@ -1,8 +1,7 @@
-"""A log object: consecutive committed entries of the log, as one object of an archive holds them.
+"""The encoding of a log object, which holds consecutive committed entries.
 
-Owns: its fields and their encoding. Must not know: compression and checksums (``envelope.py``), buckets.
-
-Little-endian: u32 length of the head | head | the payloads of all entries. The head is a MessagePack array, ``_Head``.
+The layout is: little-endian u32 header length | header | the payloads of all entries. The header is ``_Head`` as a
+MessagePack array.
 """
 
 from __future__ import annotations
@@ -41,14 +40,14 @@ class _Head(msgspec.Struct, array_like=True, frozen=True):
 
 @attrs.frozen
 class LogObject:
-    """Some entries, and the one before them: another history has another entry there."""
+    """Consecutive entries, with the id of the preceding entry so that histories cannot be mixed up."""
 
     before: Mark
     entries: Sequence[LogEntry]
     written_ms: int
-    """The wall clock of the writer."""
+    """The writer's wall clock."""
     correction_ms: int
-    """What was added to log times to get timestamps when this was written."""
+    """The difference between timestamps and log time when this object was written."""
 
     @property
     def first(self) -> LogIndex:
@@ -61,14 +60,14 @@ class LogObject:
         return self.mark_at(self.before.index + len(self.entries))
 
     def mark_at(self, index: LogIndex) -> Mark:
-        """The entry at ``index``, which is in here or directly before."""
+        """Return the id of the entry at ``index``, which must be in this object or immediately precede it."""
         if index < self.first:
             return self.before
         entry = self.entries[index - self.first]
         return Mark(index, entry.term, entry.log_time_ms)
 
     def encode(self) -> list[bytes]:
-        """The content of the object, in pieces, so that large payloads are not copied."""
+        """Encode the object as a list of buffers, which avoids copying large payloads."""
         entries = [_Entry(one.term, one.log_time_ms, one.kind, len(one.payload)) for one in self.entries]
         before = self.before
         head = _encoder.encode(
@@ -78,7 +77,7 @@ class LogObject:
 
     @classmethod
     def decode(cls, name: str, data: bytes) -> LogObject:
-        """The inverse of ``encode``. Raises ``CorruptLog``, which names the object."""
+        """Decode the object ``name``. Raise ``CorruptLog`` if it is invalid."""
         try:
             at = _LENGTH.size + _LENGTH.unpack_from(data)[0]
             head = _decoder.decode(data[_LENGTH.size : at])
@@ -89,7 +88,7 @@ class LogObject:
             entries.append(LogEntry(index, one.term, one.kind, one.log_time_ms, data[at : at + one.length]))
             at += one.length
         if not entries or head.first < 1 or at != len(data):
-            raise CorruptLog(f"{name}: is not as long as it says")
+            raise CorruptLog(f"{name}: is corrupt, because its length does not match its header")
         before = Mark(head.first - 1, head.term_before, head.time_before_ms)
         return cls(before, entries, head.written_ms, head.correction_ms)
 

@@ -1,9 +1,6 @@
-"""Writes the committed entries of a node's log into its archive, one object at a time.
+"""Uploads a node's committed log entries, one object at a time. Calls block and run in a worker thread, one at a time.
 
-Owns: what an object holds, and what follows when its name is taken. Must not know: Trio, when it is called. Everything here
-blocks and runs in a worker thread, one call at a time.
-
-Every step may be repeated: after an error it is unknown whether the object was written, and then its name is taken by itself.
+Every step can be retried. If a failed upload did reach the bucket, the retry finds the object and continues after it.
 """
 
 from __future__ import annotations
@@ -29,11 +26,11 @@ __all__ = ["MAX_OBJECT_BYTES", "LogWriter"]
 logger = logging.getLogger("ayder.archive")
 
 MAX_OBJECT_BYTES: Final = 8 << 20
-"""Payload of one log object, if it has more than one entry."""
+"""Maximum payload of a log object, unless it holds a single entry."""
 
 
 class LogWriter:
-    """Writes the log of one node. ``clock_ms`` is the wall clock; ``new_nonce`` draws eight hexadecimal digits."""
+    """Uploads one node's log. ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits."""
 
     def __init__(
         self,
@@ -45,7 +42,7 @@ class LogWriter:
         new_nonce: Callable[[], str],
         known: Callable[[], Sequence[Erasure]] = tuple,
     ) -> None:
-        """``known`` gives the erasures in the state of the node. Any thread."""
+        """``known`` returns the erasures in the node's state, and must be safe to call from any thread."""
         self._archived = archived
         self._store = store
         self._limits = limits
@@ -54,10 +51,10 @@ class LogWriter:
         self._known = known
         self.erasures = ErasureList(archived.allowing_unencrypted())  # erasures outlive a change of the key setting
         self.course: Course | None = None
-        """Where this writer stands; ``None`` until it has looked, and after the leadership was lost."""
+        """The writer's position, or ``None`` before it has read the archive and after leadership is lost."""
 
     def take_up(self, applied: Position) -> Course:
-        """Find the line that goes on with this node's log, or begin one. Raises ``BucketError``."""
+        """Resume the history that this node's log continues, or start a new one. May raise ``BucketError``."""
         lines = self._own_lines(applied)
         self.erasures.load()
         for damage in (*self._archived.damages, *self.erasures.damages):
@@ -71,12 +68,12 @@ class LogWriter:
         return [one for one in lines if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
 
     def archived_by_leader(self, applied: Position) -> LogIndex:
-        """The last entry that a follower need not keep for the archive. Raises ``BucketError``."""
+        """Return the last entry that a follower does not need to retain for the archive. May raise ``BucketError``."""
         recall = self._recaller(applied)
         ends = [one.end for one in self._own_lines(applied)]
         self._archived.damages.clear()  # the leader reports them
         ends = [end for end in ends if end.index > applied.mark.index or recall(end.index) == end]
-        return max((end.index for end in ends), default=applied.mark.index)  # no line could be continued from this log anyway
+        return max((end.index for end in ends), default=applied.mark.index)  # no history could be continued from this log anyway
 
     def write_head(self, applied: Position) -> None:
         """Record that the archive is complete as of ``applied``, if it is. Raises ``BucketError``."""
@@ -87,9 +84,9 @@ class LogWriter:
             )
 
     def _begin_line(self, applied: Position) -> Course:
-        """Begin a line with the last entry that is applied: the copy that follows holds all before."""
+        """Start a history at the last applied entry. Its first snapshot will cover everything earlier."""
         line = LineName(self._clock_ms(), self._new_nonce())
-        logger.info("a new line of the archive begins, with a full copy", extra={"line": str(line), "index": applied.mark.index})
+        logger.info("starting a new archive history with a snapshot", extra={"line": str(line), "index": applied.mark.index})
         is_readable = self._store.first_index <= applied.mark.index
         before = self._recaller(applied)(applied.mark.index - 1) if is_readable else None
         course = Course(line, before or applied.mark, None, self._limits)
@@ -109,14 +106,17 @@ class LogWriter:
                 return None
             try:
                 (entry,) = self._store.read_entries(index, index, 1)
-            except LookupError:  # collected meanwhile
+            except LookupError:  # removed from the log in the meantime
                 return None
             return Mark(index, entry.term, entry.log_time_ms)
 
         return recall
 
     def write_next(self, applied: Position) -> bool:
-        """Write the next object; False: everything up to ``applied`` is archived. Raises ``BucketError``, ``CorruptLog``."""
+        """Upload the next log object, and return whether more entries remain up to ``applied``.
+
+        May raise ``BucketError`` or ``CorruptLog``.
+        """
         course = self.course or self.take_up(applied)
         first = course.end.index + 1
         if first > applied.mark.index:
@@ -126,7 +126,7 @@ class LogWriter:
                 raise LookupError
             entries = self._store.read_entries(first, applied.mark.index, MAX_OBJECT_BYTES)
         except LookupError:
-            logger.warning("entries left the log before they were archived", extra={"first": first})
+            logger.warning("entries were removed from the log before they were archived", extra={"first": first})
             self.course = self._begin_line(applied)
             return True
         erasing = {one.index for one in self._known()}
@@ -141,19 +141,20 @@ class LogWriter:
         return course.end.index < applied.mark.index
 
     def _follow(self, name: str, applied: Position) -> bool:
-        """The name is taken: by an earlier try of this node, by the leader before or after it, or by another history.
+        """Handle an object name that already exists, and return whether to continue uploading now.
 
-        Returns whether to go on now: not where another node knows more than this one.
+        The object may come from an earlier attempt, from another leader or from a diverged log. If it reaches beyond this
+        node's applied entries, the node must catch up first.
         """
         assert self.course is not None
         try:
             theirs = self._archived.read_log(name)
             common = theirs.mark_at(min(theirs.end.index, applied.mark.index))
-            self.erasures.load()  # who wrote this may have listed some before
+            self.erasures.load()  # the other writer may have listed erasures first
             if theirs.before != self.course.end or self._recaller(applied)(common.index) != common:
                 raise CorruptLog(f"{name} belongs to another history of the log")
         except CorruptLog as reason:
-            logger.error("the archive cannot go on in this line", extra={"reason": str(reason)})
+            logger.error("cannot continue this archive history; starting a new one", extra={"reason": str(reason)})
             self.course = self._begin_line(applied)
             return True
         if common != theirs.end:

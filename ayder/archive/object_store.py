@@ -1,9 +1,6 @@
-"""An archive in an S3-compatible bucket, through obstore.
+"""A ``Bucket`` backed by S3-compatible storage, using obstore from the ``archive`` extra.
 
-Owns: the client, its time limits, the meaning of its errors. Must not know: what objects hold. One of two modules that import the
-libraries of the extra ``ayder[archive]``.
-
-The service must refuse to write a name that is taken (``If-None-Match: *``). Amazon S3, Cloudflare R2, MinIO and SeaweedFS do.
+The service must support conditional writes (``If-None-Match: *``), as Amazon S3, Cloudflare R2, MinIO and SeaweedFS do.
 """
 
 from __future__ import annotations
@@ -26,15 +23,15 @@ __all__ = ["ObjectStoreBucket", "open_bucket"]
 
 _CONNECT: Final = timedelta(seconds=5)
 _CALL: Final = timedelta(seconds=60)
-"""For one object, of 8 MiB at most."""
+"""Timeout for transferring one object of at most 8 MiB."""
 _RETRIES: Final = 2
 _PAGE: Final = 1000
 _ERRORS: Final = (BaseError, OSError, ValueError)
-"""What obstore raises: its own errors, and some of Python's."""
+"""obstore raises some built-in exceptions as well as its own."""
 
 
 def open_bucket(url: str, config: ArchiveConfig) -> ObjectStoreBucket:
-    """The bucket that an ``s3://`` URL names. It is not called yet."""
+    """Return the bucket for an ``s3://`` URL. No request is made yet."""
     parts = urlsplit(url)
     key = {"access_key_id": config.access_key_id, "secret_access_key": config.secret_access_key, "expires_at": None}
     settings: Any = {"region": config.region}
@@ -45,7 +42,7 @@ def open_bucket(url: str, config: ArchiveConfig) -> ObjectStoreBucket:
         parts.netloc,
         client_options={"allow_http": config.endpoint.startswith("http:"), "connect_timeout": _CONNECT, "timeout": _CALL},
         retry_config={"max_retries": _RETRIES, "retry_timeout": _CALL},
-        # Only this key: otherwise the library looks for one in the environment and asks the machine's metadata service.
+        # Supply the key explicitly, or the library would search the environment and query the instance metadata service.
         credential_provider=lambda: key,  # type: ignore[arg-type, return-value, unused-ignore]
     )
     try:
@@ -57,7 +54,7 @@ def open_bucket(url: str, config: ArchiveConfig) -> ObjectStoreBucket:
 
 
 class ObjectStoreBucket:
-    """See ``Bucket``. ``prefix`` is the folder of the archive in the bucket; ``url`` is for messages."""
+    """An S3 ``Bucket``. ``prefix`` is the archive's folder in the bucket, and ``url`` is used in messages."""
 
     def __init__(self, store: Any, prefix: str, url: str) -> None:
         self._store = store
@@ -69,7 +66,6 @@ class ObjectStoreBucket:
         return BucketError(f"{self._url}/{name}: {reason or type(error).__name__}")
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """See ``Bucket.put_new``."""
         for _ in range(1 + _RETRIES):
             try:
                 obstore.put(self._store, self._prefix + name, data, mode="create", use_multipart=False)
@@ -84,7 +80,6 @@ class ObjectStoreBucket:
         raise BucketError(f"{self._url}/{name}: was not written: the service keeps reporting a conflicting request")
 
     def get(self, name: str) -> bytes:
-        """See ``Bucket.get``."""
         try:
             return bytes(obstore.get(self._store, self._prefix + name).bytes())
         except (NotFoundError, FileNotFoundError):
@@ -93,7 +88,6 @@ class ObjectStoreBucket:
             raise self._failed(name, error) from error
 
     def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
-        """See ``Bucket.objects``."""
         offset = self._prefix + after if after else None
         try:
             for page in obstore.list(self._store, self._prefix + prefix, offset=offset, chunk_size=_PAGE):
@@ -104,7 +98,6 @@ class ObjectStoreBucket:
             raise self._failed(prefix, error) from error
 
     def folders(self) -> list[str]:
-        """See ``Bucket.folders``."""
         try:
             found = obstore.list_with_delimiter(self._store, self._prefix or None)["common_prefixes"]
         except _ERRORS as error:
@@ -112,7 +105,6 @@ class ObjectStoreBucket:
         return sorted(one.removeprefix(self._prefix).strip("/") for one in found)
 
     def delete(self, names: Iterable[str]) -> None:
-        """See ``Bucket.delete``."""
         paths = [self._prefix + name for name in names]
         try:
             for at in range(0, len(paths), _PAGE):

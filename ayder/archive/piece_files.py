@@ -1,6 +1,6 @@
-"""The files of a full copy, as code for data directories reads and writes them: over the pieces in the archive.
+"""Adapts an archived snapshot's chunks to the ``Files`` interface, so that code written for data directories can use them.
 
-Owns: which piece has which bytes, a few pieces in memory. Must not know: what the files hold. Worker threads.
+All calls block and run in worker threads.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from ayder.storage.snapshots.archive import PartFacts
 __all__ = ["ArchivedFiles", "NewFile"]
 
 _KEPT: Final = 2
-"""Pieces in memory: readers go from front to back, and look into the end."""
+"""Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
 
 
 class ArchivedFiles(ReadOnlyFiles):
-    """The files of a copy, for reading. ``read`` gives the content of a piece; what it raises is raised here."""
+    """Read-only access to a snapshot's files. ``read`` returns a chunk's content, and its errors propagate."""
 
     def __init__(self, manifest: CopyManifest, read: Callable[[str], bytes]) -> None:
         self._names = [facts.name for facts in manifest.backup.parts]
@@ -37,27 +37,24 @@ class ArchivedFiles(ReadOnlyFiles):
         self._pieces: OrderedDict[str, bytes] = OrderedDict()
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``; the number is valid for this object only."""
+        """Return a descriptor that is valid only for this object."""
         if create or path not in self._names:
-            raise FileNotFoundError(errno.ENOENT, "no such file in the copy", path)
+            raise FileNotFoundError(errno.ENOENT, "no such file in the snapshot", path)
         return self._names.index(path)
 
-    def close(self, fd: int) -> None:
-        """Does nothing."""
+    def close(self, fd: int) -> None: ...
 
     def size(self, fd: int) -> int:
-        """See ``Files.size``."""
         return self._sizes[fd]
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
-        """See ``Files.pread``."""
         end = min(position + length, self._sizes[fd])
         found = []
         while position < end:
             number, start = divmod(position, PIECE_BYTES)
             found.append(self._piece(self._parts[fd].pieces[number])[start : start + end - position])
             if not found[-1]:
-                raise OSError(errno.EIO, f"{self._names[fd]}: a piece is too short")
+                raise OSError(errno.EIO, f"{self._names[fd]}: a chunk is too short")
             position += len(found[-1])
         return b"".join(found)
 
@@ -72,7 +69,7 @@ class ArchivedFiles(ReadOnlyFiles):
 
 
 class NewFile(ReadOnlyFiles):
-    """One new file, written from front to back. ``put`` stores a piece and returns the name of its object."""
+    """A new file that is uploaded as it is written. ``put`` stores a chunk and returns its object name."""
 
     def __init__(self, put: Callable[[bytes], str]) -> None:
         self._put = put
@@ -82,15 +79,12 @@ class NewFile(ReadOnlyFiles):
         self._size = self._crc = 0
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``."""
         return 0
 
-    def close(self, fd: int) -> None:
-        """Does nothing."""
+    def close(self, fd: int) -> None: ...
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
-        """See ``Files.pwrite``."""
-        assert position == self._size, "from front to back"
+        assert position == self._size, "writes must be sequential"
         self._crc = crc32c(data, self._crc)
         self._size += len(data)
         self._end = (self._end + data)[-TRAILER_BYTES:]
@@ -100,7 +94,7 @@ class NewFile(ReadOnlyFiles):
         return len(data)
 
     def fsync(self, fd: int) -> None:
-        """See ``Files.fsync``: the file is complete."""
+        """Upload the remaining data. The file is complete after this call."""
         while self._waiting or not self._pieces:
             self._store()
 
@@ -109,6 +103,6 @@ class NewFile(ReadOnlyFiles):
         del self._waiting[:PIECE_BYTES]
 
     def described(self, name: str, *, is_segment: bool) -> tuple[PartFacts, CopyPart]:
-        """How a manifest names this file."""
+        """Return the file's manifest entries."""
         identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
         return PartFacts(name, self._size, f"{self._crc:08x}"), CopyPart(tuple(self._pieces), identity)

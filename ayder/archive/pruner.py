@@ -1,7 +1,6 @@
-"""Removes from an archive what the rules in ``pruning_rules.py`` give up.
+"""Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
-Owns: the order of removing: manifests first, so that no copy is found whose pieces are gone. Must not know: the rules, Trio.
-Blocking; worker threads.
+Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone.
 """
 
 from __future__ import annotations
@@ -30,12 +29,18 @@ class Pruner:
         self._keep_ms = keep_ms
         self._clock_ms = clock_ms
         self._pieces: dict[str, set[str]] = {}
-        """The pieces that each copy needs, by the name of its manifest."""
+        """The chunks that each snapshot references, by manifest name."""
         self.unrelated: list[LineName] = []
-        """Lines of other data. They are never pruned: after a start on an empty disk, they are the only copy of that data."""
+        """Histories of unrelated data.
+
+        They are never pruned: after a start on an empty disk, they are the only copy of that data.
+        """
 
     def prune(self, current: LineName) -> int:
-        """Remove what is no longer needed; returns the number of objects. ``current`` is written. Raises ``BucketError``."""
+        """Delete obsolete objects and return their number.
+
+        ``current`` is the history being written. May raise ``BucketError``.
+        """
         bucket, now_ms = self._archived.bucket, self._clock_ms()
         oldest_ms = now_ms - self._keep_ms
         found = [
@@ -71,9 +76,12 @@ class Pruner:
             name = f"{line}/{COPIES}/{copy}"
             try:
                 self._pieces[name] = known.get(name) or self._archived.read_copy(line, copy).pieces
-            except (CorruptLog, MissingObject) as unknown:  # an older key, or another node prunes
-                if line not in self.unrelated:  # such a line stays for ever, and must not stop pruning for ever
-                    logger.warning("pieces of old copies stay: what a copy needs is unknown", extra={"reason": str(unknown)})
+            except (CorruptLog, MissingObject) as unknown:  # encrypted with an older key, or pruned by another node
+                if line not in self.unrelated:  # unrelated histories are never removed, so they must not block pruning
+                    logger.warning(
+                        "cannot prune old snapshot chunks, because a snapshot's manifest is unreadable",
+                        extra={"reason": str(unknown)},
+                    )
                     return []
         needed = set().union(*self._pieces.values())
         objects = [one for line in lines for one in self._archived.bucket.objects(f"{line}/{PIECES}")]

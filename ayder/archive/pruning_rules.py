@@ -1,14 +1,12 @@
-"""Decides which objects of an archive are no longer needed.
+"""Decides which archive objects are no longer needed.
 
-Owns: the rule. Must not know: buckets, manifests' encoding, the clock (``now_ms``).
+Any point in the last ``keep_ms`` must be restorable, so a history keeps its newest snapshot from before that period and all
+the log after it. An ended history is deleted once its last write is older than that and the current history has a complete
+snapshot. Chunks are deleted when no remaining snapshot references them.
 
-Any moment of the last ``keep_ms`` can be restored. For that a line needs the newest copy that is older, and all log behind it.
-A line that was ended goes when its last entry is older, and a line that is written now has a whole copy. Pieces go when no copy
-that stays needs them.
-
-Two nodes may prune at the same time, and one of them may have looked long ago: what it removes, the other one would remove too,
-because copies and time only go forward. Pieces of a copy that is being written are in no manifest yet, so young pieces stay, and
-it refers only to pieces of copies that will stay as long; one that takes longer than ``YOUNG_MS`` is given up.
+Two nodes may safely prune at once, even with stale listings, because snapshots and time only move forward. A snapshot that is
+being uploaded has no manifest yet, so chunks younger than ``GRACE_PERIOD_MS`` are kept. Such a snapshot references only older
+snapshots that will last as long, and is abandoned before the grace period ends.
 """
 
 from __future__ import annotations
@@ -38,12 +36,12 @@ __all__ = [
 
 YOUNG_MS: Final = 24 * 3600 * 1000
 _REMAINS: Final = ".part"
-"""The end of the name of a file whose writing was interrupted, in an archive that is a directory."""
+"""Suffix of a file left by an interrupted write, in an archive that is a directory."""
 
 
 @attrs.frozen
 class LineContent:
-    """What is listed of one line."""
+    """The listed objects of one history."""
 
     name: LineName
     copies: Sequence[CopyName]
@@ -52,26 +50,26 @@ class LineContent:
 
     @property
     def last_written_ms(self) -> int:
-        """When the line was written last."""
+        """The time of the last write to this history."""
         copied = [copy.timestamp_ms for copy in self.copies]
         return max(self.name.began_ms, *copied, *(one.modified_ms for one in (*self.log, *self.heads)), 0)
 
 
 def old_lines(lines: Sequence[LineContent], current: LineName, oldest_ms: int) -> list[LineName]:
-    """The lines that go as a whole; ``current`` is the one that is written."""
+    """Return the histories that can be deleted entirely. ``current`` is the one being written."""
     if not any(line.copies for line in lines if line.name == current):
         return []
     return [line.name for line in lines if line.name != current and line.last_written_ms < oldest_ms]
 
 
 def old_copies(copies: Sequence[CopyName], oldest_ms: int) -> list[CopyName]:
-    """The copies of a line that go: those before the newest one that is older than the kept time."""
+    """Return the snapshots that precede the newest one taken at or before ``oldest_ms``."""
     older = sorted(copy for copy in copies if copy.timestamp_ms <= oldest_ms)
     return older[:-1]
 
 
 def needless_log(log: Sequence[Stored], kept: Sequence[CopyName]) -> list[str]:
-    """The log objects of a line that hold nothing behind the oldest copy that is kept."""
+    """Return the log objects that have no entry after the oldest retained snapshot."""
     if not kept:
         return []
     first = min(kept).index + 1
@@ -80,31 +78,31 @@ def needless_log(log: Sequence[Stored], kept: Sequence[CopyName]) -> list[str]:
 
 
 def old_heads(heads: Sequence[Stored], now_ms: int) -> list[str]:
-    """All heads of a line except the newest, and what interrupted writes of heads left."""
+    """Return all heads except the newest, plus the temporary files of interrupted head writes."""
     return [one.name for one in heads if not one.name.endswith(_REMAINS)][:-1] + remains(heads, now_ms)
 
 
 def replaced_log(log: Sequence[Stored]) -> list[str]:
-    """The log objects of a line of which there is a newer edition."""
+    """Return the log objects that have a newer revision."""
     return [one.name for one, following in pairwise(log) if log_index_of(one.name) == log_index_of(following.name) is not None]
 
 
 def old_lists(lists: Sequence[Stored], kept: Sequence[CopyName], oldest_ms: int) -> list[str]:
-    """The lists of erasures that mean nothing which is still there. Nearly always they have been carried out long before."""
+    """Return the erasure lists that are older than all retained data. Normally they were applied and deleted long before."""
     first_ms = min([oldest_ms, *(copy.timestamp_ms for copy in kept)])
     return [one.name for one in lists if (time_ms := erasure_time_of(one.name)) is not None and time_ms < first_ms]
 
 
 def needless_pieces(objects: Sequence[Stored], needed: Collection[str], now_ms: int) -> list[str]:
-    """The pieces that no copy needs; ``needed`` are those of all copies that stay."""
+    """Return the chunks that are not in ``needed`` and are past their grace period."""
     return [one.name for one in objects if one.name not in needed and one.modified_ms < now_ms - YOUNG_MS]
 
 
 def remains(objects: Sequence[Stored], now_ms: int) -> list[str]:
-    """What interrupted writes left."""
+    """Return the temporary files of interrupted writes that are past their grace period."""
     return [one.name for one in objects if one.name.endswith(_REMAINS) and one.modified_ms < now_ms - YOUNG_MS]
 
 
 def may_refer_to(copy: CopyName, newest: CopyName, now_ms: int, keep_ms: int) -> bool:
-    """Whether a copy that is begun now may use pieces of ``copy``: they stay for as long as it may take."""
+    """Return whether a new snapshot may reference the chunks of ``snapshot``, which must outlast its upload."""
     return copy == newest or copy.timestamp_ms > now_ms - keep_ms + YOUNG_MS

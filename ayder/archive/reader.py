@@ -1,6 +1,7 @@
-"""Reads the files of a copy and the log entries after it, several objects at a time. Everything here blocks.
+"""Downloads a snapshot's files and the log entries after it, several objects at a time. All calls block.
 
-A log object that is damaged or missing ends the log: what comes before it is whole. ``LogEnd`` says where that is.
+A damaged or missing log object ends the log, and everything before it is intact. ``LogEnd`` records where and why reading
+stopped.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from ayder.storage.snapshots.snapshot_set import Manifest
 __all__ = ["ArchivedSet", "FoundCopy", "LogEnd", "entries_behind", "later_commands", "read_ahead"]
 
 _AHEAD: Final = 8
-"""Objects that are read at the same time; each holds 8 MiB at most."""
+"""Number of objects read concurrently. Each holds at most 8 MiB."""
 
 _Item = TypeVar("_Item")
 _Result = TypeVar("_Result")
@@ -35,7 +36,7 @@ _Result = TypeVar("_Result")
 
 @attrs.frozen
 class FoundCopy:
-    """A copy from which a moment can be restored."""
+    """A snapshot in a particular history."""
 
     line: LineName
     name: CopyName
@@ -44,12 +45,11 @@ class FoundCopy:
         return f"{self.line}/{COPIES}/{self.name}"
 
 
-# -- files ------------------------------------------------------------------------------------------------------------
 class ArchivedSet:
-    """The files of a copy. See ``RestorableSet``."""
+    """The files of an archived snapshot, as a ``RestorableSet``."""
 
     def __init__(self, archived: Archived, manifest: CopyManifest, name: str, told: Callable[[int], None]) -> None:
-        """``told`` is called with the number of bytes that were read."""
+        """``on_progress`` is called with the size of each chunk that is read."""
         self.path = name
         self.set: Manifest = manifest.backup.set
         self._archived = archived
@@ -59,10 +59,10 @@ class ArchivedSet:
         self._told = told
         self._trailers: dict[str, bytes] = {}
         self.begun = False
-        """Whether a file was asked for."""
+        """Whether any file has been requested."""
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """The bytes of a file. Raises ``CorruptLog`` at its end if they are not what was archived, ``BucketError``."""
+        """Yield a file's contents. Raise ``CorruptLog`` at the end if its checksum does not match, or ``BucketError``."""
         self.begun = True
         crc = size = 0
         trailer = b""
@@ -77,28 +77,26 @@ class ArchivedSet:
         self._trailers[name] = trailer
 
     def size_of(self, name: str) -> int:
-        """The size of a file."""
         return self._sizes[name]
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Some bytes of a file that fits into memory; of one that was read, the last ones are here. Raises as ``pieces``."""
+        """Read part of a file that fits in memory. The trailers of files that were already read are served from a cache."""
         before = self._sizes[name] - TRAILER_BYTES
         if position >= before and name in self._trailers:
             return self._trailers[name][position - before :][:length]
         return b"".join(self.pieces(name))[position : position + length]
 
 
-# -- log --------------------------------------------------------------------------------------------------------------
 @attrs.define
 class LogEnd:
-    """Where the entries that were read end, and why."""
+    """The last entry read so far, and the reason if reading stopped early."""
 
     mark: Mark
     timestamp_ms: int
     expected_index: LogIndex = 0
     """The log is known to have been archived at least up to this entry."""
     damage: str = ""
-    """What is wrong with the object behind them; empty: there is nothing behind, or it is later than the wanted moment."""
+    """The problem with the next object. Empty if the log ended normally or the requested time was reached."""
 
 
 def entries_behind(
@@ -108,9 +106,10 @@ def entries_behind(
     until_ms: int | None,
     change: Callable[[LogObject], LogObject] = lambda found: found,
 ) -> Iterator[list[LogEntry]]:
-    """The entries after a copy up to the log time ``until_ms``, in order, object by object. Raises ``BucketError``.
+    """Yield the entries after a snapshot, up to the log time ``until_ms``, one list per log object.
 
-    ``end`` follows them. ``change`` is called with each object, in several threads.
+    ``end`` is updated as entries are read. ``change`` transforms each object, and is called from several threads. May raise
+    ``BucketError``.
     """
     log = log_of(archived.bucket, copy.line, 0)
     first = max((at for at, one in enumerate(log) if (log_index_of(one.name) or 0) <= copy.name.index + 1), default=0)
@@ -144,7 +143,7 @@ def entries_behind(
 
 
 def later_commands(archived: Archived, copy: FoundCopy, end: LogEnd, until_ms: int | None) -> Iterator[tuple[LogEntry, Command]]:
-    """The decoded commands in ``entries_behind``, each with its entry. Raises ``BucketError``, ``CorruptLog``."""
+    """Yield each command in ``entries_after`` with its entry. May raise ``BucketError`` or ``CorruptLog``."""
     for entries in entries_behind(archived, copy, end, until_ms):
         for entry in entries:
             if entry.kind is EntryKind.BLOCK:
@@ -152,7 +151,7 @@ def later_commands(archived: Archived, copy: FoundCopy, end: LogEnd, until_ms: i
 
 
 def read_ahead(items: Iterable[_Item], read: Callable[[_Item], _Result]) -> Iterator[_Result]:
-    """The results of ``read``, in order; some items are read at the same time."""
+    """Like ``map(read, items)``, but reads several items concurrently."""
     with ThreadPoolExecutor(_AHEAD, "archive") as threads:
         waiting: deque[Future[_Result]] = deque()
         try:

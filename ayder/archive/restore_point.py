@@ -1,7 +1,8 @@
-"""Chooses the history and the point in it that a restore was asked for, or refuses.
+"""Chooses the history and the point in time for a restore, or rejects the request.
 
-Invariant: the chosen history is the only one that can be meant, and it is known to be complete up to the point. ``reader.py``
-then checks that no entry is missing between the copy and the point. Everything here blocks and may raise ``BucketError``.
+Invariant: the chosen history is the only one that can be meant, and it is known to be complete up to that point.
+``reader.py`` then checks that no entry is missing between the snapshot and the point. All calls block and may raise
+``BucketError``.
 """
 
 from __future__ import annotations
@@ -28,19 +29,21 @@ class RestorePoint:
 
     history: History
     copies: list[FoundCopy]
-    """The copies that lead to it, newest first."""
+    """The snapshots that the restore can start from, newest first."""
     notes: list[str]
     """Remarks for the operator."""
     log_time_ms: int | None = None
-    """Entries up to this log time belong to it; ``None``: all entries."""
+    """The last log time to restore, or ``None`` for all entries."""
     timeline: Timeline | None = None
     """The timeline in which that log time was found."""
 
 
 def find_restore_point(histories: Histories, until_ms: int | None, name: str | None) -> RestorePoint:
-    """The state at the timestamp ``until_ms``, or the newest one, optionally in a named history. Raises ``NotRestorable``."""
+    """Find the state at the timestamp ``until_ms``, or the newest, optionally in a named history. May raise ``NotRestorable``."""
     if not histories.all:
-        raise NotRestorable("no archive with a whole copy was found at this URL. Check that it equals the cluster's archive.url")
+        raise NotRestorable(
+            "no archive with a complete snapshot was found at this URL. Check that it equals the cluster's archive.url"
+        )
     candidates = [one for one in histories.all if name in (None, str(one.name))]
     if not candidates:
         raise _refusal(f"the archive has no history {name!r}", histories)
@@ -50,7 +53,7 @@ def find_restore_point(histories: Histories, until_ms: int | None, name: str | N
     if history is None:
         raise _refusal(_AMBIGUOUS, histories)
     if not history.copies:
-        reason = f"history {history.name} has no whole copy, so its entries cannot be restored"
+        reason = f"history {history.name} has no complete snapshot, so its entries cannot be restored"
         raise _refusal(f"{reason}. To accept an older state, choose another history with --history", histories)
     copies = [FoundCopy(history.name, copy) for copy in reversed(history.copies)]
     return RestorePoint(history, copies, _others(histories, history))
@@ -95,12 +98,12 @@ def _refusal(reason: str, histories: Histories) -> NotRestorable:
 def _describe(history: History) -> str:
     timeline = Timeline(history)
     if history.newest is None or not timeline.copies:
-        return f"{history.name} ({history.damage or 'no whole copy'}, last written {time_text(history.written_ms)})"
+        return f"{history.name} ({history.damage or 'no complete snapshot'}, last written {time_text(history.written_ms)})"
     first, last = map(time_text, timeline.span())
     return f"{history.name} (node {history.newest.backup.node_id!r}, {history.end.index} entries, from {first} to {last})"
 
 
 def time_text(time_ms: int) -> str:
-    """A time as ``--until`` takes it."""
+    """Format a time in the form that ``--until`` accepts."""
     moment = datetime.datetime.fromtimestamp(time_ms // 1000, datetime.UTC).replace(microsecond=time_ms % 1000 * 1000)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

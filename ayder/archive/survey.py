@@ -1,7 +1,4 @@
-"""Reads from the listings of an archive which lines and copies it has, and where each line ends.
-
-Owns: the order of looking, so that few objects are listed. Must not know: what is done with them. Worker threads.
-"""
+"""Lists and reads the histories, snapshots and log objects in an archive. All calls block and run in worker threads."""
 
 from __future__ import annotations
 
@@ -25,27 +22,27 @@ __all__ = ["Archived", "copies_of", "lines_of", "log_of"]
 
 @attrs.frozen
 class Archived:
-    """The objects of one archive, decoded."""
+    """Reads and decodes the objects of one archive. Methods may raise ``BucketError`` or ``CorruptLog``."""
 
     bucket: Bucket
     envelope: Envelope
     damages: list[str] = attrs.field(factory=list)
-    """A sentence for each object that ``find_lines`` could not read."""
+    """A message for each object that ``find_histories`` could not read."""
 
     def allowing_unencrypted(self) -> Archived:
-        """The same archive, including the objects that were written before the encryption key was set."""
+        """Return a view of this archive that also reads objects written before the encryption key was set."""
         return Archived(self.bucket, self.envelope.allowing_unencrypted())
 
     def read_piece(self, name: str) -> bytes:
-        """The content of an object. Raises ``BucketError``, ``DamagedObject``."""
+        """Return an object's decoded content."""
         return self.envelope.open(name, self.bucket.get(name))
 
     def read_log(self, name: str) -> LogObject:
-        """The log object of that name. Raises ``BucketError``, ``DamagedObject``, ``CorruptLog``."""
+        """Return the log object with this name."""
         return LogObject.decode(name, self.envelope.open(name, self.bucket.get(name)))
 
     def read_newest_log(self, line: LineName, name: str) -> LogObject:
-        """The same, or the edition that has taken its place since it was listed. Raises the same."""
+        """Return a log object, or the revision that has replaced it since it was listed."""
         try:
             return self.read_log(name)
         except MissingObject:
@@ -56,12 +53,12 @@ class Archived:
             return self.read_log(newer[0])
 
     def read_copy(self, line: LineName, copy: CopyName) -> CopyManifest:
-        """The manifest of a copy. Raises ``BucketError``, ``DamagedObject``, ``CorruptLog``."""
+        """Return a snapshot's manifest."""
         name = f"{line}/{COPIES}/{copy}"
         return CopyManifest.decode(name, self.envelope.open(name, self.bucket.get(name)))
 
     def find_lines(self) -> list[FoundLine]:
-        """Every line with a log object, oldest first; one that is damaged is left out. Raises ``BucketError``."""
+        """Summarise every history that has a log object, oldest first, skipping damaged ones."""
         found = []
         for line in lines_of(self.bucket):
             try:
@@ -84,20 +81,17 @@ class Archived:
 
 
 def lines_of(bucket: Bucket) -> list[LineName]:
-    """The names of all lines, oldest first. Raises ``BucketError``."""
+    """Return the ids of all histories, oldest first."""
     return sorted(line for folder in bucket.folders() if (line := LineName.read(folder)) is not None)
 
 
 def copies_of(bucket: Bucket, line: LineName) -> list[CopyName]:
-    """The whole copies of a line, oldest first. Raises ``BucketError``."""
+    """Return a history's complete snapshots, oldest first."""
     names = [one.name.rpartition("/")[2] for one in bucket.objects(f"{line}/{COPIES}")]
     return sorted(copy for name in names if (copy := CopyName.read(name)) is not None)
 
 
 def log_of(bucket: Bucket, line: LineName, after: LogIndex) -> list[Stored]:
-    """The log objects of a line whose first entry is behind ``after``, in order, of each the newest edition.
-
-    Raises ``BucketError``.
-    """
+    """Return the newest revision of each log object that starts after the index ``after``, in order."""
     found = {log_index_of(one.name): one for one in bucket.objects(f"{line}/{LOG}", log_name(line, after))}
     return [one for index, one in found.items() if index is not None and index > after]

@@ -1,13 +1,13 @@
 """Translates between timestamps and log time in one history, and says which times the history covers.
 
-Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall clock, which may
-have been set (docs/time.md). A timestamp can therefore occur twice, or not at all:
+Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall clock, which
+may have been set. A timestamp can therefore occur twice, or not at all:
 
 * If it occurs twice, the clock was wrong at least once. The bucket's clock decides, or else the latest setting.
 * If the clock jumped over it, the state at that time is unknown, unless no node was running.
 
-Each copy tells the correction at its entry. The log between two copies is read only if their corrections differ and the wanted
-time may lie between them. Everything here blocks and may raise ``BucketError``.
+Each snapshot records the clock correction at its entry. The log between two snapshots is read only if their corrections
+differ and the requested time may lie between them. All calls block and may raise ``BucketError``.
 """
 
 from __future__ import annotations
@@ -37,15 +37,15 @@ class _Correction(NamedTuple):
 
 
 class Timeline:
-    """The times of one history."""
+    """The mapping between timestamps and log time in one history."""
 
     def __init__(self, history: History) -> None:
         self.history = history
         marks = read_ahead(history.copies, lambda copy: manifest.mark if (manifest := history.read_copy(copy)) else None)
         self.copies = [(copy, mark) for copy, mark in zip(history.copies, marks, strict=True) if mark is not None]
-        """The readable copies, oldest first."""
+        """The readable snapshots, oldest first."""
         self._known = [_Correction(mark.log_time_ms, copy.timestamp_ms - mark.log_time_ms) for copy, mark in self.copies]
-        """The correction at each of them, and at the end of the history."""
+        """The correction at each snapshot, and at the end of the history."""
         if self._known:
             self._known.append(self._end())
         self._scanned: dict[int, list[_Correction]] = {}
@@ -62,13 +62,16 @@ class Timeline:
 
     @cached_property
     def _start_ms(self) -> int:
-        """The log time at which the history begins. Its first copy may be much older: that of a new node has no time at all."""
+        """The log time at which the history begins.
+
+        Its first snapshot may be much older, or have no time at all on a new node.
+        """
         first, following = self._known[0], self.history.mark_at(self.copies[0][1].index + 1)
         latest_ms = self._known[-1].since_ms if following is None or not following.log_time_ms else following.log_time_ms
         return max(first.since_ms, min(self.history.name.began_ms - first.by_ms, latest_ms))
 
     def span(self) -> tuple[int, int]:
-        """The first and the last timestamp that the history covers. It must have a readable copy."""
+        """Return the first and last timestamps that the history covers. It must have a readable snapshot."""
         return self.timestamp_at(self._start_ms), self._known[-1].since_ms + self._known[-1].by_ms
 
     def timestamp_at(self, log_time_ms: int) -> int:
@@ -108,7 +111,7 @@ class Timeline:
         yield self._known[-1]
 
     def _scan(self, number: int, until_ms: int) -> list[_Correction]:
-        """The corrections in the log after a copy, as far as it is readable."""
+        """Return the corrections in the readable log after a snapshot."""
         if number not in self._scanned:
             (copy, mark), found = self.copies[number], self._scanned.setdefault(number, [])
             commands = later_commands(self.history.archived, FoundCopy(self.history.name, copy), LogEnd(mark, 0), until_ms)

@@ -1,9 +1,7 @@
-"""Keeps the archive of a node up to date while the node leads: the log every few seconds, full copies when they are due.
+"""Keeps the archive up to date while this node leads: uploads the log every few seconds, and snapshots when they are due.
 
-Owns: the tasks, their pace, what an outage means for them, the lag. Must not know: objects and names (``log_writer.py``,
-``copy_writer.py``), HTTP, Raft. Everything that blocks runs in worker threads, and every wait is bounded.
-
-Clients never wait for the archive. An error of the bucket is logged once, and tried again; only the lag grows.
+Blocking calls run in worker threads, and every wait is bounded. Clients never wait for the archive: a bucket error is logged
+once and retried, and only the archive's lag grows.
 """
 
 from __future__ import annotations
@@ -31,14 +29,14 @@ logger = logging.getLogger("ayder.archive")
 _Result = TypeVar("_Result")
 
 _REST_SHARE: Final = 4
-"""After an object that took a second, the next one of a backlog waits a quarter of one: the node has clients to serve."""
+"""While catching up, pause after each object for a quarter of the time that it took, to leave CPU time for clients."""
 _LONGEST_RETRY_S: Final = 10.0
 _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
 """While the log is idle, a head is written after an eighth of the idle time, within these bounds."""
 
 
 class ArchiveWriter:
-    """Writes the archive of one node, every ``interval_s``."""
+    """Uploads a node's new log entries every ``interval_s`` seconds."""
 
     def __init__(self, node: ArchivedNode, log: LogWriter, eraser: ArchiveEraser, copier: Copier, interval_s: float) -> None:
         self._node = node
@@ -47,36 +45,36 @@ class ArchiveWriter:
         self._copier = copier
         self._interval_s = interval_s
         self._threads = trio.CapacityLimiter(1)
-        """A call that hangs, because the bucket does, takes no thread from the node."""
+        """A separate limiter, so that a hanging bucket cannot use up the node's worker threads."""
         self._failures = 0
         self._complete_at: float | None = None
-        """When the archive had everything last; ``None`` while this node does not write it."""
+        """The last time at which the archive was complete, or ``None`` while this node is not writing it."""
         self._restorable: LogIndex | None = None
-        """The last entry that a restore would find; ``None``: this node has not looked yet."""
+        """The last entry that a restore would find, or ``None`` if this node has not read the archive yet."""
         self._seen_archived: LogIndex | None = None
-        """On a follower, how far the leader had archived when this node last looked."""
+        """On a follower, the leader's last archived entry when this node last checked."""
         self._head: tuple[tuple[LineName, LogIndex], float, float] | None = None
-        """The line and entry of the last head, and when a head was first and last written for them."""
+        """The history and entry of the last head, and the times at which a head was first and last written for them."""
         self.problem = ""
-        """Why the last attempt failed; empty: it did not."""
+        """The reason that the last upload failed, or empty if it succeeded."""
 
-    # -- what others see ------------------------------------------------------------------------------------------
     @property
     def lag_entries(self) -> int:
-        """Entries that are applied and that a restore would lack; 0 on a node that does not write the archive."""
+        """The number of applied entries that a restore would miss. Always 0 on a node that is not the leader."""
         return max(0, self._node.position().mark.index - (self._restorable or 0)) if self._node.leads else 0
 
     @property
     def lag_seconds(self) -> float:
-        """How long ago the archive had everything that was applied then; 0 on a node that does not write it."""
+        """Seconds since the archive was last complete. Always 0 on a node that is not the leader."""
         is_complete = self._restorable is not None and not self.lag_entries
         return 0.0 if self._complete_at is None or is_complete else trio.current_time() - self._complete_at
 
     def reach(self) -> LogIndex | None:
-        """The entry after which this node must keep its log for the archive; ``None``: it need not keep any.
+        """Return the index after which this node must retain its log for the archive, or ``None`` if it need not retain any.
 
-        A node that could not read the archive yet, for example after a restart during an outage, keeps as much as it may. A
-        follower only holds back erasures: they rewrite the newest segments, which it needs if it becomes the leader.
+        A node that has not been able to read the archive yet, for example after a restart during an outage, retains as much
+        as it may. A follower only delays erasures, because they rewrite the newest segments, which it needs if it becomes the
+        leader.
         """
         if (course := self._log.course) is not None:
             return course.end.index
@@ -85,23 +83,22 @@ class ArchiveWriter:
         return max(self._node.oldest_held(), self._seen_archived or 0) if self._node.is_erasing else None
 
     def has_erased(self, index: LogIndex) -> bool:
-        """Whether nothing is left of an erasure in the archive; False too while this node does not know."""
+        """Return whether the erasure at ``index`` is known to be complete in the archive."""
         course = self._log.course
         return course is not None and course.end.index >= index and not self._log.erasures.has(index)
 
     def warnings(self) -> list[str]:
-        """What an operator should know."""
+        """Return the current problems, as messages for the operator."""
         problems = (
-            ("the archive is not written", self.problem),
-            ("no full copy can be archived", self._copier.problem),
-            ("the archive still has what was erased", self._eraser.problem),
+            ("cannot write to the archive", self.problem),
+            ("cannot upload a snapshot to the archive", self._copier.problem),
+            ("the archive still contains erased data", self._eraser.problem),
             ("the archive holds unrelated histories, which are never pruned", ", ".join(map(str, self._copier.unrelated))),
         )
         return [f"{what}: {problem}" for what, problem in problems if problem]
 
-    # -- tasks ----------------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Write until cancelled. No error of the archive ends the node."""
+        """Archive until cancelled. Archive errors never stop the node."""
         async with trio.open_nursery() as nursery:
             while True:
                 if self._node.leads:
@@ -136,7 +133,7 @@ class ArchiveWriter:
         self._head = place, first_at, now
 
     async def _write_log(self, nursery: trio.Nursery) -> None:
-        """Archive what is applied, and begin a copy if one is due."""
+        """Upload the applied entries, then start any background work that is due."""
         if self._complete_at is None:
             self._complete_at = trio.current_time()
         try:
@@ -152,8 +149,8 @@ class ArchiveWriter:
         self._recovered()
         course = self._log.course
         if course is not None:
-            self._copier.note_copy()  # here no thread uses the course
-            if course.copy is not None:  # without one nothing can be made of the log
+            self._copier.note_copy()  # safe here, because no thread is using the cursor
+            if course.copy is not None:  # the log cannot be restored without a snapshot
                 self._restorable, self._complete_at = course.end.index, began
             elif self._restorable is None:
                 self._restorable = 0
@@ -162,7 +159,7 @@ class ArchiveWriter:
                 self._tend_copies(nursery, course)
 
     def _tend_copies(self, nursery: trio.Nursery, course: Course) -> None:
-        """Begin a copy, write anew what was erased, or prune, if that is due."""
+        """Start a snapshot upload, an erasure pass or pruning, whichever is due first."""
         if self._eraser.has_to_wait:
             self._copier.busy = True
             nursery.start_soon(self._copier.copy, course)
@@ -176,10 +173,10 @@ class ArchiveWriter:
     def _failed(self, error: Exception) -> None:
         self._failures += 1
         if str(error) != self.problem:
-            logger.error("the archive is not written; it is tried again", extra={"reason": str(error)})
+            logger.error("cannot write to the archive; will retry", extra={"reason": str(error)})
         self.problem = str(error) or type(error).__name__
 
     def _recovered(self) -> None:
         if self.problem:
-            logger.info("the archive is written again")
+            logger.info("writing to the archive has resumed")
         self.problem, self._failures = "", 0
