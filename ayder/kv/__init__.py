@@ -1,4 +1,9 @@
-"""The key-value store: replicated keys with versions, conditions, expiry and watches, kept in LMDB."""
+"""The replicated KV store: versioned keys with conditional writes, expiry and watches, stored in LMDB.
+
+``api`` validates requests and submits ``commands`` to the log. ``state_machine`` applies them to an in-memory ``overlay``,
+which ``flusher`` writes to a ``backend`` in batches. LMDB is only a cache: ``recovery`` and ``repair`` can rebuild it from
+the newest of the ``exports`` and the log entries after it.
+"""
 
 from ayder.deprecated_imports import hand_on_old_names
 

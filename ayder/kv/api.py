@@ -1,10 +1,7 @@
-"""The operations of the key-value store: put, delete, get, list and changes, for namespaces and keys as callers name them.
+"""The KV store's operations: put, delete, get, list and changes.
 
-Owns: admission of puts and deletes, names of namespaces and keys. Must not know: HTTP, LMDB, the effect of a
-command (``state_machine.py``).
-
-Invariants: everything that could fail on one node and not on another is refused here, before the log (guarantee S-7); an
-``AyderError`` raised by an operation means that nothing entered the log; a waiter is told exactly once; nothing here waits.
+Anything that could fail on one node but not on another is rejected here, before it reaches the log (guarantee S-7). If an
+operation raises ``AyderError``, nothing was added to the log. A waiter is notified exactly once. No method blocks.
 """
 
 from __future__ import annotations
@@ -30,29 +27,29 @@ MAX_TTL_MS: Final = 10 * 366 * 24 * 3600 * 1000
 """Ten years (guarantee TTL-8)."""
 _FULL_RATIO: Final = 0.9
 _COPIES: Final = 2
-"""An item is written twice: as it is, and in the history of changes."""
+"""Each item is written twice: once as the current value and once in the change history."""
 _MAX_CACHED_PREFIXES: Final = 1024
 
 
 class KvFound(NamedTuple):
-    """A visible key."""
+    """A key that exists and has not expired."""
 
     key: bytes
     value: bytes
     version: int
-    """The ``cas`` of the key."""
+    """The key's version, which the HTTP API calls ``cas``."""
     ttl_ms: int
-    """Remaining log time; 0: the key does not expire."""
+    """Remaining lifetime in milliseconds of log time, or 0 if the key does not expire."""
 
 
 class KvListing(NamedTuple):
-    """Visible keys of a namespace, in order."""
+    """One page of a namespace's unexpired keys, in order."""
 
     entries: list[KvFound]
     next_after: bytes | None
-    """The key, perhaps not a listed one, after which the next page begins; ``None``: this is the last page."""
+    """The key after which the next page starts (not necessarily a listed one), or ``None`` on the last page."""
     revision: int
-    """Of the store when the page was read: a watch from here misses no change."""
+    """The store's revision when the page was read. A watch that starts from it misses no change."""
 
 
 class KvChange(NamedTuple):
@@ -62,25 +59,25 @@ class KvChange(NamedTuple):
     kind: ChangeKind
     key: bytes
     value: bytes
-    """Empty where the key was removed."""
+    """The new value, or empty if the key was removed."""
     ttl_ms: int
-    """As given with the put; 0: none."""
+    """The TTL given with the put, or 0 if there was none."""
     log_index: int
     log_time_ms: int
 
 
 class KvChanges(NamedTuple):
-    """Changes in order of revision."""
+    """A batch of changes in revision order."""
 
     changes: list[KvChange]
     reached: int
-    """Every change up to this revision was examined: continue from here."""
+    """The last revision examined. The next read should continue from it."""
     revision: int
     """The newest revision of the store."""
 
 
 class KvApi:
-    """The key-value store of one node. ``log.state.kv`` holds the applied state."""
+    """The KV store operations of one node. ``log.state.kv`` holds the applied state."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -89,12 +86,12 @@ class KvApi:
         self._store.on_change, self._store.on_begin = self._watches.tell, self._watches.end_all
         self._config = log.config.kv
         self._room_at: LogIndex = -1
-        """Applied index at which ``check_room`` last found room."""
+        """The applied index at which ``check_capacity`` last succeeded."""
         self._prefixes: dict[str, bytes] = {}
-        """Stored prefixes of namespaces whose names were checked."""
+        """Cache of the stored prefixes of validated namespaces."""
         configured = Window(log.config.topics.idempotency_window_entries, log.config.topics.idempotency_window_ms)
         self.idempotency_window: Callable[[bytes, bool], Window] = lambda namespace, is_new: configured
-        """The window for an idempotency key in a namespace (a stored prefix). Raises ``AyderError`` to refuse a new key."""
+        """Returns the deduplication window for a namespace's stored prefix. May raise ``AyderError`` to reject a new key."""
 
     @property
     def store(self) -> KvStateMachine:
@@ -113,11 +110,14 @@ class KvApi:
         ttl_ms: int = 0,
         retry_key: bytes = b"",
     ) -> None:
-        """Put a value. The waiter is told ``KvStored`` once it is durable and applied, or an ``AyderError`` (cas_mismatch, …).
+        """Store a value. The waiter receives ``KvStored`` once it is durable and applied, or an error such as cas_mismatch.
 
-        ``expected`` is the version that the key must have; 0: it must be absent; ``None``: any. ``ttl_ms`` 0 means no expiry.
-        ``retry_key`` is an idempotency key: a repeated request changes nothing and is told ``KvRepeated``. Raises ``AyderError``
-        (invalid_request, payload_too_large, storage_full, kv_full, overloaded, …), and then nothing has happened.
+        ``expected`` is the version that the key must have: 0 requires it to be absent, and ``None`` accepts any version. A
+        ``ttl_ms`` of 0 means no expiry. ``retry_key`` is an idempotency key: a retry changes nothing and receives
+        ``KvRepeated``.
+
+        Raises ``AyderError`` (invalid_request, payload_too_large, storage_full, kv_full, overloaded and others), in which
+        case nothing was written.
         """
         body = self.put_body(namespace, key, value, expected=expected, ttl_ms=ttl_ms)
         if retry_key:
@@ -127,23 +127,28 @@ class KvApi:
             self._log.submit(KV_PUT, body, waiter)
 
     def put_body(self, namespace: str, key: bytes, value: bytes, *, expected: int | None = None, ttl_ms: int = 0) -> bytes:
-        """The command that puts a value. Raises ``AyderError`` for what ``put`` refuses about the key and the value."""
+        """Validate the key and value and return the body of a put command. Raises ``AyderError`` if they are invalid."""
         stored = self.stored_key(namespace, key)
         if len(value) > self._config.max_value_bytes:
             raise AyderError(
                 ErrorCode.PAYLOAD_TOO_LARGE,
-                f"a value has at most {self._config.max_value_bytes} bytes, not {len(value)}",
+                f"the value is {len(value)} bytes, but the maximum is {self._config.max_value_bytes} bytes (kv.max_value_bytes)",
                 max_bytes=self._config.max_value_bytes,
             )
         if not 0 <= ttl_ms <= MAX_TTL_MS:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"ttl_ms must be 0 to {MAX_TTL_MS}, not {ttl_ms}", parameter="ttl_ms")
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST, f"ttl_ms must be between 0 and {MAX_TTL_MS}, not {ttl_ms}", parameter="ttl_ms"
+            )
         self._demand_certain(stored)
         return encode_put(stored, value, ANY_VERSION if expected is None else expected, ttl_ms)
 
     def delete(
         self, namespace: str, key: bytes, waiter: ResultWaiter, *, expected: int | None = None, retry_key: bytes = b""
     ) -> None:
-        """Delete a key; the waiter is told ``KvDeleted``. Raises as ``put``; a full store accepts it without ``retry_key``."""
+        """Delete a key. The waiter receives ``KvDeleted``.
+
+        Raises like ``put``, except that a full store accepts deletes that have no ``retry_key``.
+        """
         body = self.delete_body(namespace, key, expected=expected)
         if retry_key:
             self._submit_once(namespace, retry_key, KV_DELETE, body, waiter)
@@ -152,13 +157,13 @@ class KvApi:
             self._log.submit(KV_DELETE, body, waiter)
 
     def delete_body(self, namespace: str, key: bytes, *, expected: int | None = None) -> bytes:
-        """The command that deletes a key. Raises ``AyderError`` for what ``delete`` refuses about the key."""
+        """Validate the key and return the body of a delete command. Raises ``AyderError`` if it is invalid."""
         stored = self.stored_key(namespace, key)
         self._demand_certain(stored)
         return encode_delete(stored, ANY_VERSION if expected is None else expected)
 
     def _submit_once(self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter) -> None:
-        """Submit a command with an idempotency key. Remembering one takes room, so a full store accepts repetitions only."""
+        """Submit a command with an idempotency key. Recording a new key takes space, so a full store accepts only retries."""
         prefix = self._prefix(namespace)
         is_new = self.is_new_idempotency_key(prefix + retry_key)
         window = self.idempotency_window(prefix, is_new)
@@ -167,7 +172,7 @@ class KvApi:
         self._log.submit(KV_ONCE, encode_once(prefix + retry_key, window, tag, body), waiter)
 
     def is_new_idempotency_key(self, identity: bytes) -> bool:
-        """Whether a namespace and idempotency key, as one stored key, are not remembered. Raises ``AyderError``."""
+        """Return whether ``identity`` (namespace and idempotency key as one stored key) is unused. Raises ``AyderError``."""
         try:
             window_ms = self._log.config.topics.idempotency_window_ms
             return not is_remembered(self._store, identity, window_ms, self._store.log_time_ms)
@@ -175,9 +180,9 @@ class KvApi:
             raise self._unreadable(damage) from damage
 
     def check_room(self, size_bytes: int = 0) -> None:
-        """Raises ``AyderError`` (storage_full, kv_full, overloaded) where the store has no room for another put of this size.
+        """Raise ``AyderError`` (storage_full, kv_full or overloaded) if the store cannot accept a put of this size.
 
-        Only applied commands take room in the map, so the last answer holds until the next entry is applied.
+        Only applied commands use space in the map, so a successful check stays valid until the next entry is applied.
         """
         backend = self._store.backend
         if backend.shortage and backend.room_bytes < _COPIES * (self._store.overlay_bytes + size_bytes):
@@ -188,7 +193,7 @@ class KvApi:
         if self._fill_ratio(waiting_bytes) >= _FULL_RATIO:
             raise AyderError(
                 ErrorCode.KV_FULL,
-                f"the key-value store has used {_FULL_RATIO:.0%} of kv.map_bytes; delete keys or enlarge it",
+                f"the KV store has used {_FULL_RATIO:.0%} of kv.map_bytes; delete keys or increase kv.map_bytes",
                 map_bytes=self._config.map_bytes,
             )
         self._check_overlay(waiting_bytes)
@@ -196,21 +201,25 @@ class KvApi:
 
     def _check_overlay(self, waiting_bytes: int) -> None:
         if waiting_bytes > self._config.max_overlay_bytes:
-            raise AyderError(ErrorCode.OVERLOADED, "too much is waiting to be written to the key-value store", retry_after=1)
+            raise AyderError(
+                ErrorCode.OVERLOADED,
+                "the KV store has too many changes waiting to be flushed to disk; retry shortly",
+                retry_after=1,
+            )
 
     def _fill_ratio(self, waiting_bytes: int) -> float:
         return self._store.backend.fill_ratio() + waiting_bytes / self._config.map_bytes
 
     def fill_ratio(self) -> float:
-        """Used share of ``kv.map_bytes``, unwritten changes included."""
+        """Return the fraction of ``kv.map_bytes`` in use, including unflushed changes."""
         return self._fill_ratio(self._store.overlay_bytes)
 
     # -- reading --------------------------------------------------------------------------------------------------
     def get(self, namespace: str, key: bytes) -> KvFound:
-        """The applied value of a key; for a linearizable read await ``broker.read_barrier()`` first.
+        """Return a key's applied value. For a linearizable read, await ``broker.read_barrier()`` first.
 
-        Raises ``AyderError``: not_found (with ``expired=True`` if the key has expired), storage_damaged or not_leader where it
-        is damaged here, invalid_request.
+        Raises ``AyderError``: not_found (with ``expired=True`` if the key has expired), invalid_request, or storage_damaged
+        or not_leader if this node's copy of the key is corrupt.
         """
         stored = self.stored_key(namespace, key)
         try:
@@ -224,21 +233,23 @@ class KvApi:
         raise AyderError(ErrorCode.KEY_NOT_FOUND, "there is no such key", **({"expired": True} if expired else {}))
 
     def _demand_certain(self, stored: bytes) -> None:
-        """Raise ``AyderError`` for a key about which a damaged store may say something wrong."""
+        """Raise ``AyderError`` if the store is damaged and might give a wrong answer for this key."""
         if self._store.damage and not self._store.is_certain(stored):
             raise self._unreadable(KvDamaged(self._store.damage))
 
     def _unreadable(self, damage: KvDamaged) -> AyderError:
-        """The error for what this node cannot read, which has its store repaired. Another node may have it whole."""
+        """Trigger a repair of the store and return the error for the client. Another node may have an intact copy."""
         self._store.report(damage)
         if not self._log.driver.ready:
             return self._log.not_ready()
-        return AyderError(ErrorCode.KEYS_DAMAGED, f"the disk has damaged keys, they are restored from the log: {damage}")
+        return AyderError(
+            ErrorCode.KEYS_DAMAGED, f"the KV store is damaged on disk and is being rebuilt from the log; retry later: {damage}"
+        )
 
     def list(
         self, namespace: str, prefix: bytes = b"", after: bytes = b"", *, limit: int = 100, max_bytes: int = 1 << 20
     ) -> KvListing:
-        """Visible keys that begin with ``prefix`` and come after ``after``, in order of their bytes. Raises ``AyderError``."""
+        """Return a page of unexpired keys with ``prefix`` that sort after ``after``, in byte order. Raises ``AyderError``."""
         space = self._prefix(namespace)
         try:
             page = self._store.page(space + prefix, space + after if after else b"", limit, max_bytes)
@@ -248,13 +259,13 @@ class KvApi:
         return KvListing([self._found(entry, len(space)) for entry in page.entries], next_after, page.revision)
 
     def namespaces(self, after: str = "", *, limit: int = 100) -> tuple[str, ...]:
-        """Namespaces with visible keys after the namespace ``after``, in the order of their keys. Raises ``AyderError``."""
+        """Return the non-empty namespaces that follow ``after``, in stored-key order. Raises ``AyderError``."""
         names: list[str] = []
         first = prefix_end(self._prefix(after)) if after else b""
         try:
             while first is not None and len(names) < limit and (key := self._store.key_from(first)) is not None:
                 name, _ = split_key(key)
-                if not name.startswith("_"):  # a namespace of internal items
+                if not name.startswith("_"):  # names with a leading underscore are internal
                     names.append(name)
                 first = prefix_end(namespace_prefix(name))
         except KvDamaged as damage:
@@ -264,7 +275,7 @@ class KvApi:
     def changes(
         self, namespace: str, since: int, prefix: bytes = b"", *, limit: int = 100, max_bytes: int = 1 << 18
     ) -> KvChanges:
-        """Changes after revision ``since``. Raises ``AyderError`` (revision_compacted with ``oldest_revision``, …)."""
+        """Return changes after revision ``since``. Raises ``AyderError``, such as revision_compacted with ``oldest_revision``."""
         space = self._prefix(namespace)
         try:
             found, reached = self._store.changes_since(since, space + prefix, limit, max_bytes)
@@ -285,15 +296,15 @@ class KvApi:
         return KvChanges(changes, reached, self._store.revision)
 
     def watch(self, namespace: str, prefix: bytes = b"", *, one_key: bool = False) -> Watch:
-        """Wait for the next change of the keys that begin with ``prefix``, or of that one key. End it by ``unwatch``."""
+        """Start watching the keys with ``prefix``, or exactly that key if ``one_key``. Call ``unwatch`` when done."""
         return self._watches.join(self._prefix(namespace) + prefix, is_key=one_key)
 
     def unwatch(self, watch: Watch) -> None:
-        """The caller of ``watch`` needs it no more."""
+        """Release a watch returned by ``watch``."""
         self._watches.leave(watch)
 
     def begin_stop(self) -> None:
-        """Wake all who wait for changes."""
+        """Wake all watchers, because the node is stopping."""
         self._watches.end_all()
 
     def _found(self, entry: KvEntry, namespace_bytes: int) -> KvFound:
@@ -303,7 +314,7 @@ class KvApi:
         return entry.expires_at_ms - self._store.log_time_ms if entry.expires_at_ms else 0
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
-        """Register the gauges of the store, which are read at each scrape."""
+        """Register the store's gauges, which are evaluated at each metrics scrape."""
         store = self._store
         supply("ayder_kv_keys", lambda: store.keys)
         supply("ayder_kv_ttl_keys", lambda: store.ttl_keys)
@@ -326,12 +337,12 @@ class KvApi:
         return found
 
     def stored_key(self, namespace: str, key: bytes) -> bytes:
-        """The stored key of a key. Raises ``AyderError`` (invalid_request) for a name or a key that cannot be."""
+        """Return the stored form of a key. Raises ``AyderError`` (invalid_request) if the namespace or key is invalid."""
         stored = (self._prefixes.get(namespace) or self._prefix(namespace)) + key
         if not key or len(stored) > MAX_STORED_KEY_BYTES:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
-                f"a key has 1 to {MAX_STORED_KEY_BYTES} bytes together with its namespace, not {len(stored)}"
+                f"the key and its namespace together are {len(stored)} bytes, but the maximum is {MAX_STORED_KEY_BYTES} bytes"
                 if key
                 else "a key must not be empty",
                 parameter="key",

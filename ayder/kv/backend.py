@@ -1,15 +1,14 @@
-"""The interface of storage backends for keys: what LMDB and its twin in memory promise.
+"""The interface of KV storage backends, which LMDB and the in-memory backend implement.
 
-Owns: the protocol, the batch that is written at once, the facts beside the items. Must not know: the meaning of an item's bytes,
-commands, Trio. All calls are synchronous. The sections of ``KvBackend`` say which thread may call what, as in
-``storage/interface.py``:
+All calls are synchronous. As in ``storage/interface.py``, methods are grouped by the threads that may call them:
 
-* *memory*: takes a few microseconds and never waits for the writer; for the event loop;
-* *writer*: blocks on the disk; for the store's writer thread only, one call at a time;
-* *worker*: blocks on the disk; for any worker thread.
+* *memory*: take a few microseconds and never wait for the writer, so the event loop may call them.
+* *writer*: block on disk I/O. Only the store's writer thread calls them, one at a time.
+* *worker*: block on disk I/O. Any worker thread may call them.
 
-Invariants: a batch is one transaction: its items, expiry index, history and facts are all there or none is; until ``sync``
-returns, a power cut may undo the last batches, never part of one; readers see whole batches. Source: guarantees S-5, S-6, S-8.
+Each batch is one transaction: its items, expiry index entries, history and stats are stored atomically, and readers see only
+whole batches. Until ``sync`` returns, a power failure may undo the latest batches, but never part of one. See guarantees S-5,
+S-6 and S-8.
 """
 
 from __future__ import annotations
@@ -26,11 +25,11 @@ HASH_BYTES: Final = 8
 
 
 class KvDamaged(CorruptLog):
-    """The backend holds bytes that were not written so: it is moved aside and rebuilt."""
+    """The backend's data is corrupt, so it must be moved aside and rebuilt."""
 
 
 class KvNotOpened(Exception):
-    """The backend cannot be opened for want of memory, descriptors or rights. It is as it was: nothing is known against it."""
+    """The backend could not be opened for lack of memory, descriptors or permissions. It is unchanged and presumed intact."""
 
 
 class KvFacts(NamedTuple):
@@ -39,12 +38,12 @@ class KvFacts(NamedTuple):
     applied_index: int
     log_time_ms: int
     revision: int
-    """The newest version; the next change gets one more."""
+    """The latest version assigned. The next change gets this plus one."""
     keys: int
     live_bytes: int
-    """Bytes of stored keys and items."""
+    """Total size of the stored keys and items, in bytes."""
     ttl_keys: int
-    """Keys that have an expiry."""
+    """Number of keys that have an expiry time."""
     state_hash: bytes
 
 
@@ -52,7 +51,7 @@ NO_FACTS: Final = KvFacts(0, 0, 0, 0, 0, 0, bytes(HASH_BYTES))
 
 
 class Expiry(NamedTuple):
-    """An entry of the expiry index: the version of a key that expires, and when, in log time."""
+    """An expiry index entry: the log time at which one version of a key expires."""
 
     expires_at_ms: int
     version: int
@@ -63,111 +62,111 @@ class KvBatch(NamedTuple):
     """Changes that are written in one transaction."""
 
     items: Mapping[bytes, bytes | None]
-    """By stored key; ``None``: the key was removed."""
+    """Items by stored key. ``None`` means that the key was removed."""
     expiries: Sequence[Expiry]
-    """New entries of the expiry index, perhaps some that are in ``ended`` too."""
+    """New expiry index entries. Some may also appear in ``ended``."""
     ended: Sequence[tuple[int, int]]
-    """(expires_at_ms, version) of void entries, whether the index holds them or not."""
+    """``(expires_at_ms, version)`` of obsolete expiry entries, which may or may not be in the index."""
     history: Iterable[tuple[int, bytes]]
-    """(revision of its first change, record of changes), ascending. Can be iterated more than once."""
+    """History records as ``(first revision, record)``, in ascending order. Can be iterated more than once."""
     facts: KvFacts
 
 
 class KvView(Protocol):
-    """A consistent view of the store, read while batches are written."""
+    """A consistent snapshot of the store, which can be read while batches are being written."""
 
     facts: KvFacts
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """All items by key."""
+        """Yield all ``(key, item)`` pairs in key order."""
         ...
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """All records of the history, by revision."""
+        """Yield all history records in revision order."""
         ...
 
 
 class KvBackend(Protocol):
-    """The store on disk, as of the last batch written."""
+    """Storage for the KV store's state as of the last batch written."""
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def facts(self) -> KvFacts:
-        """As of the last batch."""
+        """The counters and hash as of the last batch."""
         ...
 
     @property
     def history_first(self) -> int:
-        """The oldest revision in the history; ``facts.revision + 1`` when it is empty."""
+        """The oldest revision in the history, or ``stats.revision + 1`` if it is empty."""
         ...
 
     @property
     def history_bytes(self) -> int:
-        """Size of the history."""
+        """The size of the history in bytes."""
         ...
 
     @property
     def shortage(self) -> str:
-        """What the writer lacks, disk space for example; empty: nothing. Then only ``room_bytes`` more can be written."""
+        """Why the backend cannot grow (a full disk, for example), or empty. If set, only ``reusable_bytes`` can be written."""
         ...
 
     @property
     def room_bytes(self) -> int:
-        """Bytes that the space of removed items can take, during a ``shortage``."""
+        """During a ``shortage``, the number of bytes that can still be written into the space of removed items."""
         ...
 
     def fill_ratio(self) -> float:
-        """Used share of the configured size; above 1 where it is exceeded."""
+        """Return the fraction of the configured size in use. It can exceed 1."""
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """The item of a stored key."""
+        """Return the item for a stored key, or ``None``."""
         ...
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
-        """Up to ``limit`` items with ``first <= key < stop`` in order of keys."""
+        """Return up to ``limit`` items with ``first <= key < stop``, in key order."""
         ...
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
-        """Up to ``limit`` entries of the expiry index that end at or before ``until_ms``, soonest first."""
+        """Return up to ``limit`` expiry index entries that are due at or before ``until_ms``, earliest first."""
         ...
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        """The records with changes after revision ``after``, in order: about ``max_bytes``, at least one if there is any.
+        """Return about ``max_bytes`` of history records with changes after revision ``after``, and at least one if any exist.
 
-        The first record may begin at or before ``after``.
+        The first record may start at or before ``after``.
         """
         ...
 
     def condemn(self, reason: str) -> None:
-        """Mark the store as damaged, so that it is never opened again. Writes a small file; the node is about to stop."""
+        """Write a marker file that flags the store as damaged, so that it is never opened again."""
         ...
 
     def trust(self) -> None:
-        """Note that the process has run for seconds with the store open: no damaged page of it will be what kills it."""
+        """Record that the process has survived several seconds with the store open, so a later crash is not blamed on it."""
         ...
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
-        """Write a batch and trim the history to its bounds.
+        """Write a batch and trim the history to its limits.
 
-        Raises ``KvDamaged`` and ``StorageFull`` (nothing was written), ``StoragePoisoned`` when the disk fails.
+        Raises ``KvDamaged`` or ``StorageFull`` if nothing was written, or ``StoragePoisoned`` if the disk fails.
         """
         ...
 
     def look_for_room(self) -> None:
-        """Find out whether the ``shortage`` is over, and how much room there is until then."""
+        """Update ``shortage`` and ``reusable_bytes``."""
         ...
 
     def sync(self) -> None:
-        """Return when everything written survives a power cut."""
+        """Block until everything written so far is durable."""
         ...
 
     def close(self) -> None:
-        """Close the files. Nothing may be called after it."""
+        """Close the backend. No method may be called afterwards."""
         ...
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def view(self) -> AbstractContextManager[KvView]:
-        """The state of the last batch, unchanged for the length of the block. For the thread that opened it."""
+        """Return a context manager with a snapshot as of the last batch. Only the calling thread may use the snapshot."""
         ...

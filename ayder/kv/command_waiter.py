@@ -1,7 +1,4 @@
-"""Awaitable result of one command: lets a task sleep until the log has applied or refused what it submitted.
-
-Must not know: how a command enters the log, what its result means. Every room above uses it, too.
-"""
+"""Lets a task wait until the log has applied or rejected the command that it submitted."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ __all__ = ["CommandWaiter"]
 
 
 class CommandWaiter:
-    """A ``ResultWaiter`` with a task behind it. ``deadline_ns`` is on the clock of the log, ``Log.clock_ns``."""
+    """A ``ResultWaiter`` that a task can await. ``deadline_ns`` is measured on ``Log.clock_ns``."""
 
     __slots__ = ("_log_index", "_outcome", "_resolved", "deadline_ns", "done")
 
@@ -28,17 +25,15 @@ class CommandWaiter:
         self._log_index: LogIndex = 0
 
     def applied(self, result: Any, log_index: int) -> None:
-        """See ``ResultWaiter.applied``."""
         self._outcome, self._log_index = result, log_index
         self._resolved.set()
 
     def failed(self, error: AyderError) -> None:
-        """See ``ResultWaiter.failed``."""
         self._outcome = error
         self._resolved.set()
 
     async def result(self) -> tuple[Any, LogIndex]:
-        """The result of the command and the entry that held it. Raises the ``AyderError`` it was refused with."""
+        """Return the command's result and log index, or raise the ``AyderError`` with which it was rejected."""
         await self._resolved.wait()
         if isinstance(self._outcome, AyderError):
             raise self._outcome

@@ -1,16 +1,20 @@
-"""Binary form of the key-value store's replicated commands and of stored keys; the results of commands.
+"""The binary encoding of the KV store's replicated commands (tags 8 to 11) and stored keys, and the commands' result types.
 
-Owns: the bodies of the tags 8 to 11, laid out by hand because a put is as frequent as a produce. Must not know: the effect of a
-command (``state_machine.py``).
+The commands are encoded by hand because puts are as frequent as produces.
 
-A stored key is the namespace with the high bit of its last byte set, followed by the key. Names of namespaces are ASCII, so that
-byte marks the end of the namespace without taking room: distinct (namespace, key) pairs never collide (guarantee K-6), and keys
-of a namespace are neighbours.
+A *stored key* is the namespace, with the high bit of its last byte set, followed by the key. Namespace names are ASCII, so
+that bit marks the end of the namespace at no extra cost. Distinct (namespace, key) pairs never collide (guarantee K-6), and a
+namespace's keys sort together.
 
-Bodies, little-endian. Put: i64 expected version (-1: any), u64 ttl_ms (0: none), u16 key length, 6 zero bytes, key, value.
-Delete: i64 expected version, u16 key length, 6 zero bytes, key. Expire: u32 count, then for each u64 version, u16 key length,
-key. Clock tick: empty; its entry's log time is all it says. Tag 18, a put or delete with an idempotency key, is laid out by
-``idempotency.py``, tag 22, the keys of a transaction, by ``transactions.py``.
+Command bodies, little-endian:
+
+* Put: i64 expected version (-1: any), u64 ttl_ms (0: none), u16 key length, 6 zero bytes, key, value.
+* Delete: i64 expected version, u16 key length, 6 zero bytes, key.
+* Expire: u32 count, then for each key: u64 version, u16 key length, key.
+* Clock tick: empty. It only advances log time.
+
+``idempotency.py`` defines tag 18 (a put or delete with an idempotency key), and ``transactions.py`` defines tag 22 (a
+transaction's KV changes).
 """
 
 from __future__ import annotations
@@ -49,10 +53,10 @@ __all__ = [
 
 ANY_VERSION: Final = -1
 MAX_STORED_KEY_BYTES: Final = 511
-"""The longest key that LMDB takes."""
+"""LMDB's maximum key length."""
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
-"""Namespaces of continuous queries. No client can name them: names do not begin with an underscore."""
+"""Internal namespaces for continuous queries. Clients cannot use them, because their names may not start with "_"."""
 
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")
@@ -62,7 +66,7 @@ _HIGH_BIT: Final = 0x80
 
 
 class KvPut(NamedTuple):
-    """``expected`` is the version that the key must have (0: absent) or ``ANY_VERSION``; ``ttl_ms`` 0: no expiry."""
+    """A put command. ``expected`` is the required version (0 if absent) or ``ANY_VERSION``. A ``ttl_ms`` of 0 means no expiry."""
 
     expected: int
     ttl_ms: int
@@ -71,43 +75,43 @@ class KvPut(NamedTuple):
 
 
 class KvDelete(NamedTuple):
-    """``expected`` as in ``KvPut``."""
+    """A delete command. ``expected`` has the same meaning as in ``KvPut``."""
 
     expected: int
     key: bytes
 
 
 def namespace_prefix(namespace: str) -> bytes:
-    """The beginning of all stored keys of a namespace, and of no others. ``namespace`` is a checked name: ASCII, not empty."""
+    """Return the prefix that is unique to a namespace's stored keys. ``namespace`` must be non-empty ASCII."""
     name = namespace.encode("ascii")
     return name[:-1] + bytes((name[-1] | _HIGH_BIT,))
 
 
 def stored_key(namespace: str, key: bytes) -> bytes:
-    """The stored key of a key in a namespace."""
+    """Return the stored key for ``key`` in ``namespace``."""
     return namespace_prefix(namespace) + key
 
 
 def fence_key(stream: str) -> bytes:
-    """The stored key of the fence of a continuous query."""
+    """Return the stored key of a continuous query's fence."""
     return stored_key(FENCES, stream.encode())
 
 
 def split_key(stored: bytes) -> tuple[str, bytes]:
-    """Namespace and key of a stored key. Raises ``ValueError`` for other bytes."""
+    """Split a stored key into its namespace and key. Raises ``ValueError`` if it is malformed."""
     for at, byte in enumerate(stored):
         if byte & _HIGH_BIT:
             return (stored[:at] + bytes((byte ^ _HIGH_BIT,))).decode("ascii"), stored[at + 1 :]
-    raise ValueError("a stored key without the end of its namespace")
+    raise ValueError("the stored key has no namespace terminator")
 
 
 def encode_put(key: bytes, value: bytes, expected: int, ttl_ms: int) -> bytes:
-    """The body of a put. ``key`` is a stored key."""
+    """Encode the body of a put command. ``key`` is a stored key."""
     return _PUT.pack(expected, ttl_ms, len(key)) + key + value
 
 
 def decode_put(payload: bytes, position: int, length: int) -> KvPut:
-    """The put whose body is ``payload[position : position + length]``. Raises ``CorruptLog``."""
+    """Decode the put command in ``payload[position : position + length]``. Raises ``CorruptLog``."""
     if length < _PUT.size:
         raise _too_short("put", length)
     expected, ttl_ms, key_length = _PUT.unpack_from(payload, position)
@@ -119,12 +123,12 @@ def decode_put(payload: bytes, position: int, length: int) -> KvPut:
 
 
 def encode_delete(key: bytes, expected: int) -> bytes:
-    """The body of a delete. ``key`` is a stored key."""
+    """Encode the body of a delete command. ``key`` is a stored key."""
     return _DELETE.pack(expected, len(key)) + key
 
 
 def decode_delete(payload: bytes, position: int, length: int) -> KvDelete:
-    """See ``decode_put``."""
+    """Decode the delete command in ``payload[position : position + length]``. Raises ``CorruptLog``."""
     if length < _DELETE.size:
         raise _too_short("delete", length)
     expected, key_length = _DELETE.unpack_from(payload, position)
@@ -134,7 +138,7 @@ def decode_delete(payload: bytes, position: int, length: int) -> KvDelete:
 
 
 def encode_expire(due: Sequence[tuple[bytes, int]]) -> bytes:
-    """The body of an expire, from (stored key, version) pairs. A key with another version stays (guarantee TTL-6)."""
+    """Encode an expire command from (stored key, version) pairs. A key whose version differs is kept (guarantee TTL-6)."""
     parts = [_COUNT.pack(len(due))]
     for key, version in due:
         parts.append(_NAMED.pack(version, len(key)))
@@ -143,7 +147,7 @@ def encode_expire(due: Sequence[tuple[bytes, int]]) -> bytes:
 
 
 def decode_expire(payload: bytes, position: int, length: int) -> Iterator[tuple[bytes, int]]:
-    """See ``encode_expire``. Raises ``CorruptLog`` when the length of the body does not match its contents."""
+    """Yield an expire command's (stored key, version) pairs. Raises ``CorruptLog`` if its length is inconsistent."""
     end = position + length
     if length < _COUNT.size:
         raise _too_short("expire", length)
@@ -161,48 +165,48 @@ def decode_expire(payload: bytes, position: int, length: int) -> Iterator[tuple[
 
 
 def _too_short(what: str, length: int) -> CorruptLog:
-    return CorruptLog(f"a key-value {what} of {length} bytes does not hold what it announces")
+    return CorruptLog(f"a KV {what} command of {length} bytes is malformed: its length does not match its contents")
 
 
 class KvStored(NamedTuple):
-    """A value was put; the key has this version now."""
+    """The result of a successful put, with the key's new version."""
 
     version: int
     expires_at_ms: int
-    """Log time; 0: never."""
+    """The expiry time in log time, or 0 if the key never expires."""
 
 
 class KvDeleted(NamedTuple):
-    """A key was deleted, and ``version`` is the revision of that change; 0 with ``deleted`` False: the key was absent."""
+    """The result of a delete. ``version`` is the revision of the change, or 0 if the key was absent (``deleted`` is false)."""
 
     deleted: bool
     version: int
 
 
 class KvRepeated(NamedTuple):
-    """The request is a repetition and changed nothing; ``first`` is the result it had at entry ``log_index``."""
+    """The result of a retry, which changed nothing. ``first`` is the original result, from entry ``log_index``."""
 
     first: KvStored | KvDeleted
     log_index: int
 
 
 class KvExpired(NamedTuple):
-    """Expired keys were removed, ``removed`` in number."""
+    """The result of an expiry, with the number of keys removed."""
 
     removed: int
 
 
 class KvSkipped(NamedTuple):
-    """The store has the effects of this command already: the entry is replayed after a restart."""
+    """The result of a command that was replayed after a restart and whose effects the store already has."""
 
 
 class KvDecided(NamedTuple):
-    """What came of a transaction at entry ``log_index``. ``duplicate``: the request is a repetition and changed nothing."""
+    """The result of a transaction at entry ``log_index``. If ``duplicate`` is true, this was a retry and changed nothing."""
 
     outcome: bytes
-    """As the leader wrote it."""
+    """The outcome as encoded by the leader. It is opaque to the KV store."""
     versions: tuple[int, ...]
-    """Of each key that it changed, in order, as in ``KvStored`` and ``KvDeleted``."""
+    """The version of each changed key, in order, as in ``KvStored`` and ``KvDeleted``."""
     log_index: int
     log_time_ms: int
     duplicate: bool

@@ -1,10 +1,8 @@
-"""Gives erased keys other names in commands and exports of the key-value store, so that what follows can still be applied.
+"""Anonymises erased KV keys in archived commands and exports, so that later commands can still be applied.
 
-An archived command or export that names an erased key cannot just lose it: each change takes a revision, which later conditions
-name, also those on other keys. So the key gets a name that says nothing, in a namespace that no client can name, and its value
-becomes empty. It is changed, deleted and expires as before.
-
-Owns: which bytes name a key. Must not know: which keys are erased (``Renamed``), logs, files.
+An erased key cannot simply be dropped: every change consumes a revision, and later conditions, even on other keys, refer to
+those revisions. Instead, the key gets an opaque name in an internal namespace and an empty value. It is then updated, deleted
+and expired exactly as before.
 """
 
 from __future__ import annotations
@@ -23,22 +21,22 @@ from ayder.model.entries import LogIndex
 __all__ = ["Renamed", "RenamedAt", "ViewWithout", "command_without", "name_for"]
 
 ERASED: Final = "_erased"
-"""The namespace of erased keys. Names of clients do not begin with an underscore."""
+"""The internal namespace of anonymised keys. Client namespaces may not start with an underscore."""
 
 Renamed = Callable[[bytes], bytes | None]
-"""The other name of a stored key; ``None``: it keeps its own."""
+"""Maps a stored key to its anonymised name, or to ``None`` if it was not erased."""
 
 RenamedAt = Callable[[LogIndex, int], Renamed]
-"""The names that were in use at an entry and its log time."""
+"""Returns the ``Renamed`` mapping that applies at a given log index and log time."""
 
 
 def name_for(digest: bytes) -> bytes:
-    """The stored key that takes the place of the erased one with this digest."""
+    """Return the stored key that replaces the erased key with this digest."""
     return stored_key(ERASED, digest)
 
 
 def command_without(tag: int, body: bytes, renamed: Renamed) -> bytes:
-    """The body of a command of the store, in which erased keys have other names and no value. Raises ``CorruptLog``."""
+    """Return a KV command's body with erased keys anonymised and their values removed. Raises ``CorruptLog``."""
 
     def change(tag: int, body: bytes) -> bytes:
         return command_without(tag, body, renamed)
@@ -59,15 +57,15 @@ def command_without(tag: int, body: bytes, renamed: Renamed) -> bytes:
 
 
 class ViewWithout:
-    """A view of the store in which erased keys have other names and no value. The history is left out: it names them too."""
+    """A ``KvView`` with erased keys anonymised and their values removed. It omits the history, which also contains them."""
 
     def __init__(self, view: KvView, renamed_at: RenamedAt) -> None:
-        """Reads the whole view. Raises as that does."""
+        """Read the whole of ``view``, propagating its errors."""
         self._view = view
         self._renamed = renamed = renamed_at(view.facts.applied_index, view.facts.log_time_ms)
         saved = 0
         self.is_changed = False
-        """Whether anything in the view named an erased key; else use the view itself."""
+        """Whether the view contained an erased key. If not, use the original view."""
         for key, item in view.items():
             if (name := renamed(key)) is not None:
                 self.is_changed = True
@@ -84,11 +82,9 @@ class ViewWithout:
         return encode_item(name, version, expires_at_ms, b"")
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """See ``KvView.items``."""
         for key, item in self._view.items():
             name = self._renamed(key)
             yield (key, item) if name is None else (name, self._item(name, item))
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``."""
         return iter(())

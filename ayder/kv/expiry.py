@@ -1,9 +1,7 @@
-"""Expiry of keys: the one rule that decides whether a key has expired, and the queue of those that expire next.
+"""KV key expiry: the rule that decides whether a key has expired, and the queue of upcoming expiries.
 
-Log time decides, never a clock, so every node says the same (guarantee TTL-2). An expired key is invisible at once; it is removed
-when the leader names it to the log (``expiry_loop.py``).
-
-Must not know: how items are stored, commands, Trio.
+Expiry depends only on log time, so all nodes agree (guarantee TTL-2). An expired key becomes invisible immediately, and is
+removed when the leader proposes its removal (``expiry_loop.py``).
 """
 
 from __future__ import annotations
@@ -21,14 +19,14 @@ _END_OF_TIME_MS: Final = 1 << 62
 
 
 def has_expired(expires_at_ms: int, log_time_ms: int) -> bool:
-    """Whether a key with this expiry (0: it has none) is gone at ``log_time_ms``."""
+    """Return whether a key with this expiry time (0 for none) has expired at ``log_time_ms``."""
     return 0 < expires_at_ms <= log_time_ms
 
 
 class ExpiryQueue:
-    """The keys that expire, soonest first: a heap of those the backend does not hold yet, and the backend's own index.
+    """Upcoming expiries, earliest first, from the backend's index and a heap of those that are not yet flushed.
 
-    Both keep expiries of keys that were written again or deleted since; ``is_current`` tells them apart.
+    Both may contain obsolete entries for keys that were since overwritten or deleted. ``is_current`` filters those out.
     """
 
     __slots__ = ("_backend", "_is_current", "_unwritten", "push")
@@ -38,15 +36,15 @@ class ExpiryQueue:
         self._is_current = is_current
         self._unwritten: list[Expiry] = []
         self.push: Callable[[Expiry], None] = partial(heappush, self._unwritten)
-        """Adds the expiry of a key that was just put. Not a method, because that would slow down each put."""
+        """Adds the expiry of a newly written key. This is a partial because a method would slow down every put."""
 
     def written(self, left: Sequence[Expiry]) -> None:
-        """The backend has indexed all but ``left``."""
+        """Record that the backend has indexed every expiry except those in ``left``."""
         self._unwritten[:] = left
         heapify(self._unwritten)
 
     def next_ms(self) -> int | None:
-        """Log time of the next expiry; ``None``: there is none. Too early where the backend indexes one that is void."""
+        """Return the log time of the next expiry, or ``None``. It may be too early if the backend's first entry is obsolete."""
         heap = self._unwritten
         while heap and not self._is_current(heap[0]):
             heappop(heap)
@@ -54,7 +52,7 @@ class ExpiryQueue:
         return min((expiry.expires_at_ms for expiry in (*heap[:1], *indexed)), default=None)
 
     def due(self, until_ms: int, limit: int) -> list[tuple[bytes, int]]:
-        """Up to ``limit`` keys, each with the version that expires at or before ``until_ms``."""
+        """Return up to ``limit`` (key, version) pairs that expire at or before ``until_ms``."""
         unwritten = [expiry for expiry in nsmallest(limit, self._unwritten) if has_expired(expiry.expires_at_ms, until_ms)]
         candidates = (*unwritten, *self._backend.due(until_ms, limit))
         return list({expiry.key: expiry.version for expiry in candidates if self._is_current(expiry)}.items())[:limit]

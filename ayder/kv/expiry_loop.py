@@ -1,7 +1,6 @@
-"""Removal of expired keys: a task on the leader that proposes it to the log as soon as keys are due (guarantee TTL-3).
+"""The leader's task that proposes the removal of expired KV keys as soon as they are due (guarantee TTL-3).
 
-Owns: when keys are named for removal, and when a clock tick is appended so that log time passes. Must not know: what a removal
-does (``state_machine.py``), when a key has expired (``expiry.py``), LMDB, HTTP.
+It also appends clock ticks, so that log time advances on an idle log.
 """
 
 from __future__ import annotations
@@ -28,12 +27,12 @@ _TICK_MS: Final = 250
 _MAX_TICK_MS: Final = 10_000
 _TICKS_UNTIL_EXPIRY: Final = 16
 _MAX_DUE: Final = 1_000
-"""Keys that one command removes."""
+"""Maximum number of keys that one command removes."""
 _EXPIRY_TIMEOUT_MS: Final = 5_000
 
 
 class ExpiryLoop:
-    """Names due keys to the log, a bounded batch at a time. ``clock_ms`` is the clock that stamps entries."""
+    """Proposes the removal of expired keys in bounded batches. ``clock_ms`` is the clock that timestamps log entries."""
 
     def __init__(self, log: Log, clock_ms: Callable[[], int]) -> None:
         self._log = log
@@ -44,12 +43,12 @@ class ExpiryLoop:
         """Run until cancelled."""
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _TICK_MS / 1000))
-            now_ms = self._clock_ms()  # on followers too: this clock limits jumps, so it must be read while they happen
+            now_ms = self._clock_ms()  # followers read it too: the clock can only limit jumps that it observes
             if self._log.driver.ready and self._store.ttl_keys:
                 try:
                     await self._remove_due(now_ms)
-                except AyderError as error:  # refused, or the outcome is unknown: the keys are due at the next turn again
-                    logger.info("an expiry did not enter the log", extra={"reason": error.message})
+                except AyderError as error:  # rejected, or the outcome is unknown; the next iteration retries
+                    logger.info("could not commit the removal of expired KV keys; retrying", extra={"reason": error.message})
 
     async def _remove_due(self, now_ms: int) -> None:
         while due := self._store.due(now_ms, _MAX_DUE):
@@ -59,9 +58,9 @@ class ExpiryLoop:
         self._tick_if_stale(now_ms)
 
     def _tick_if_stale(self, now_ms: int) -> None:
-        """Append a clock tick where log time lags: when a key is due, and every sixteenth of the way there (250 ms to 10 s).
+        """Append a clock tick if log time lags by more than a sixteenth of the time to the next expiry (250 ms to 10 s).
 
-        The latter keeps the remaining time that readers are told fresh.
+        This also keeps the remaining TTL that readers see up to date.
         """
         next_ms, log_time_ms = self._store.next_expiry_ms(), self._log.state.log_time_ms
         if next_ms is None:

@@ -1,15 +1,17 @@
-"""Exports: the whole key-value store as one file, from which a lost LMDB is rebuilt and which snapshots of a node contain.
+"""Exports: files that contain the whole KV store. They are used to rebuild a lost LMDB and are included in snapshots.
 
-Owns: the files ``kv-<index>.kvx`` beside the checkpoints: frames, checksums, how many are kept. Must not know: LMDB, the meaning
-of an item. An export is written from one view while the store serves, and read back before it gets its name, because entries
-leave the log once an export covers them.
+Exports are named ``kv-<index>.kvx`` and stored with the checkpoints. An export is written from a consistent view while the
+store keeps serving. It is synced and read back before it gets its final name, because log entries may be removed once an
+export covers them. See guarantees S-4 and S-6, and ADR 0020.
 
-Layout, little-endian: u32 magic "AYKX" | u32 crc32c of the rest of the header | u16 version | u16 0 | u32 0 | the seven facts
-(``KvFacts``). Then frames: u32 crc32c, seeded with the one before, of the rest | u8 kind | 3 zero bytes | u32 length | body.
-Kind 1: items, each u16 key length, u32 item length, key, item. Kind 2: history, each u64 revision, u32 length, change. Kind 3,
-the last: u64 number of items, u64 number of changes.
+Layout, little-endian::
 
-Invariant: a file that has its name is whole and was synced. Source: guarantees S-4, S-6; ADR 0020.
+    header: u32 magic "AYKX" | u32 crc32c of the rest of the header | u16 version | u16 0 | u32 0
+            the seven fields of KvStats
+    frames: u32 crc32c of the rest, seeded with the previous crc | u8 kind | 3 zero bytes | u32 length | body
+    kind 1 (items):   each u16 key length, u32 item length, key, item
+    kind 2 (history): each u64 revision, u32 length, change
+    kind 3 (last):    u64 number of items, u64 number of changes
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ _T = TypeVar("_T")
 
 FORMAT_VERSION: Final = 1
 KEPT: Final = 2
-"""Exports that ``prune`` keeps in any case."""
+"""Number of newest exports that ``prune`` always keeps."""
 
 _NAME: Final = re.compile(r"kv-([0-9a-fA-F]{16})\.kvx")
 _MAGIC: Final = b"AYKX"
@@ -55,7 +57,7 @@ _TOTALS: Final = struct.Struct("<QQ")
 _ITEMS, _HISTORY, _END = 1, 2, 3
 _PIECE_BYTES: Final = 256 << 10
 _PAUSE_RECORDS, _PAUSE_S = 500, 0.001
-"""Encoding and checking records holds the interpreter lock, which the event loop needs: a worker rests after so many."""
+"""A worker sleeps ``_PAUSE_S`` seconds after this many records, to release the GIL to the event loop."""
 _MAX_FRAME_BYTES: Final = 1 << 30
 
 
@@ -69,76 +71,79 @@ def _index_of(name: str) -> LogIndex | None:
 
 
 class KvExports:
-    """The exports of one directory. Worker threads; one call at a time."""
+    """The exports in one directory. Called from worker threads, one call at a time."""
 
     def __init__(self, directory: str, files: Files = REAL_FILES) -> None:
-        """Use ``directory``, which is made if it is missing. Raises ``OSError``."""
+        """Use ``directory``, creating it if necessary. Raises ``OSError``."""
         self._directory = directory
         self._files = files
         self._poison = Poison()
         self._damaged: set[LogIndex] = set()
-        """Exports that do not verify. They stay in the list, because entries left the log on account of them."""
+        """Exports known to be corrupt. They remain listed, because log entries may have been removed in reliance on them."""
         files.mkdir(directory)
         for name in files.listdir(directory):
             if name.startswith("kv-") and name.endswith(".tmp"):
                 files.unlink(f"{directory}/{name}")
-        files.fsync_dir(directory)  # the log is released on account of these names
+        files.fsync_dir(directory)  # log segments will be removed in reliance on these files
 
     @property
     def files(self) -> Files:
-        """The files that exports are written through, which may draw on reserved disk space."""
+        """The ``Files`` through which exports are written, which may draw on reserved disk space."""
         return self._files
 
     def indexes(self) -> list[LogIndex]:
-        """Log indexes of all exports, newest first."""
+        """Return the log indexes of all exports, newest first."""
         found = (_index_of(name) for name in self._files.listdir(self._directory))
         return sorted((index for index in found if index is not None), reverse=True)
 
     def newest_until(self, limit: LogIndex) -> tuple[LogIndex, str] | None:
-        """Index and path of the newest export at or before ``limit``."""
+        """Return the index and path of the newest export at or before ``limit``, or ``None``."""
         index = next((index for index in self.indexes() if index <= limit), None)
         return None if index is None else (index, self.path(index))
 
     def newest_whole(self) -> LogIndex:
-        """Index of the newest export that is not known to be damaged; 0: there is none."""
+        """Return the index of the newest export not known to be corrupt, or 0 if there is none."""
         return max((index for index in self.indexes() if index not in self._damaged), default=0)
 
     def lacks_newest(self) -> bool:
-        """Whether the newest export is known to be damaged, so that another one is needed."""
+        """Return whether the newest export is known to be corrupt and must be replaced."""
         return bool(self._damaged) and max(self.indexes(), default=0) in self._damaged
 
     def is_damaged(self, index: LogIndex) -> bool:
-        """Whether the export at ``index`` is known to be damaged."""
+        """Return whether the export at ``index`` is known to be corrupt."""
         return index in self._damaged
 
     def verifies(self, index: LogIndex) -> bool:
-        """Read the export at ``index`` and return whether it is whole. Damage is remembered. Raises ``OSError``."""
+        """Read the export at ``index`` and return whether it is intact, remembering any corruption. Raises ``OSError``."""
         try:
             with closing(self.open(index)) as export:
                 export.verify(partial(time.sleep, _PAUSE_S))
         except CorruptLog as damage:
             self._damaged.add(index)
-            logger.error("an export of the key-value store is damaged", extra={"index": index, "reason": str(damage)})
+            logger.error("an export of the KV store is damaged", extra={"index": index, "reason": str(damage)})
             return False
         return True
 
     def path(self, index: LogIndex) -> str:
-        """The file of the export at ``index``."""
+        """Return the path of the export at ``index``."""
         return f"{self._directory}/{_name(index)}"
 
     def open(self, index: LogIndex) -> ExportReader:
-        """A reader of the export at ``index``. Raises ``CorruptLog`` where its header does not match, ``OSError``."""
+        """Open the export at ``index``. Raises ``CorruptLog`` if its header is invalid or has another index, or ``OSError``."""
         reader = ExportReader(self.path(index), self._files)
         if reader.facts.applied_index != index:
             reader.close()
-            raise CorruptLog(f"{self.path(index)} is not the export its name says: it stands at {reader.facts.applied_index}")
+            raise CorruptLog(
+                f"{self.path(index)} does not match its name: it contains the export at entry {reader.facts.applied_index}"
+            )
         return reader
 
     def write(self, view: KvView, pause: Callable[[], None] = lambda: None, *, anew: bool = False) -> LogIndex:
-        """Write an export of ``view`` and return its log index. ``pause`` is called after some records, or a quarter MiB.
+        """Write an export of ``view`` and return its log index. ``pause`` is called every 500 records and every 256 KiB.
 
-        Where there is a whole one at that index already, nothing is written, unless ``anew``: it may hold keys that were erased.
-        Raises ``StorageFull`` (no file is left), ``CorruptLog`` (it reads back wrong), ``StoragePoisoned``.
+        An intact export at the same index is reused unless ``overwrite`` is true, which erasure needs because that export may
+        contain erased keys. Raises ``StorageFull`` (no file is left behind), ``CorruptLog`` if the file reads back
+        incorrectly, or ``StoragePoisoned``.
         """
         self._poison.check()
         index = view.facts.applied_index
@@ -160,7 +165,7 @@ class KvExports:
             if error.errno not in NO_SPACE:
                 self._poison.raise_for(f"writing an export to {self._directory}", error)
             remove_if_there(self._files, aside)
-            raise StorageFull(f"no room for an export in {self._directory}: {error}") from error
+            raise StorageFull(f"no space for an export in {self._directory}: {error}") from error
         except CorruptLog:
             remove_if_there(self._files, aside)
             raise
@@ -180,7 +185,7 @@ class KvExports:
             self._files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
-        """All exports, for the scrubber."""
+        """Return all exports, for periodic background verification."""
         return [Scrub(_name(index), partial(self._scrub, index)) for index in self.indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:
@@ -207,7 +212,7 @@ class KvExports:
 
 
 def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Iterator[bytes]:
-    """The bytes of an export of ``view``, a quarter MiB at a time. ``pause`` is called after some records."""
+    """Yield the encoded export of ``view`` in chunks of about 256 KiB, calling ``pause`` periodically."""
     head = _HEAD.pack(FORMAT_VERSION, 0, 0, *view.facts)
     crc = crc32c(head)
     yield _MAGIC + crc.to_bytes(_CRC_BYTES, "little") + head
@@ -232,7 +237,7 @@ def _with_pauses(records: Iterable[_T], pause: Callable[[], None]) -> Iterator[_
 
 
 def _bodies(records: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
-    """Records joined to bodies of frames, each with the number of its records."""
+    """Group records into frame bodies, and yield ``(record count, body)`` for each."""
     parts: list[bytes] = []
     size = 0
     for record in records:
@@ -246,14 +251,14 @@ def _bodies(records: Iterable[bytes]) -> Iterator[tuple[int, bytes]]:
 
 
 def _frame(kind: int, body: bytes, seed: int) -> tuple[bytes, int]:
-    """The encoded frame, and its checksum, which seeds that of the next one."""
+    """Return the encoded frame and its checksum, which seeds the next frame's checksum."""
     rest = _FRAME.pack(0, kind, len(body))[_CRC_BYTES:]
     crc = crc32c(body, crc32c(rest, seed))
     return b"%b%b%b" % (crc.to_bytes(_CRC_BYTES, "little"), rest, body), crc
 
 
 class ExportReader:
-    """A ``KvView`` of an export file, which verifies each frame before its contents are given out. Must be closed."""
+    """A ``KvView`` of an export file. Iteration verifies each frame first, and may raise ``CorruptLog``. Must be closed."""
 
     def __init__(self, path: str, files: Files = REAL_FILES) -> None:
         self._path = path
@@ -273,32 +278,32 @@ class ExportReader:
         data = pread_readable(self._files, self._fd, _HEADER_BYTES, 0)
         head, crc = data[_HEAD_AT:], int.from_bytes(data[_CRC_AT:_HEAD_AT], "little")
         if len(data) != _HEADER_BYTES or data[:_CRC_AT] != _MAGIC or crc32c(head) != crc:
-            raise CorruptLog(f"{self._path} does not begin like an export of the key-value store")
+            raise CorruptLog(f"{self._path} does not have a valid KV export header")
         self._seed = crc
         version, _, _, *facts = _HEAD.unpack(head)
         if version != FORMAT_VERSION:
-            raise NewerFormat(f"{self._path} has format version {version}, this release reads {FORMAT_VERSION}")
+            raise NewerFormat(f"{self._path} has format version {version}, but this release reads version {FORMAT_VERSION}")
         return KvFacts(*facts)
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """See ``KvView.items``. Raises ``CorruptLog``."""
         for kind, body in self._frames():
             if kind == _ITEMS:
                 yield from self._items_in(body)
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``. Raises ``CorruptLog``."""
         for kind, body in self._frames():
             if kind == _HISTORY:
                 yield from self._changes_in(body)
 
     def verify(self, pause: Callable[[], None] = lambda: None) -> None:
-        """Read the whole file. Raises ``CorruptLog`` where it is damaged or incomplete."""
+        """Read the whole file. Raises ``CorruptLog`` if it is corrupt or incomplete."""
         counts = {_ITEMS: 0, _HISTORY: 0}
         for kind, body in self._frames():
             if kind == _END:
                 if _TOTALS.unpack(body) != (counts[_ITEMS], counts[_HISTORY]) or counts[_ITEMS] != self.facts.keys:
-                    raise CorruptLog(f"{self._path} holds {counts[_ITEMS]} items and says otherwise")
+                    raise CorruptLog(
+                        f"{self._path} contains {counts[_ITEMS]} items, and its recorded totals do not match its contents"
+                    )
             elif kind == _ITEMS:
                 counts[kind] += sum(1 for _ in _with_pauses(self._items_in(body), pause))
             else:
@@ -306,7 +311,7 @@ class ExportReader:
             pause()
 
     def scrub(self) -> Iterator[int]:
-        """Read the whole file from the disk, not from the page cache; yields the size of each frame. Raises ``CorruptLog``."""
+        """Verify the file, bypassing the page cache, and yield the size of each frame. Raises ``CorruptLog``."""
         size = self._files.size(self._fd)
         self._files.forget_pages(self._fd, 0, size)
         for _, body in self._frames():
@@ -321,23 +326,23 @@ class ExportReader:
                 head = self._pread_exactly(_FRAME.size, at)
                 crc, kind, length = _FRAME.unpack(head)
                 if length > _MAX_FRAME_BYTES:
-                    raise EOFError(f"a frame of {length} bytes")
+                    raise EOFError(f"a frame claims to be {length} bytes long")
                 body = self._pread_exactly(length, at + _FRAME.size)
             except EOFError as error:
-                raise CorruptLog(f"{self._path} ends within itself: {error}") from error
+                raise CorruptLog(f"{self._path} is truncated or unreadable: {error}") from error
             if crc32c(body, crc32c(head[_CRC_BYTES:], seed)) != crc or kind not in (_ITEMS, _HISTORY, _END):
                 raise CorruptLog(f"{self._path}: the frame at byte {at} fails its checksum")
             yield kind, body
             seed = crc
             at += _FRAME.size + length
         if self._files.size(self._fd) != at:
-            raise CorruptLog(f"{self._path} goes on after its end")
+            raise CorruptLog(f"{self._path} has unexpected data after its last frame")
 
     def _pread_exactly(self, length: int, position: int) -> bytes:
-        """Raises ``EOFError`` where the file ends before, or the disk cannot read it: both are damage."""
+        """Read exactly ``length`` bytes. Raises ``EOFError`` if the file is too short or unreadable; both count as damage."""
         data = pread_readable(self._files, self._fd, length, position)
         if len(data) != length:
-            raise EOFError(f"{length} bytes wanted at {position}, and {len(data)} can be read")
+            raise EOFError(f"expected {length} bytes at position {position}, but could read only {len(data)}")
         return data
 
     @staticmethod

@@ -1,12 +1,13 @@
-"""Background flush of the key-value store: writes applied changes to its backend, and exports the whole store to files.
+"""Background tasks that flush applied KV changes to the backend and export the whole store to files.
 
-Owns: the backend's only writer thread (guarantee S-8), when a batch or an export is written, which part of the log the keys still
-need. Must not know: LMDB, HTTP, what a command does.
+This module owns the backend's only writer thread (guarantee S-8), and decides which log segments the KV store still needs.
 
-Invariants: a batch that fails ends the node (S-7), unless there was no room for it: then its changes are written later, with
-those that were made since. Admission bounds the memory that unwritten changes take (``api.py``). While keys have changed since
-the newest export that was read back, entries after that export stay in the log; no entry leaves it before the backend is
-durable beyond that entry (ADR 0020).
+Invariants (ADR 0020):
+
+* A failed batch stops the node (guarantee S-7), unless it failed for lack of space. In that case its changes are retried with
+  the next batch, and admission control (``api.py``) bounds the memory that they use.
+* If any key has changed since the newest verified export, the log entries after that export are retained.
+* No entry is removed from the log until the backend is durable past it.
 """
 
 from __future__ import annotations
@@ -40,18 +41,18 @@ __all__ = ["KvFlusher"]
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _FLUSH_BYTES: Final = 4 << 20
-"""Unwritten changes of this size are written at once, fewer after ``kv.flush_interval_ms``."""
+"""Pending changes are flushed immediately once they reach this size, and otherwise after ``kv.flush_interval_ms``."""
 _IDLE_FLUSH_S: Final = 30.0
-"""How often the backend's applied index moves on where no key changes."""
+"""Interval, in seconds, at which the backend's applied index is advanced when no keys change."""
 _FINAL_FLUSH_S: Final = 5.0
 _TRUST_S: Final = 5.0
-"""A process that lives this long was not killed by a damaged page of the backend."""
+"""A process that survives this many seconds is assumed not to be crashing on a corrupt backend page."""
 _FULL_RETRY_S: Final = 1.0
 _MIN_ALLOCATION_BYTES: Final = 256 << 10
 _ALLOCATIONS: Final = 6
 _MAX_HOLD_S: Final = 5.0
 _UNKNOWN_HASH: Final = b""
-"""Equals the hash of no state."""
+"""A placeholder that never equals a real state hash."""
 _MEND_INTERVAL_S: Final = 5.0
 _EXPORT_PAUSE_S: Final = 0.001
 _LOOK_INTERVAL_S: Final = 0.05
@@ -59,27 +60,26 @@ _IDLE_LOOK_S: Final = 0.25
 
 
 class _Verified:
-    """A ``KvView`` that verifies each checksum: an export replaces entries of the log, so it must hold what was written."""
+    """A ``KvView`` that verifies every checksum. An export replaces log entries, so it must not copy corrupt data."""
 
     def __init__(self, view: KvView) -> None:
         self._view = view
         self.facts = view.facts
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """See ``KvView.items``. Raises ``KvDamaged``."""
         for key, item in self._view.items():
             verify_item(key, item)
             yield key, item
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``: a record for each change, which every release can read. Raises ``KvDamaged``."""
+        """Yield one record per change, which is the format that every release can read. Raises ``KvDamaged``."""
         for revision, record in self._view.history():
             for change in decode_changes(revision, record):
                 yield change.revision, encode_change(change)
 
 
 class KvFlusher:
-    """The flush loop and the export loop of one node. ``exports`` is ``None`` where the log is in memory."""
+    """Runs one node's flush and export loops. ``exports`` is ``None`` if the log is in memory."""
 
     def __init__(self, log: Log, exports: KvExports | None = None) -> None:
         self._store: KvStateMachine = log.state.kv
@@ -95,13 +95,13 @@ class KvFlusher:
         """The batch that is being written."""
         self._batch_written = threading.Event()
         self._durable_index: LogIndex = 0
-        """Up to this entry the backend survives a power cut."""
+        """The log index up to which the backend is durable."""
         self._retired: list[KvBackend] = []
         """Backends that were replaced and are still open."""
         self.repair = None if exports is None else RepairLoop(log, exports, self)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run both loops until cancelled, then write what was applied. Raises what made a batch fail."""
+        """Run the loops until cancelled, then flush the remaining changes. Propagates the error of a failed batch."""
         self._writer = WriterThread("ayder-kv-writer")
         try:
             async with trio.open_nursery() as nursery:
@@ -138,34 +138,34 @@ class KvFlusher:
                 await trio.sleep_until(next_wake(trio.current_time(), _LOOK_INTERVAL_S if dirty_bytes else _IDLE_LOOK_S))
 
     async def _flush_or_wait_for_room(self) -> bool:
-        """``flush``; returns False where the disk is full, or the backend damaged. The log tells the first time."""
+        """Flush, and return false if the disk is full or the backend is damaged. Only the first failure is logged."""
         knew = self._store.backend.shortage
         try:
             await self.flush()
         except StorageFull as full:
             if not (knew or self._store.damage):
-                logger.warning("no room to write keys; it will be tried again", extra={"reason": str(full)})
+                logger.warning("cannot flush the KV store: out of space; the flush will be retried", extra={"reason": str(full)})
             return False
         return True
 
     async def _look_for_room(self) -> None:
-        """Everything is written, but puts are refused: find out whether they could be written again."""
+        """Check whether space has become available again, while puts are being rejected and nothing is left to flush."""
         async with self._flushing:
             await self._in_writer(self._store.backend.look_for_room)
         await trio.sleep(_FULL_RETRY_S if self._store.backend.shortage else 0)
 
     def warnings(self) -> list[str]:
-        """See ``Node.warning_sources``."""
+        """Return the KV store's health warnings (``Node.warning_sources``)."""
         backend = self._store.backend
         if self.repair is not None and self._store.damage:
-            return [f"the key-value store is damaged, {self.repair.progress}: {self._store.damage}"]
-        room = f"puts of keys only have the room of deleted ones, {backend.room_bytes} bytes"
+            return [f"the KV store is damaged, {self.repair.progress}: {self._store.damage}"]
+        room = f"KV puts can only reuse the space of deleted keys ({backend.room_bytes} bytes)"
         return [f"{backend.shortage}: {room}"] if backend.shortage else []
 
     async def flush(self) -> LogIndex:
-        """Write everything applied so far to the backend; returns the log index that the backend has reached.
+        """Write all applied changes to the backend, and return the log index that it has reached.
 
-        Raises ``StorageFull``, also while the backend is damaged; the changes stay, and a later call writes them.
+        Raises ``StorageFull`` if there is no space or the backend is damaged. The changes are then kept for a later call.
         """
         async with self._flushing:
             self._demand_undamaged()
@@ -183,23 +183,23 @@ class KvFlusher:
                 self._batch_written.set()
             if self._store.backend is backend:
                 self._store.flushed()
-            elif self._batch is batch:  # the backend was repaired meanwhile; else a snapshot has replaced the store
+            elif self._batch is batch:  # the backend was repaired meanwhile (otherwise a snapshot replaced the store)
                 self._store.thaw()
             self._batch = None
             return self._store.stored.applied_index
 
     def _demand_undamaged(self) -> None:
         if self.repair is not None and self._store.damage:
-            raise StorageFull(f"the key-value store is damaged, and is being repaired: {self._store.damage}")
+            raise StorageFull(f"the KV store is damaged and is being repaired: {self._store.damage}")
 
     def _report_if_damaged(self, error: BaseException) -> None:
-        """Have a damaged backend repaired, and raise ``StorageFull`` for it: nothing was written. Other errors are left alone."""
+        """If ``error`` is ``KvDamaged``, start a repair and raise ``StorageFull``, since nothing was written."""
         if isinstance(error, KvDamaged):
             self._store.report(error)
             self._demand_undamaged()
 
     async def flush_until(self, index: LogIndex) -> None:
-        """See ``log_cleaner.LogDependent``. On a full disk the next checkpoint does it; a restart replays more until then."""
+        """Flush if the backend is behind ``index``. On a full disk, leave it to the next checkpoint; a restart replays more."""
         if self._store.backend.facts.applied_index < index:
             await self._flush_or_wait_for_room()
 
@@ -208,21 +208,21 @@ class KvFlusher:
         await self._writer.run(call)
 
     def _wait_for_batch(self) -> None:
-        """Block the event loop until the batch under way is written: changes are applied faster than the backend takes them.
+        """Block the event loop until the current batch is written, because changes are arriving faster than they are flushed.
 
-        Admission spares a leader this; a follower applies what another node admitted.
+        Admission control prevents this on a leader, but a follower must apply whatever the leader admitted.
         """
         self.wait_for_writer()
 
     async def flush_durably(self) -> LogIndex:
-        """``flush``, then sync: the backend survives a power cut and needs the log up to the returned index no more."""
+        """Flush and sync the backend, and return the log index up to which it is now durable."""
         index = await self._flush_using_reserve()
         await self._in_writer(self._store.backend.sync)
         self._durable_index = max(self._durable_index, index)
         return index
 
     async def _flush_using_reserve(self) -> LogIndex:
-        """``flush``, drawing on the log's reserve if the disk is full: the log cannot be freed until the changes are written."""
+        """Flush, drawing on the log's reserve if the disk is full, because log space cannot be freed until the flush succeeds."""
         length = 2 * self._store.dirty_bytes + _MIN_ALLOCATION_BYTES
         for _ in range(_ALLOCATIONS):
             with suppress(StorageFull):
@@ -235,13 +235,13 @@ class KvFlusher:
             length *= 2  # a small change may copy a whole page, so the need is known only by trying
         return await self.flush()
 
-    # -- the log that the keys still need -------------------------------------------------------------------------
+    # -- log retention --------------------------------------------------------------------------------------------
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:
-        """See ``log_cleaner.LogDependent``. Raises ``CorruptLog``.
+        """Return those of ``segments`` that the KV store no longer needs (``log_cleaner.LogDependent``). Raises ``CorruptLog``.
 
-        A lost backend is rebuilt from an export and the log after it, and a follower gets the same with a checkpoint. So segments
-        after the newest export at or before ``limit`` stay, unless no key has changed since. Once they hold more bytes than a new
-        export would, one is written, if the disk has room.
+        A lost backend is rebuilt from an export and the log after it, and a follower receives the same with a snapshot.
+        Segments after the newest export at or before ``limit`` are therefore retained, unless no key has changed since. Once
+        they are larger than a new export would be, one is written if there is space.
         """
         if self._exports is None:
             return list(segments)
@@ -259,9 +259,9 @@ class KvFlusher:
         return free
 
     async def _make_durable(self) -> bool:
-        """Sync the backend; returns False where the disk is full.
+        """Sync the backend, and return false if the disk is full.
 
-        Where the backend has every change already, nothing is written: on a full disk segments are released to make room.
+        If the backend already has every change, nothing is written, so segments can be released even on a full disk.
         """
         try:
             if self._store.backend.facts.state_hash == self._store.state_hash:
@@ -269,12 +269,15 @@ class KvFlusher:
             else:
                 await self.flush_durably()
         except StorageFull as full:
-            logger.warning("no room to write keys; the log behind them stays", extra={"reason": str(full)})
+            logger.warning(
+                "cannot flush the KV store: out of space; log segments are retained until a flush succeeds",
+                extra={"reason": str(full)},
+            )
             return False
         return True
 
     def _exported(self, limit: LogIndex) -> tuple[LogIndex, LogIndex, bytes]:
-        """Worker: index of the newest whole export; index and state hash of the newest export at or before ``limit``."""
+        """Return the newest intact export's index, and the index and hash of the newest one at or before ``limit``. Blocking."""
         exports = self._exports
         assert exports is not None
         base = exports.newest_until(limit)
@@ -291,19 +294,20 @@ class KvFlusher:
 
     # -- exports --------------------------------------------------------------------------------------------------
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
-        """``export``, unless no key has changed since the newest one; returns its index (0: there never was a key)."""
+        """Export the store unless no key has changed since the newest export. Returns its index, or 0 if the store is unused."""
         if self._exports is None or self._store.state_hash == NO_FACTS.state_hash:
             return 0
         _, base, state_hash = await trio.to_thread.run_sync(self._exported, self._store.applied_index)
         return base if state_hash == self._store.state_hash else await self.export(needed_until)
 
     async def export(self, needed_until: LogIndex | None, *, anew: bool = False) -> LogIndex:
-        """Write the whole store to a file while it serves; returns the log index of that state.
+        """Export the whole store while it keeps serving, and return the export's log index.
 
-        Of the older exports two are kept, and the newest one at or before ``needed_until``; ``None`` keeps all. For ``anew`` see
-        ``KvExports.write``. Raises ``StorageFull``, also when the backend proves to be damaged, and ``CorruptLog``.
+        Afterwards, only the two newest exports and the newest one at or before ``needed_until`` are kept; ``None`` keeps them
+        all. ``overwrite`` is passed to ``KvExports.write``. Raises ``StorageFull`` (also if the backend turns out to be
+        damaged) or ``CorruptLog``.
         """
-        assert self._exports is not None, "a log in memory has no exports"
+        assert self._exports is not None, "an in-memory log has no exports"
         async with self._exporting:
             await self.flush_durably()
             write = partial(_write_export, self._exports, self._store.backend, needed_until, anew=anew)
@@ -312,17 +316,17 @@ class KvFlusher:
             except KvDamaged as damage:
                 self._report_if_damaged(damage)
                 raise
-            logger.info("keys exported", extra={"index": index, "keys": self._store.keys})
+            logger.info("exported the KV store", extra={"index": index, "keys": self._store.keys})
             return index
 
     async def _export_if_there_is_room(self, needed_until: LogIndex | None) -> None:
         try:
             await self.export(needed_until)
-        except StorageFull as full:  # the log stays until the next attempt
-            logger.warning("no room to export the keys; it will be tried again", extra={"reason": str(full)})
+        except StorageFull as full:  # the log is retained until the next attempt
+            logger.warning("cannot export the KV store: out of space; the export will be retried", extra={"reason": str(full)})
 
     async def _mend_loop(self) -> None:
-        """Replace a newest export that was found damaged: the log it covers is gone, and a follower may need it any time."""
+        """Replace the newest export if it is corrupt. The log that it covers is gone, and a follower may need it at any time."""
         exports = self._exports
         while exports is not None:
             await trio.sleep_until(next_wake(trio.current_time(), _MEND_INTERVAL_S))
@@ -331,10 +335,10 @@ class KvFlusher:
 
     # -- erased keys ----------------------------------------------------------------------------------------------
     async def write_anew(self) -> LogIndex:
-        """Replace the backend by a copy without history, and export that; returns the entry of the export.
+        """Replace the backend with a copy that has no history, export it, and return the export's log index.
 
-        Free pages of the backend and its history still hold keys that were deleted. Afterwards only older exports do
-        (``drop_exports_before``). Raises ``StorageFull``, ``CorruptLog``.
+        This removes deleted keys that linger in free pages and in the history. Afterwards only older exports contain them
+        (see ``drop_exports_before``). Raises ``StorageFull`` or ``CorruptLog``.
         """
         if self._exports is None or self._store.state_hash == NO_FACTS.state_hash:
             return 0
@@ -358,29 +362,29 @@ class KvFlusher:
             return copy_kv(self._config, self._directory, _Verified(view))
 
     async def drop_exports_before(self, index: LogIndex) -> None:
-        """Delete older exports. Both checkpoints must be beyond ``index``."""
+        """Delete the exports before ``index``. Both checkpoints must already be past it."""
         if self._exports is not None and index:
             await trio.to_thread.run_sync(self._exports.remove_before, index)
 
     # -- replaced backends ----------------------------------------------------------------------------------------
     @asynccontextmanager
     async def resting(self) -> AsyncIterator[None]:
-        """A block in which nothing writes to the backend or exports it. Waits for what is under way."""
+        """Wait for any flush or export in progress, and block new ones for the duration of the context."""
         async with self._exporting, self._flushing:
             yield
 
     def wait_for_writer(self) -> None:
-        """Block the event loop until the batch under way is written, for some seconds at most."""
+        """Block the event loop, for a few seconds at most, until the current batch is written."""
         if self._store.flushing:
             self._batch_written.wait(_MAX_HOLD_S)
 
     def retire(self, backend: KvBackend) -> None:
-        """Close a backend that was replaced, once nobody uses it."""
+        """Schedule a replaced backend to be closed once it is no longer in use."""
         self._retired.append(backend)
         self._durable_index = 0
 
     def swap(self, backend: KvBackend) -> None:
-        """Continue with the state in ``backend``, which a snapshot brought, and drop unwritten changes of the old one. Sync."""
+        """Switch to ``backend``, which was built from a snapshot, discarding the old state's unflushed changes."""
         self.retire(self._store.backend)
         self._batch = None
         self._store.begin(backend)
@@ -393,7 +397,7 @@ class KvFlusher:
 
 
 def _write_export(exports: KvExports, backend: KvBackend, needed_until: LogIndex | None, *, anew: bool) -> LogIndex:
-    """Worker. See ``KvFlusher.export``."""
+    """Write an export and prune old ones. Runs in a worker thread."""
     with backend.view() as view:
         index = exports.write(_Verified(view), partial(time.sleep, _EXPORT_PAUSE_S), anew=anew)
     if needed_until is not None:

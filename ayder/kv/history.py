@@ -1,10 +1,7 @@
-"""Ring of the newest changes to keys, in memory, for watchers.
+"""An in-memory ring buffer of the latest KV changes, from which watchers read.
 
-Owns: which changes memory holds, finding the first one after a revision. Must not know: the backend, what a change does,
-watchers. The changes of one entry are added and dropped together, so that a single change costs no call here.
-
-Invariants: revisions are contiguous from the oldest change to the newest; changes that the backend does not have yet are never
-dropped.
+The changes of one log entry are added and evicted together, to avoid a call per change. Revisions in the buffer are
+contiguous, and changes that are not yet in the backend are never evicted.
 """
 
 from __future__ import annotations
@@ -22,7 +19,7 @@ _first_revision = attrgetter("first_revision")
 
 
 class ChangeRing:
-    """Runs of changes, oldest first. More than ``max_bytes`` are kept only while the backend lacks them."""
+    """Runs of changes, oldest first. The buffer exceeds ``max_bytes`` only to hold changes that are not yet flushed."""
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -30,25 +27,25 @@ class ChangeRing:
         self._runs: deque[ChangeRun] = deque()
 
     def append(self, run: ChangeRun, written_revision: int) -> None:
-        """Add the changes of the newest entry; the backend holds all up to ``written_revision``."""
+        """Add the changes of the newest entry. ``written_revision`` is the last revision that the backend has."""
         self._runs.append(run)
         self._size_bytes += run.size_bytes
         if self._size_bytes > self._max_bytes:
             self.trim(written_revision)
 
     def trim(self, written_revision: int) -> None:
-        """Drop the oldest runs that exceed ``max_bytes``, as far as the backend holds them."""
+        """Evict the oldest runs until the buffer fits in ``max_bytes``, but none after ``written_revision``."""
         runs = self._runs
         while self._size_bytes > self._max_bytes and runs and runs[0].last_revision <= written_revision:
             self._size_bytes -= runs.popleft().size_bytes
 
     @property
     def oldest_revision(self) -> int | None:
-        """Revision of the oldest change; ``None``: the ring is empty."""
+        """The revision of the oldest change, or ``None`` if the buffer is empty."""
         return self._runs[0].first_revision if self._runs else None
 
     def after(self, revision: int) -> Iterator[Change] | None:
-        """The changes after ``revision``; ``None`` where the first of them is not here."""
+        """Return the changes after ``revision``, or ``None`` if the first of them is not in the buffer."""
         runs = self._runs
         if not runs or runs[0].first_revision > revision + 1:
             return None

@@ -1,19 +1,18 @@
-"""Idempotency keys of puts and deletes: a repeated request changes nothing and gets the result of the first one.
+"""Idempotency keys for KV puts and deletes: a retried request changes nothing and returns the original result.
 
-Owns: the command that carries an idempotency key with a put or delete inside, what is remembered of it, when it is forgotten.
-Must not know: what the command inside does (``state_machine.py``), where items are stored, HTTP.
+The deduplication state is kept in internal items of the store, so it is part of LMDB, exports and snapshots, and is identical
+on every node. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the client
+was told that the request failed (guarantee API-0).
 
-What is remembered lies in items of the store under keys that no client can name, so it is in LMDB, exports and snapshots, the
-same on every node. The first result is remembered even if it was a refusal: a copy of a refused request that arrives late must
-not succeed after its client was told that it never will (guarantee API-0).
+An *identity* is the namespace and idempotency key as one stored key. Identities are compared in full, never by hash alone
+(guarantee I-1). The ``_retries`` namespace contains:
 
-Items in the namespace ``_retries``: ``k`` + BLAKE2b-256 of the identity → digest, place in the order, entry, log time, verdict,
-identity; ``o`` + namespace + u64 place (big-endian) → that hash; ``w`` + namespace → the first and the next place of the window.
-The identity (namespace and idempotency key as one stored key) is compared whole, never by its hash alone (guarantee I-1).
+* ``k`` + BLAKE2b-256 of the identity → request digest, sequence number, log index, log time, result, identity.
+* ``o`` + namespace + u64 sequence number (big-endian) → that hash.
+* ``w`` + namespace → the first and next sequence numbers of the deduplication window.
 
-Invariants: which keys are forgotten depends on the log alone, for the bounds of the window are part of the command (I-2); one
-command forgets a bounded number of them; requests without an idempotency key cost nothing. Source: guarantees I-1 … I-7; ADR
-0027.
+The window's limits are part of each command, so eviction depends only on the log (I-2). One command evicts a bounded number
+of keys, and requests without an idempotency key incur no cost. See guarantees I-1 to I-7 and ADR 0027.
 """
 
 from __future__ import annotations
@@ -43,25 +42,25 @@ _WINDOW: Final = struct.Struct("<QQ")
 _PLACE: Final = struct.Struct(">Q")
 _SPACE: Final = namespace_prefix("_retries")
 HEADS: Final = _SPACE + b"w"
-"""Prefix of the items that hold the two ends of each namespace's window."""
+"""Prefix of the items that hold the bounds of each namespace's window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
 _STORED, _DELETED, _ABSENT, _MISMATCH = 1, 2, 3, 4
-"""Verdicts: put, deleted, there was nothing to delete, the condition did not hold."""
+"""Result codes: stored, deleted, nothing to delete, and version mismatch."""
 TRANSACTION: Final = 5
-"""Verdict of a transaction (``transactions.py``), which says the rest behind the identity."""
+"""The result code of a transaction (``transactions.py``), whose details are stored after the identity."""
 FORGOTTEN_AT_ONCE: Final = 8
-"""Keys that one command forgets at most: more than one, so that a window shrinks when its bounds do."""
+"""Maximum number of keys that one command evicts. It exceeds 1 so that a window shrinks when its limits are lowered."""
 
 
 class InternalItems(Protocol):
-    """The part of the state machine of keys that this module uses."""
+    """The part of ``KvStateMachine`` that this module uses."""
 
     def recall(self, key: bytes) -> bytes | None:
-        """The value of an internal item by its stored key. Raises ``KvDamaged``."""
+        """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
         ...
 
     def keep(self, key: bytes, value: bytes | None) -> None:
-        """Set the value of an internal item, or remove it (``None``). Watchers are not told."""
+        """Set an internal item, or remove it if ``value`` is ``None``. Watchers are not notified."""
         ...
 
     def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
@@ -70,22 +69,22 @@ class InternalItems(Protocol):
 
 
 class Window(NamedTuple):
-    """A namespace remembers its newest ``entries`` keys and all younger than ``minimum_s``, but none beyond ``maximum_ms``."""
+    """Deduplication limits: keep the newest ``entries`` keys and all within ``minimum_s``, but none beyond ``maximum_ms``."""
 
     entries: int
     maximum_ms: int
     minimum_s: int = 0
-    """0 below feature level 2: older releases ignore this byte of a command."""
+    """Always 0 below feature level 2, because older releases ignore this byte of the command."""
 
     def keeps(self, held: int, age_ms: int) -> bool:
-        """Whether the oldest of ``held`` keys stays when another one is added."""
+        """Return whether the oldest of ``held`` keys is kept when another key is added."""
         if age_ms > self.maximum_ms:
             return False
         return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
 
 
 class _Once(NamedTuple):
-    """The command as decoded; the command inside is ``payload[position : position + length]``."""
+    """A decoded KV_ONCE command. The wrapped command is ``payload[position : position + length]``."""
 
     digest: bytes
     window: Window
@@ -106,7 +105,7 @@ class Use(NamedTuple):
 
 
 class Remembered(NamedTuple):
-    """The first use of an idempotency key. ``one`` and ``other`` are the numbers of its result, as ``_verdict`` gives them."""
+    """The record of an idempotency key's first use. ``one`` and ``other`` are the result's values, from ``_encode_result``."""
 
     digest: bytes
     place: int
@@ -116,14 +115,14 @@ class Remembered(NamedTuple):
     one: int
     other: int
     identity: bytes
-    """Of a transaction, with its outcome behind it."""
+    """For a transaction, the identity is followed by the encoded outcome."""
 
     def answer(self, identity: bytes, digest: bytes) -> KvResult:
-        """The result for a later request with the same key; ``idempotency_key_reused`` unless it is a repetition."""
+        """Return the original result for a retry, or an ``idempotency_key_reused`` error for a different request."""
         if self.digest != digest or self.identity != identity:
             return AyderError(
                 ErrorCode.IDEMPOTENCY_KEY_REUSED,
-                "this idempotency key was used with another request for this namespace; the first use stands",
+                "this idempotency key was already used for a different request in this namespace; nothing was changed",
                 batch_id=self.log_index,
             )
         if self.verdict == _MISMATCH:
@@ -134,16 +133,16 @@ class Remembered(NamedTuple):
 
 
 def mismatch(expected: int, current: int, **facts: bool) -> AyderError:
-    """The error for a write whose condition did not hold."""
-    message = "the key has another version; nothing was changed"
+    """Return the error for a write whose expected version did not match."""
+    message = "the key's current version does not match the expected version; nothing was changed"
     return AyderError(ErrorCode.CAS_MISMATCH, message, expected=expected, current=current, **facts)
 
 
 # -- the command --------------------------------------------------------------------------------------------------
 def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, body: bytes) -> bytes:
-    """The body of a KV_ONCE command around the command ``tag``, ``body``.
+    """Encode a KV_ONCE command that wraps the command given by ``tag`` and ``body``.
 
-    ``identity`` is namespace and idempotency key as one stored key; ``window`` has the fields of ``Window``.
+    ``identity`` is the namespace and idempotency key as one stored key. ``window`` has the fields of ``Window``.
     """
     digest = hashlib.blake2b(bytes((tag,)), digest_size=DIGEST_BYTES)
     digest.update(body)
@@ -152,25 +151,25 @@ def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, bod
 
 
 def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """The body of a KV_ONCE command with another command of the same tag inside. Its digest stays: repetitions have that."""
+    """Apply ``change`` to the command inside a KV_ONCE body. The digest is preserved, so that retries still match."""
     inner = _decode(body, 0, len(body))
     return body[: inner.position] + change(inner.tag, body[inner.position :])
 
 
 def _decode(payload: bytes, position: int, length: int) -> _Once:
     if length < _ONCE.size:
-        raise CorruptLog(f"a key-value command with an idempotency key of {length} bytes has no room for its header")
+        raise CorruptLog(f"a KV command with an idempotency key is too short for its header ({length} bytes)")
     digest, window_ms, window_entries, identity_length, tag, minimum_s = _ONCE.unpack_from(payload, position)
     at = position + _ONCE.size
     inner = at + identity_length
     if inner > position + length or tag == KV_ONCE:
-        raise CorruptLog(f"a key-value command with an idempotency key of {length} bytes does not hold what it announces")
+        raise CorruptLog(f"a KV command with an idempotency key is malformed ({length} bytes)")
     return _Once(digest, Window(window_entries, window_ms, minimum_s), payload[at:inner], tag, inner, position + length - inner)
 
 
-# -- what is remembered -------------------------------------------------------------------------------------------
+# -- deduplication state ------------------------------------------------------------------------------------------
 def apply_once(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
-    """Apply the command inside, or return the result of its first use. Raises as ``InternalItems.apply``."""
+    """Apply the wrapped command, or return the original result for a retry. Raises like ``InternalItems.apply``."""
     once = _decode(payload, position, length)
     first = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
     if first is not None:
@@ -182,12 +181,12 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
-    """Whether a request with this key would get a remembered result."""
+    """Return whether this idempotency key has already been used within the window."""
     return find(store, identity, window_ms, log_time_ms) is not None
 
 
 def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> Remembered | None:
-    """The first use of an idempotency key, if it is still remembered at ``log_time_ms``."""
+    """Return the first use of an idempotency key, or ``None`` if there is none within the window at ``log_time_ms``."""
     kept = store.recall(_SPACE + b"k" + _hash(identity))
     if kept is None:
         return None
@@ -204,10 +203,10 @@ def _hash(identity: bytes) -> bytes:
 
 
 def remember(store: InternalItems, use: Use, verdict: tuple[int, int, int], facts: bytes, entry: LogEntry) -> None:
-    """Remember the first use of an idempotency key with its verdict. ``facts`` begin with the identity."""
+    """Record the first use of an idempotency key and its result. ``details`` must start with the identity."""
     space = _NAMESPACE.match(use.identity)
     if space is None:
-        raise CorruptLog("the idempotency key of a key-value command names no namespace")
+        raise CorruptLog("the idempotency key of a KV command has no namespace")
     head, order = HEADS + space[0], _SPACE + b"o" + space[0]
     first, place = _ends(store, space[0])
     window = Window(use.window_entries, use.window_ms, use.minimum_s)
@@ -220,7 +219,7 @@ def remember(store: InternalItems, use: Use, verdict: tuple[int, int, int], fact
 
 
 def _ends(store: InternalItems, namespace: bytes) -> tuple[int, int]:
-    """The first and the next place of a namespace's window."""
+    """Return the first and next sequence numbers of a namespace's window."""
     first, place = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
     return first, place
 
@@ -235,7 +234,7 @@ def _verdict(result: KvResult) -> tuple[int, int, int]:
 
 
 def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:
-    """Forget up to ``max_keys`` of the oldest keys that are outside the window. Returns the first place still in use."""
+    """Evict up to ``max_keys`` of the oldest keys outside the window. Returns the first sequence number still in use."""
     first, place = ends
     for _ in range(max_keys):
         if first == place:
@@ -244,7 +243,7 @@ def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: W
         assert key is not None, (order, first)
         kept = store.recall(_SPACE + b"k" + key)
         oldest = None if kept is None else _decode_seen(kept)
-        is_its_own = oldest is not None and oldest.place == first  # else it expired and the key was used again
+        is_its_own = oldest is not None and oldest.place == first  # otherwise it expired and the key was reused
         if is_its_own and oldest is not None and window.keeps(place - first, now_ms - oldest.log_time_ms):
             break
         if is_its_own:
@@ -254,15 +253,15 @@ def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: W
     return first
 
 
-# -- forgetting without a new key ---------------------------------------------------------------------------------
+# -- eviction without a new key -----------------------------------------------------------------------------------
 def held_keys(store: InternalItems, namespace: bytes) -> int:
-    """The number of keys in the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    """Return the number of keys in the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
     first, place = _ends(store, namespace)
     return place - first
 
 
 def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: int) -> bool:
-    """Whether KV_FORGET would remove anything from the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    """Return whether KV_FORGET would evict any key from ``namespace``, a stored prefix. Raises ``KvDamaged``."""
     first, place = _ends(store, namespace)
     key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
     if key is None:
@@ -273,18 +272,18 @@ def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: i
 
 
 def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:
-    """The body of a KV_FORGET command, which shrinks the window of a namespace after a burst of keys."""
+    """Encode a KV_FORGET command, which shrinks a namespace's window after a burst of keys."""
     return _FORGET.pack(window.maximum_ms, window.entries, max_keys, window.minimum_s) + namespace
 
 
 def apply_forget(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvExpired:
-    """Apply a KV_FORGET command. Raises as ``InternalItems.apply``."""
+    """Apply a KV_FORGET command. Raises like ``InternalItems.apply``."""
     if length <= _FORGET.size:
-        raise CorruptLog(f"a command of {length} bytes to forget idempotency keys names no namespace")
+        raise CorruptLog(f"a command to evict idempotency keys has no namespace ({length} bytes)")
     maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
     namespace = payload[position + _FORGET.size : position + length]
     first, place = _ends(store, namespace)
-    window = Window(entries + 1, maximum_ms, minimum_s)  # no room is needed for a new key
+    window = Window(entries + 1, maximum_ms, minimum_s)  # no slot is needed for a new key
     new_first = _forget(store, _SPACE + b"o" + namespace, (first, place), window, entry.log_time_ms, max_keys)
     if new_first != first:
         store.keep(HEADS + namespace, _WINDOW.pack(new_first, place))

@@ -1,13 +1,16 @@
-"""Binary form of items and of changes, with checksums.
+"""The checksummed binary encoding of KV items and history records.
 
-Owns: the item (version, expiry, value), the changes of an entry, the record of changes in the history. Must not know: where they
-are stored, when they change. Invariant: the checksum covers the key too, so an item found under another key fails it.
+LMDB has no checksums of its own (guarantee S-6). An item's checksum also covers its key, so an item found under the wrong key
+fails verification. Layouts, little-endian::
 
-Item, little-endian: u32 crc32c of key and all that follows | u64 version | u64 expires_at_ms (0: never) | value.
-Change: u32 crc32c of revision and all that follows | u8 kind | u8 0 | u16 key length | u64 log index | u64 log time | key | item.
-Several changes of one entry: the same with kind 4, the first one's revision and their number where the key length stands; then
-for each u8 kind | u8 0 | u16 key length | u32 item length | key | item.
-Source: guarantee S-6 (LMDB has no checksums of its own).
+    item:    u32 crc32c of the key and all that follows | u64 version | u64 expires_at_ms (0: never) | value
+    change:  u32 crc32c of the revision and all that follows | u8 kind | u8 0 | u16 key length
+             u64 log index | u64 log time | key | item
+
+A record with several changes from one entry has the same header, with kind 4, the first change's revision in the checksum,
+and the number of changes in place of the key length. Each change then follows as::
+
+    u8 kind | u8 0 | u16 key length | u32 item length | key | item
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ __all__ = [
 _FACTS: Final = struct.Struct("<QQ")
 _CRC: Final = struct.Struct("<I")
 CHECKSUM_BYTES: Final = _CRC.size
-"""An item and a record of changes begin with their checksum."""
+"""Size of the checksum at the start of every item and history record."""
 ITEM_HEADER_BYTES: Final = _CRC.size + _FACTS.size
 _EXPIRY_AT: Final = _CRC.size + _FACTS.size // 2
 _CHANGE: Final = struct.Struct("<BxHQQ")
@@ -50,7 +53,7 @@ _REVISION: Final = struct.Struct("<Q")
 _CHANGE_OVERHEAD_BYTES: Final = 150
 _RUN_OVERHEAD_BYTES: Final = 200
 _SMALL_BYTES: Final = 4096
-"""Up to this size joining two byte strings is faster than a second call of ``crc32c``."""
+"""Up to this size, concatenating two byte strings is faster than calling ``crc32c`` twice."""
 
 
 class ChangeKind(enum.IntEnum):
@@ -62,7 +65,7 @@ class ChangeKind(enum.IntEnum):
 
 
 class Change(NamedTuple):
-    """One change of one key; ``item`` is empty where the key was removed."""
+    """One change to one key. ``item`` is empty if the key was removed."""
 
     revision: int
     kind: ChangeKind
@@ -74,25 +77,24 @@ class Change(NamedTuple):
 
     @property
     def value(self) -> bytes:
-        """The value that was put; empty where the key was removed."""
+        """The new value, or empty if the key was removed."""
         return self.item[ITEM_HEADER_BYTES:]
 
     @property
     def expires_at_ms(self) -> int:
-        """Log time of the key's expiry; 0: it has none."""
+        """The key's expiry time in log time, or 0 if it has none."""
         return int.from_bytes(self.item[_EXPIRY_AT:ITEM_HEADER_BYTES], "little")
 
 
 _KIND_BYTES: Final = tuple(bytes((kind,)) for kind in range(max(ChangeKind) + 1))
-"""Each kind as u8."""
+"""The one-byte encoding of each kind."""
 
 
 class ChangeRun:
-    """The changes of one entry, in order, with contiguous revisions.
+    """The changes made by one log entry, in order, with contiguous revisions.
 
-    A change is a plain tuple here: kind, stored key, item (empty where the key was removed). ``Change`` objects are made on
-    request: each takes 0.2 µs, and the garbage collector goes on tracking it, which it does not with a plain tuple of numbers and
-    bytes.
+    Each change is a plain tuple of kind, stored key and item (empty if the key was removed). ``Change`` objects are created
+    on demand, because each takes 0.2 µs and stays tracked by the garbage collector, unlike a plain tuple of ints and bytes.
     """
 
     __slots__ = ("changes", "first_revision", "last_revision", "log_index", "log_time_ms", "size_bytes")
@@ -105,16 +107,16 @@ class ChangeRun:
         self.log_time_ms = log_time_ms
         bytes_kept = sum([len(key) + len(item) for _, key, item in changes])
         self.size_bytes = bytes_kept + len(changes) * _CHANGE_OVERHEAD_BYTES + _RUN_OVERHEAD_BYTES
-        """Memory of the run, about."""
+        """Approximate memory use in bytes."""
 
     def changes_from(self, revision: int) -> Iterator[Change]:
-        """The changes from ``revision`` on."""
+        """Yield the changes from ``revision`` onwards."""
         for number in range(max(revision, self.first_revision), self.last_revision + 1):
             kind, key, item = self.changes[number - self.first_revision]
             yield Change(number, ChangeKind(kind), key, item, self.log_index, self.log_time_ms)
 
     def effects(self) -> bytes:
-        """The input of the state hash. For each change: u8 kind, u64 revision, u64 expiry, u32 checksum of the item, key."""
+        """Return the input to the state hash. Per change: u8 kind, u64 revision, u64 expiry, u32 item checksum, key."""
         return b"".join(
             [
                 _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _FACTS.pack(revision, 0)) + key  # parts of the item
@@ -123,7 +125,7 @@ class ChangeRun:
         )
 
     def records(self) -> Iterator[tuple[int, bytes]]:
-        """Records for the history, each with the revision of its first change: one holds many changes unless they are large."""
+        """Yield ``(first revision, record)`` pairs for the history. Small changes are packed into one record."""
         index, log_time_ms, changes = self.log_index, self.log_time_ms, self.changes
         begin = size = 0
         for end, (_, key, item) in enumerate(changes, 1):
@@ -135,35 +137,35 @@ class ChangeRun:
 
 
 def encode_item(key: bytes, version: int, expires_at_ms: int, value: bytes) -> bytes:
-    """The item of a stored key."""
+    """Encode the item for a stored key."""
     covered = _FACTS.pack(version, expires_at_ms) + value
     return _CRC.pack(_checksum(key, covered)) + covered
 
 
 def _checksum(first: bytes, then: bytes) -> int:
-    """CRC-32C of both strings joined."""
+    """Return the CRC-32C of ``first + then``."""
     return crc32c(first + then) if len(then) <= _SMALL_BYTES else crc32c(then, crc32c(first))
 
 
 def item_facts(item: bytes) -> tuple[int, int]:
-    """Version and expiry of an item, which is not verified here."""
+    """Return an item's version and expiry time, without verifying it."""
     version, expires_at_ms = _FACTS.unpack_from(item, _CRC.size)
     return version, expires_at_ms
 
 
 def item_value(item: bytes) -> bytes:
-    """The value of an item."""
+    """Return an item's value."""
     return item[ITEM_HEADER_BYTES:]
 
 
 def verify_item(key: bytes, item: bytes) -> None:
-    """Raises ``KvDamaged`` when the item fails its checksum or belongs to another key."""
+    """Raise ``KvDamaged`` if the item fails its checksum or belongs to another key."""
     if len(item) < ITEM_HEADER_BYTES or _checksum(key, item[CHECKSUM_BYTES:]) != int.from_bytes(item[:CHECKSUM_BYTES], "little"):
         raise KvDamaged(f"the item of key {key!r} fails its checksum")
 
 
 def encode_change(change: Change) -> bytes:
-    """The record of one change."""
+    """Encode a history record that contains one change."""
     return _record(change.revision, [(change.kind, change.key, change.item)], change.log_index, change.log_time_ms)
 
 
@@ -180,7 +182,7 @@ def _record(revision: int, changes: list[tuple[int, bytes, bytes]], log_index: i
 
 
 def decode_changes(revision: int, record: bytes) -> Iterator[Change]:
-    """The changes of a record, from the revision of the first. Raises ``KvDamaged`` before the first is given."""
+    """Decode a history record whose first change has ``revision``. Raises ``KvDamaged`` before yielding anything."""
     if len(record) < _CRC.size + _CHANGE.size or crc32c(
         memoryview(record)[CHECKSUM_BYTES:], crc32c(_REVISION.pack(revision))
     ) != int.from_bytes(record[:CHECKSUM_BYTES], "little"):

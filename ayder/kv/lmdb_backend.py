@@ -1,16 +1,17 @@
-"""Keys in LMDB: the backend on disk.
+"""The on-disk KV backend, built on LMDB. This is the only module that imports ``lmdb``.
 
-Owns: the LMDB environment, its four databases, what one transaction writes. Must not know: the meaning of an item or a change,
-which stores may be used (``lmdb_trust.py``), what an error means (``lmdb_errors.py``). The only module that imports ``lmdb``.
+LMDB is never the only copy of the data: it is a cache that can be rebuilt from the exports and the log (guarantee S-6). A
+batch is committed in one transaction with the log index that it reaches. A commit syncs the data but not the meta page
+(``metasync`` is off), so a power failure may undo the latest transactions, but never part of one. ``sync`` is called before
+the log entries that a transaction covers can be removed. ``writemap`` is never used. Each read uses its own transaction,
+which takes under a microsecond; only ``view`` keeps one open.
 
-LMDB is a cache here that can be rebuilt from exports and log, never the only copy (guarantee S-6). A batch and the log index it
-has reached are one transaction. A commit syncs the data and leaves the meta page to the system (``metasync`` off): a power cut
-may undo the last transactions, never part of one, and ``sync`` is called before the log that a transaction covers may go.
-``writemap`` is never used. Each read is a transaction of its own, which takes less than a microsecond; only that of ``view``
-outlives a call.
+The environment has four databases:
 
-Databases: ``items`` stored key → item; ``expiries`` u64 expires_at_ms, u64 version (big-endian) → stored key; ``history`` u64
-revision (big-endian) → record of changes; ``meta`` "facts" → the facts, where the history begins and its size, with a checksum.
+* ``items``: stored key → item.
+* ``expiries``: u64 expires_at_ms, u64 version (both big-endian) → stored key.
+* ``history``: u64 revision (big-endian) → history record.
+* ``meta``: "facts" → ``KvStats`` and the history's first revision and size, with a checksum.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ __all__ = ["CONDEMNED", "LmdbKv"]
 
 FORMAT_VERSION: Final = 2
 _READABLE: Final = (1, FORMAT_VERSION)
-"""In version 1 each change has a record of its own."""
+"""Readable format versions. Version 1 has a separate history record for each change."""
 
 _META: Final = struct.Struct(f"<IIIIQQQQQQ{HASH_BYTES}sQQ")
 _MAGIC: Final = int.from_bytes(b"AYLM", "little")
@@ -51,19 +52,19 @@ _REVISION: Final = struct.Struct(">Q")
 _HEADROOM_BYTES: Final = 64 << 20
 _MAX_RETRIES: Final = 3
 _MORE_ROOM: Final = 8
-"""By how much the room that is looked for grows with each retry."""
+"""Factor by which the free space probed for grows with each retry."""
 _ROOM_BYTES: Final = 1 << 20
 _KEPT_FREE_BYTES: Final = 256 << 10
-"""On a full disk puts leave this much of the free pages, because a deletion writes pages too."""
+"""On a full disk, puts leave this many bytes of free pages, because deletions also have to write pages."""
 _NOTHING: Final = KvBatch({}, (), (), (), NO_FACTS)
 
 
 _READ_ERRORS: Final = (lmdb.Error, struct.error)
-"""What a damaged page gives. An item has a checksum; the keys of the other trees are only as long as they should be, or not."""
+"""Errors that a corrupt page causes. Items have checksums, but corrupt keys in the other trees show only by their length."""
 
 
 class LmdbKv:
-    """The LMDB environment in one directory, as a ``KvBackend``. Created by ``open``."""
+    """A ``KvBackend`` on the LMDB environment in one directory. Create it with ``open``. Reads may raise ``KvDamaged``."""
 
     def __init__(
         self, directory: str, environment: lmdb.Environment, file: DataFile, map_bytes: int, history: tuple[int, int]
@@ -86,11 +87,11 @@ class LmdbKv:
 
     @classmethod
     def open(cls, directory: str, *, map_bytes: int, history_revisions: int, history_bytes: int) -> LmdbKv:
-        """Open the store in ``directory``, which is created if it is missing.
+        """Open the store in ``directory``, creating it if necessary.
 
-        ``map_bytes`` is the configured size; a quarter and 64 MiB more are mapped, so that admitted changes always find room.
-        Raises ``KvDamaged`` for bytes that prove damage or another format; ``KvNotOpened`` and ``StorageFull`` leave it as it
-        was.
+        ``map_bytes`` is the configured size. An extra quarter plus 64 MiB is mapped, so that admitted changes always fit.
+        Raises ``KvDamaged`` if the data is corrupt or in an unknown format. After ``KvNotOpened`` or ``StorageFull``, the
+        store is unchanged.
         """
         with ExitStack() as opened:
             try:
@@ -117,54 +118,48 @@ class LmdbKv:
             return store
 
     def _read_meta(self) -> tuple[KvFacts, int, int]:
-        """Facts, first revision of the history, and its size."""
+        """Return the stats, the history's first revision and the history's size."""
         with self._env.begin() as txn:
             data = txn.get(_FACTS, db=self._meta)
             if data is None:
                 if any(txn.stat(db)["entries"] for db in (self._items, self._expiries, self._history)):
-                    raise KvDamaged(f"{self._directory} holds items and does not say as of when")
+                    raise KvDamaged(f"{self._directory} contains items but no metadata record")
                 return NO_FACTS, 1, 0
         if len(data) != _META.size or crc32c(memoryview(data)[_COVERED_FROM:]) != int.from_bytes(
             data[_CRC_AT:_COVERED_FROM], "little"
         ):
-            raise KvDamaged(f"{self._directory}: the facts fail their checksum")
+            raise KvDamaged(f"{self._directory}: the metadata record fails its checksum")
         magic, _, version, _, *facts, first, size = _META.unpack(data)
         if magic != _MAGIC or version not in _READABLE:
-            raise KvDamaged(f"{self._directory} has format version {version}, this release reads {_READABLE}")
+            raise KvDamaged(f"{self._directory} has format version {version}, but this release reads versions {_READABLE}")
         return KvFacts(*facts), first, size
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def facts(self) -> KvFacts:
-        """See ``KvBackend.facts``."""
         return self._meta_state[0]
 
     @property
     def history_first(self) -> int:
-        """See ``KvBackend.history_first``."""
         return self._meta_state[1]
 
     @property
     def history_bytes(self) -> int:
-        """See ``KvBackend.history_bytes``."""
         return self._meta_state[2]
 
     @property
     def shortage(self) -> str:
-        """See ``KvBackend.shortage``."""
         return self._shortage
 
     @property
     def room_bytes(self) -> int:
-        """See ``KvBackend.room_bytes``."""
         return self._room_bytes
 
     def fill_ratio(self) -> float:
-        """See ``KvBackend.fill_ratio``. Counts pages in use, not free pages of the file."""
+        """Return the fraction of the configured size taken by pages in use. Free pages in the file do not count."""
         return self._used_bytes / self._map_bytes
 
     def get(self, key: bytes) -> bytes | None:
-        """See ``KvBackend.get``. Raises ``KvDamaged``."""
         try:
             with self._env.begin(self._items) as txn:
                 item: bytes | None = txn.get(key)
@@ -173,7 +168,6 @@ class LmdbKv:
             raise meaning(self._directory, error) from error
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
-        """See ``KvBackend.scan``. Raises ``KvDamaged``."""
         found: list[tuple[bytes, bytes]] = []
         try:
             with self._env.begin(self._items) as txn, txn.cursor() as cursor:
@@ -190,7 +184,6 @@ class LmdbKv:
         return found
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
-        """See ``KvBackend.due``. Raises ``KvDamaged``."""
         found: list[Expiry] = []
         try:
             with self._env.begin(self._expiries) as txn, txn.cursor() as cursor:
@@ -208,7 +201,6 @@ class LmdbKv:
         return found
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        """See ``KvBackend.changes``. Raises ``KvDamaged``."""
         found: list[tuple[int, bytes]] = []
         size = 0
         try:
@@ -227,24 +219,21 @@ class LmdbKv:
         return found
 
     def condemn(self, reason: str) -> None:
-        """See ``KvBackend.condemn``."""
         condemn(self._directory, reason)
 
     def moved_to(self, directory: str) -> None:
-        """The directory was renamed while the store is open: marks of damage go there from now on."""
+        """Record that the directory was renamed while open, so that marker files are written to the new path."""
         self._directory = directory
 
     def trace_crashes(self) -> None:
-        """Leave word for the next start if a signal ends the process while this store is in use."""
+        """Arrange for a fatal signal to leave a traceback, which the next start inspects."""
         self._trace = CrashTrace(self._directory)
 
     def trust(self) -> None:
-        """See ``KvBackend.trust``."""
         forget_starts(self._directory)
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
-        """See ``KvBackend.write``."""
         self._meta_state = self._commit_surely(batch)
         self._used_bytes = self._measure()
         self.look_for_room()
@@ -254,11 +243,11 @@ class LmdbKv:
             self.look_for_room()
 
     def _commit_surely(self, batch: KvBatch) -> tuple[KvFacts, int, int]:
-        """Commit a batch, or raise what its failure means.
+        """Commit a batch, retrying after a possible short write. Raises ``KvDamaged``, ``StorageFull`` or ``StoragePoisoned``.
 
-        LMDB does not tell a write that was cut short from one that failed. Where there is room after such an error, the batch is
-        written again. If that makes the file no longer than the first attempt did, then all pages had been written at once, so it
-        was not room that was missing.
+        LMDB does not distinguish a short write from a failed one. If space is available after such an error, the batch is
+        retried. If the retry makes the file no longer than the first attempt did, that attempt had written all its pages, so
+        the cause was a disk failure and not a lack of space.
         """
         self._poison.check()
         before, reached, attempt = self._file.length, 0, 0
@@ -284,7 +273,7 @@ class LmdbKv:
         return batch.facts, first, size
 
     def _demand_retry(self, error: Exception, batch: KvBatch, attempt: int) -> None:
-        """Raise what a failed commit means, unless it may have lacked room that is there by now."""
+        """Raise the appropriate error for a failed commit, unless it may have lacked space that is now available."""
         failure = meaning(self._directory, error)
         if isinstance(failure, OSError) and failure.errno == errno.EIO and attempt <= _MAX_RETRIES:
             wanted_bytes = _room_for(batch) * _MORE_ROOM ** (attempt - 1)
@@ -302,7 +291,6 @@ class LmdbKv:
         raise failure from error
 
     def look_for_room(self) -> None:
-        """See ``KvBackend.look_for_room``."""
         end = self._pages.newest_meta().end
         refusal = self._file.reserve(end)
         self._shortage = "" if refusal is None else str(no_room(self._directory, refusal.errno))
@@ -330,7 +318,7 @@ class LmdbKv:
             txn.delete(_DUE.pack(*entry), db=self._expiries)
 
     def _write_history(self, txn: lmdb.Transaction, batch: KvBatch) -> tuple[int, int]:
-        """Append new records and drop the oldest beyond the bounds; returns the first revision of the history and its size."""
+        """Append new records and drop the oldest ones beyond the limits. Returns the history's first revision and size."""
         size = self._meta_state[2]
         history = [(_REVISION.pack(revision), change) for revision, change in batch.history]
         size += sum(len(change) for _, change in history)
@@ -355,14 +343,13 @@ class LmdbKv:
         txn.put(_FACTS, head + covered, db=self._meta)
 
     def _measure(self) -> int:
-        """Bytes of the pages in use."""
+        """Return the total size of the pages in use."""
         with self._env.begin() as txn:
             stats = [txn.stat(db) for db in (self._items, self._expiries, self._history, self._meta)]
         pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
         return int(pages * stats[0]["psize"])
 
     def sync(self) -> None:
-        """See ``KvBackend.sync``."""
         try:
             self._env.sync(True)
         except lmdb.Error as error:
@@ -370,7 +357,6 @@ class LmdbKv:
         platform.fdatasync(self._file.fd)  # on macOS, LMDB may be built to call plain fsync, which is not durable
 
     def close(self) -> None:
-        """See ``KvBackend.close``."""
         self._env.close()
         self._file.close()
         self.trust()
@@ -380,7 +366,7 @@ class LmdbKv:
     # -- worker ---------------------------------------------------------------------------------------------------
     @contextmanager
     def view(self) -> Iterator[KvView]:
-        """See ``KvBackend.view``. A read transaction: pages that are freed meanwhile are not reused before its end."""
+        """Yield a snapshot backed by a read transaction. Pages freed meanwhile are not reused until it ends."""
         with self._env.begin() as txn:
             yield _View(self, txn)
 
@@ -397,16 +383,14 @@ class _View:
         self._item_steps, self._history_steps = (pages.steps(name, b"", txn.id()) for name in (b"items", b"history"))
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """See ``KvView.items``. Raises ``KvDamaged``."""
         return self._records(self._store._items, self._item_steps)  # noqa: SLF001
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``. Raises ``KvDamaged``."""
         for revision, change in self._records(self._store._history, self._history_steps):  # noqa: SLF001
             yield _REVISION.unpack(revision)[0], change
 
     def _records(self, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
-        """Once for each tree: ``steps`` are used up."""
+        """Yield a tree's records. This consumes ``steps``, so each tree can be iterated only once."""
         try:
             with self._txn.cursor(tree) as cursor:
                 more = cursor.first()
@@ -419,13 +403,13 @@ class _View:
 
 
 def _step(cursor: lmdb.Cursor, steps: Steps) -> bool:
-    """Move the cursor to the next record; returns whether there is one. Raises ``KvDamaged`` before it meets a damaged page."""
+    """Advance the cursor and return whether there is a record. Raises ``KvDamaged`` instead of entering a corrupt page."""
     steps.take()
     return cursor.next()
 
 
 def _seek(cursor: lmdb.Cursor, revision: int) -> bool:
-    """Move the cursor to the record that holds this change, or else to the first one; returns whether there is one."""
+    """Move the cursor to the record that contains ``revision``, or else the first record. Returns false if there is none."""
     key = _REVISION.pack(revision)
     if cursor.set_range(key):
         return cursor.key() == key or cursor.prev() or cursor.first()
@@ -433,6 +417,6 @@ def _seek(cursor: lmdb.Cursor, revision: int) -> bool:
 
 
 def _room_for(batch: KvBatch) -> int:
-    """About what the pages of a batch take, or more."""
+    """Return a generous estimate of the disk space that a batch needs."""
     items = sum(len(key) + len(item or b"") for key, item in batch.items.items())
     return 2 * (items + sum(len(record) for _, record in batch.history)) + _ROOM_BYTES

@@ -1,15 +1,18 @@
-"""Reads the pages of an LMDB file, past LMDB: where its data ends, whether a cursor may move on, and all records one by one.
+"""Reads the pages of an LMDB file (format 0.9) directly, so that corruption is detected before it can crash the process.
 
-Owns: as much of LMDB's format 0.9 as that takes. Must not know: what is stored, LMDB's functions.
+LMDB has no checksums. A lookup that hits a corrupt page returns an error, but a cursor that moves onto one aborts the process
+with an assertion, and an unreadable sector kills it with a signal because the file is memory-mapped. This module therefore
+checks the headers of upcoming pages with ``pread``, which returns an error instead, before a cursor reaches them.
 
-LMDB has no checksums. A lookup that meets a damaged page returns an error. But a cursor that moves onto one ends the process by
-an assertion, and a sector that cannot be read does so by a signal, because the file is mapped. So the headers of the next pages
-are read here before a cursor moves there, with ``pread``, which returns an error instead.
+Layout, little-endian::
 
-Layout, little-endian. Page: u64 number | u16 0 | u16 kind | u16 end of the offsets | u16 begin of the nodes | u16 offset of
-each node | … | nodes. Node: u16 low, u16 high, u16 flags, u16 length of the key | key | value. In a branch page the first three
-are the number of the child. In a leaf the first two are the length of the value; with flag 1 the value is the number of the
-first page of those that hold it. Pages 0 and 1 are meta pages, written in turns.
+    page: u64 number | u16 0 | u16 kind | u16 end of the offsets | u16 start of the nodes
+          u16 offset of each node | … | nodes
+    node: u16 low | u16 high | u16 flags | u16 key length | key | value
+
+In a branch page, a node's first three fields form the child's page number. In a leaf page, the first two form the value's
+length; if flag 1 is set, the node holds the number of the value's first overflow page. Pages 0 and 1 are meta pages, which
+are written alternately.
 """
 
 from __future__ import annotations
@@ -25,17 +28,17 @@ from ayder.kv.backend import KvDamaged
 __all__ = ["Meta", "PageReader", "Steps"]
 
 _META: Final = struct.Struct("<16xII16xI36xQ40xQQQ")
-"""Magic, version; page size; root of the tree of free pages; root of the main tree, last page, transaction."""
+"""Meta page fields: magic, version, page size, free-list root, main root, last page and transaction ID."""
 _MAGIC: Final = 0xBEEFC0DE
 _SMALLEST_PAGE, _LARGEST_PAGE = 512, 1 << 16
 _HEADER: Final = struct.Struct("<Q2xHHH")
 _NODE: Final = struct.Struct("<HHHH")
 _OFFSET: Final = struct.Struct("<H")
 _ROOT: Final = struct.Struct("<40xQ")
-"""The root in the description of a named tree, which is its value in the main tree."""
+"""The root page number in a named tree's descriptor, which is stored as a value in the main tree."""
 _BRANCH, _LEAF, _OVERFLOW = 1, 2, 4
 _ELSEWHERE: Final = 1
-"""Flag of a node whose value has pages of its own."""
+"""The flag of a node whose value is stored in overflow pages."""
 _PAGE_NUMBER: Final = struct.Struct("<Q")
 _KINDS: Final = 0x0F
 _NO_PAGE: Final = (1 << 64) - 1
@@ -44,7 +47,7 @@ _FAR: Final = 1 << 62
 
 
 class Meta(NamedTuple):
-    """What a meta page says."""
+    """The contents of a meta page."""
 
     page_bytes: int
     free_root: int
@@ -54,44 +57,44 @@ class Meta(NamedTuple):
 
     @property
     def end(self) -> int:
-        """Where the last page ends. The file may end before: a page that was free again by the commit is not written."""
+        """The end of the last page. The file may be shorter, because pages freed before the commit are never written."""
         return (self.last_page + 1) * self.page_bytes
 
 
 class Steps:
-    """How far a cursor that was set to a key may move. ``leaves`` gives the number of keys of each leaf from there on."""
+    """Validates leaf pages ahead of a cursor. ``leaves`` yields each leaf's key count, starting at the cursor's leaf."""
 
     __slots__ = ("_leaves", "_left")
 
     def __init__(self, leaves: Iterator[int]) -> None:
-        next(leaves, 0)  # the cursor may stand at the end of this leaf, or behind it already
+        next(leaves, 0)  # the cursor may be at the end of this leaf, or already past it
         self._leaves = leaves
         self._left = next(leaves, _FAR)
 
     def take(self) -> None:
-        """To be called before each step. Raises ``KvDamaged`` where the leaf that may come next is damaged."""
+        """Call this before each cursor step. Raises ``KvDamaged`` if the leaf that the cursor may enter next is corrupt."""
         self._left -= 1
         if self._left <= 0:
             self._left += next(self._leaves, _FAR)
 
 
 class PageReader:
-    """The pages of one open file. Any thread; the pages of a tree stay as they are while a transaction reads it."""
+    """Reads the pages of one open file, from any thread. A tree's pages do not change while a transaction is reading it."""
 
     def __init__(self, fd: int, path: str) -> None:
-        """Raises ``KvDamaged`` where the file does not begin with a meta page, ``OSError``."""
+        """Read the meta page. Raises ``KvDamaged`` if there is none, or ``OSError``."""
         self._fd = fd
         self._path = path
         self._page_bytes = _SMALLEST_PAGE
         self._page_bytes = self.newest_meta().page_bytes
         self._roots: tuple[int, dict[bytes, int]] = (-1, {})
-        """Roots by name, as of one transaction."""
+        """A transaction ID and the cached root pages, by tree name, as of that transaction."""
 
     def newest_meta(self) -> Meta:
-        """The meta page that counts. Raises ``KvDamaged`` where there is none."""
+        """Return the meta page of the latest commit. Raises ``KvDamaged`` if there is none."""
         metas = self._metas()
         if not metas:
-            raise KvDamaged(f"{self._path} does not begin like an LMDB file")
+            raise KvDamaged(f"{self._path} does not have a valid LMDB header")
         return max(metas, key=lambda meta: meta.transaction)
 
     def _metas(self) -> list[Meta]:
@@ -110,29 +113,29 @@ class PageReader:
             raise KvDamaged(f"{self._path}, byte {position}: {error}") from error
 
     def records(self, name: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Each key of the tree ``name`` with its value, in the newest commit, which nobody may follow by two others meanwhile.
+        """Yield the ``(key, value)`` pairs of tree ``name`` as of the latest commit. Raises ``KvDamaged``.
 
-        Raises ``KvDamaged``.
+        At most one further commit may happen during the iteration.
         """
         root = self._root_of(name, self.newest_meta().transaction)
         return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
 
     def free_pages(self) -> Iterator[tuple[bytes, bytes]]:
-        """The records of free pages, as ``records`` gives others. Raises ``KvDamaged``."""
+        """Like ``records``, but for LMDB's free list."""
         root = self.newest_meta().free_root
         return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
 
     # -- trees ----------------------------------------------------------------------------------------------------
     def steps(self, name: bytes, first: bytes, transaction: int) -> Steps:
-        """For a cursor in the tree ``name`` that is set to ``first`` or behind it; ``transaction`` is the commit that it sees.
+        """Return the ``Steps`` for a cursor in tree ``name``, positioned at or after ``first``. Raises ``KvDamaged``.
 
-        Raises ``KvDamaged``.
+        ``transaction`` is the ID of the commit that the cursor sees.
         """
         root = self._root_of(name, transaction)
         return Steps(iter(()) if root == _NO_PAGE else self._leaves(root, first, _MAX_DEPTH))
 
     def _root_of(self, name: bytes, transaction: int) -> int:
-        """``_NO_PAGE`` for an empty tree, and where two later commits have replaced the meta page: then nothing is checked."""
+        """Return a tree's root page, or ``_NO_PAGE`` (check nothing) if it is empty or the meta page has been overwritten."""
         known, roots = self._roots
         if known != transaction:
             roots = {}
@@ -152,7 +155,7 @@ class PageReader:
         return int(_ROOT.unpack_from(page, at)[0]) if key == name and at + _ROOT.size <= len(page) else _NO_PAGE
 
     def _leaves(self, number: int, first: bytes, depth: int) -> Iterator[int]:
-        """Check one leaf at a time, from the one that may hold ``first``; gives the number of keys of each."""
+        """Validate leaves one at a time, starting with the one that may contain ``first``, and yield each one's key count."""
         page, is_leaf, count = self._page(number, depth)
         if is_leaf:
             yield count
@@ -171,7 +174,7 @@ class PageReader:
                 yield from self._records(child, depth - 1)
 
     def _value(self, page: bytes, at: int, facts: int) -> bytes:
-        """``facts``: the first three numbers of the node."""
+        """Return a leaf node's value. ``node_header`` combines the node's first three fields."""
         length = facts & 0xFFFFFFFF
         if not facts >> 32 & _ELSEWHERE:
             return page[at : at + length]
@@ -184,7 +187,7 @@ class PageReader:
         raise KvDamaged(f"{self._path}: page {number} is damaged")
 
     def _page(self, number: int, depth: int) -> tuple[bytes, bool, int]:
-        """A page of a tree, whether it is a leaf, and the number of its nodes. Raises ``KvDamaged`` for an impossible header."""
+        """Return a page, whether it is a leaf, and its node count. Raises ``KvDamaged`` if its header is invalid."""
         size = self._page_bytes
         data = self._read(size, number * size) if depth and number * size < _FAR else b""
         if len(data) == size:
@@ -202,17 +205,17 @@ def _meta_in(data: bytes) -> Meta | None:
 
 
 def _node(page: bytes, at: int) -> tuple[bytes, int, int]:
-    """The key of a node, where its value begins, and in a branch page the number of its child."""
+    """Return a node's key, the position of its value, and (in a branch page) its child's page number."""
     (offset,) = _OFFSET.unpack_from(page, _HEADER.size + _OFFSET.size * at)
     if offset > len(page) - _NODE.size:
-        raise KvDamaged(f"a page of {len(page)} bytes has a node at {offset}")
+        raise KvDamaged(f"node offset {offset} is outside a page of {len(page)} bytes")
     low, high, flags, key_length = _NODE.unpack_from(page, offset)
     value_at = offset + _NODE.size + key_length
     return page[offset + _NODE.size : value_at], value_at, low | high << 16 | flags << 32
 
 
 def _last_until(page: bytes, count: int, key: bytes) -> int:
-    """The last node whose key is not after ``key``, or else the first; the first one of a branch page has no key."""
+    """Return the last node whose key is at most ``key``, or else the first node, which has no key in a branch page."""
     low, high = 0, count - 1
     while low < high:
         middle = (low + high + 1) // 2

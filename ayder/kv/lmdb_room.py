@@ -1,19 +1,17 @@
-"""Room on the disk for the files of an LMDB store: allocated ahead, and the evidence that a failed write found none.
+"""Disk space management for an LMDB store's files: preallocation, and diagnosis of writes that ran out of space.
 
-Owns: the length of ``data.mdb``, the disk space of ``lock.mdb``. Must not know: LMDB's functions, what is stored.
+LMDB reports a short write as an I/O error. After one, this module tries to extend the file by as much as the write may have
+needed, so that the kernel reports the real cause: a full disk, a quota or a file size limit. Anything that a failed write
+added to the file is truncated, so that it does not hold the last free space.
 
-LMDB reports a write that was cut short as an input/output error. So after one, the file is extended by as much as that write
-may have wanted, and the system says what is wrong: the disk, a quota or a limit on the size of files. What a failed write added
-to the file is cut off, else it would keep the last of the disk.
+A node appends a log entry at every start, and deletions may have exhausted the log's own reserve. The ``reserve`` file
+therefore holds enough space for several starts on a full disk, each of which uses a part of it.
 
-A node begins each life with an entry in its log, and deletions may have used up what the log had reserved. So the file
-``reserve`` has disk space for some starts on a full disk, of which each takes a part.
+Some space after the data is preallocated. Puts are rejected once that fails, which leaves the space for deletions.
+Preallocation also makes the file as long as LMDB expects; reading a mapped page past the end of the file would raise SIGBUS.
 
-Some space behind the data is allocated ahead. Puts are refused once it cannot be had any more, so it is there for deletions. It
-also makes the file as long as LMDB believes it is: reading a mapped page behind its end would end the process (SIGBUS).
-
-LMDB never writes pages that are allocated and freed within one transaction, which leaves holes. Later transactions reuse those
-pages, so the holes are filled while there is space; otherwise a deletion could fail in a file that is half empty.
+LMDB never writes pages that are allocated and freed within one transaction, which leaves holes. Later transactions reuse
+those pages, so the holes are filled while there is space; otherwise a deletion could fail in a file that is half empty.
 """
 
 from __future__ import annotations
@@ -33,34 +31,34 @@ _RESERVE: Final = "reserve"
 _RESERVE_BYTES: Final = 128 << 10
 _FOR_A_START_BYTES: Final = 16 << 10
 _LITTLE_BYTES: Final = 64 << 10
-"""With less the disk is full; with sixteen times as much the reserve is filled again."""
+"""With less free space than this, the disk counts as full. With 16 times as much, the reserve is refilled."""
 _PROBE_BYTES: Final = 1 << 20
 _LOCK_BYTES: Final = 8192
 _UNSUPPORTED: Final = frozenset((errno.EOPNOTSUPP, errno.EINVAL))
-"""The errors of file systems that allocate nothing ahead."""
+"""Errors from file systems that do not support preallocation."""
 
 
 class DataFile:
-    """The open file ``data.mdb``. For the store's writer thread."""
+    """The open ``data.mdb`` file. Only the store's writer thread may use it."""
 
     def __init__(self, path: str) -> None:
         self.fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
         self._allocated = 0
-        """The end of the space that is allocated ahead."""
+        """The end of the preallocated space."""
         self._first_hole = 0
         """The file has no holes before this position."""
 
     def close(self) -> None:
-        """Close it."""
+        """Close the file."""
         os.close(self.fd)
 
     @property
     def length(self) -> int:
-        """Of the file, in bytes."""
+        """The length of the file in bytes."""
         return os.fstat(self.fd).st_size
 
     def reserve(self, end: int) -> OSError | None:
-        """Allocate space after ``end``, where the data end. Returns the error that says there is none. Raises other errors."""
+        """Preallocate space after ``end``, the end of the data. Returns an out-of-space error, and raises any other error."""
         if self.length < end:
             os.ftruncate(self.fd, end)  # takes no space
         error = None
@@ -88,15 +86,15 @@ class DataFile:
         return os.fstat(self.fd).st_blocks * 512
 
     def refusal(self, wanted_bytes: int) -> OSError | None:
-        """Whether the file cannot grow by so much: the error says why. Raises ``OSError`` when the disk fails otherwise."""
-        platform.fdatasync(self.fd)  # a write that failed later than it returned is told to each descriptor
+        """Return the error that prevents the file from growing by ``wanted_bytes``, or ``None``. Raises other disk errors."""
+        platform.fdatasync(self.fd)  # a delayed write-back error is reported to every descriptor
         length = self.length
         error = self._extend(length, wanted_bytes)
         os.ftruncate(self.fd, length)
         return error
 
     def cut(self, length: int) -> None:
-        """Give back what a failed write has added to the file."""
+        """Truncate the file to ``length``, releasing anything that a failed write added."""
         if self.length > length:
             os.ftruncate(self.fd, length)
 
@@ -114,14 +112,14 @@ class DataFile:
 
 
 def use_reserve(directory: str) -> None:
-    """On a full disk free a part of the reserve, for what a start writes. Raises ``OSError``."""
+    """If the disk is full, release enough of the reserve for one start. Raises ``OSError``."""
     path = f"{directory}/{_RESERVE}"
     if os.path.exists(path) and _free_bytes(directory) < _LITTLE_BYTES:
         os.truncate(path, max(0, os.stat(path).st_size - _FOR_A_START_BYTES))
 
 
 def fill_reserve(directory: str) -> bool:
-    """Reserve disk space for starts, if there is plenty. Returns whether it is there."""
+    """Reserve disk space for future starts if plenty is free. Returns whether the reserve is in place."""
     path = f"{directory}/{_RESERVE}"
     if os.path.exists(path) and os.stat(path).st_size >= _RESERVE_BYTES:
         return True
@@ -131,7 +129,7 @@ def fill_reserve(directory: str) -> bool:
     try:
         platform.fallocate(fd, 0, _RESERVE_BYTES)
     except OSError:
-        return False  # it is tried again
+        return False  # a later call retries
     finally:
         os.close(fd)
     return True
@@ -143,7 +141,7 @@ def _free_bytes(directory: str) -> int:
 
 
 def lacks_room(path: str) -> bool:
-    """Whether the system refuses to extend this file for want of room."""
+    """Return whether the file cannot be extended for lack of space."""
     try:
         file = DataFile(path)
         try:
@@ -155,9 +153,9 @@ def lacks_room(path: str) -> bool:
 
 
 def allocate_lock(path: str) -> None:
-    """Give ``lock.mdb`` its disk space before LMDB maps it: on a full disk, writing to a mapped hole ends the process (SIGBUS).
+    """Allocate ``lock.mdb`` before LMDB maps it, because writing to a mapped hole on a full disk raises SIGBUS.
 
-    Raises ``OSError``. An existing file is left as it is, because LMDB has written to it before.
+    An existing file is left alone, since LMDB has already written to it. Raises ``OSError``.
     """
     if os.path.exists(path) and os.stat(path).st_blocks:
         return

@@ -1,11 +1,8 @@
-"""Whether the LMDB store in a directory may be used: the marks that earlier processes left, and the proof that it is damaged.
+"""Decides whether an LMDB store is safe to open, using the ``condemned``, ``starts`` and ``crash`` marker files.
 
-Owns: the files ``condemned``, ``starts`` and ``crash`` of the directory; reading the whole store where one of them, or the length
-of its file, gives reason to. Must not know: LMDB's functions.
-
-A damaged page may end the process that reads it, without an exception. So may a lack of memory or an impatient supervisor, and
-neither says anything about the disk. Therefore a process that died is only a reason to look: damage is what is proven by reading
-the store past LMDB.
+A corrupt page can kill the process that reads it without raising an exception. So can a lack of memory or a supervisor's
+timeout, and neither implies a disk problem. A crash is therefore only a reason to verify the store. The store counts as
+damaged only if reading its pages directly, without LMDB, finds corruption.
 """
 
 from __future__ import annotations
@@ -26,17 +23,17 @@ __all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "demand_whole", 
 logger = logging.getLogger("ayder.kv_recovery")
 
 CONDEMNED: Final = "condemned"
-"""A file of this name in the directory marks the store as damaged."""
+"""The marker file of a store that is known to be damaged."""
 _STARTS: Final = "starts"
-"""A file with one byte for each process that opened the store and neither closed it nor lived for some seconds."""
+"""A file with one byte for each process that opened the store and died within seconds without closing it."""
 _MAX_STARTS: Final = 5
 _CRASH: Final = "crash"
-"""A file into which the interpreter writes what a process was doing when a signal ended it."""
+"""The file to which ``faulthandler`` writes a traceback when a signal kills the process."""
 _IN_LMDB: Final = "lmdb_backend.py"
 
 
 def condemn(directory: str, reason: str) -> None:
-    """Mark the store as damaged. On a full disk the mark is empty, or missing: the damage is found again then."""
+    """Mark the store as damaged. On a full disk the marker may be empty or missing, and the damage is then rediscovered."""
     try:
         with open(f"{directory}/{CONDEMNED}", "w", encoding="utf-8") as file:
             file.write(reason + "\n")
@@ -49,13 +46,13 @@ def condemn(directory: str, reason: str) -> None:
 
 
 def demand_whole(directory: str, reason: str = "") -> None:
-    """Raise ``KvDamaged`` for a store that was marked as damaged, or that there is reason to read and that proves to be damaged.
+    """Raise ``KvDamaged`` if the store is marked as damaged, or is suspect and fails verification.
 
-    Raises ``OSError`` where it cannot be read for another reason.
+    A non-empty ``reason`` forces verification. Raises ``OSError`` if the store cannot be read for some other reason.
     """
     try:
         with open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
-            raise KvDamaged(f"{directory} was condemned: {file.read().strip()}")
+            raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
     except FileNotFoundError:
         pass
     path = f"{directory}/data.mdb"
@@ -67,7 +64,7 @@ def demand_whole(directory: str, reason: str = "") -> None:
         pages = PageReader(fd, path)
         reason = reason or _reason_to_read(directory, os.fstat(fd).st_size < pages.newest_meta().end)
         if reason:
-            logger.warning("the key-value store is read before it is used", extra={"reason": reason})
+            logger.warning("verifying the KV store before using it", extra={"reason": reason})
             _read_all(pages)
     finally:
         os.close(fd)
@@ -75,16 +72,16 @@ def demand_whole(directory: str, reason: str = "") -> None:
 
 def _reason_to_read(directory: str, is_short: bool) -> str:
     if is_short:
-        return "its file ends before its last page, which may be a free one"
+        return "its file ends before its last page (which is harmless if that page is free)"
     if len(_text_of(f"{directory}/{_STARTS}")) >= _MAX_STARTS:
         return f"it was open in {_MAX_STARTS} processes that died within seconds"
     if _IN_LMDB in _text_of(f"{directory}/{_CRASH}"):
-        return "a process was ended by a signal while it read or wrote it"
+        return "a process was killed by a signal while reading or writing it"
     return ""
 
 
 def _read_all(pages: PageReader) -> None:
-    """Raises ``KvDamaged``, ``OSError``."""
+    """Read and verify every record. Raises ``KvDamaged`` or ``OSError``."""
     for _ in pages.free_pages():
         pass
     for key, item in pages.records(b"items"):
@@ -105,11 +102,11 @@ def _text_of(path: str) -> str:
         return ""
 
 
-# -- processes that died ------------------------------------------------------------------------------------------
+# -- crash detection ----------------------------------------------------------------------------------------------
 def count_start(directory: str) -> None:
-    """Count this process among those that died soon after they opened the store, until ``forget_starts``.
+    """Count this process as having crashed soon after opening the store, until ``forget_starts`` clears the count.
 
-    On a full disk it is not counted, because a node must be able to start there (guarantee S-9).
+    Nothing is counted on a full disk, because a node must still be able to start (guarantee S-9).
     """
     try:
         with open(f"{directory}/{_STARTS}", "a", encoding="ascii") as file:
@@ -120,7 +117,7 @@ def count_start(directory: str) -> None:
 
 
 def uncount_start(directory: str) -> None:
-    """The store could not be opened: this process says nothing about it."""
+    """Undo ``count_start`` after failing to open the store, since that is no evidence of corruption."""
     counted = _text_of(f"{directory}/{_STARTS}")
     if len(counted) <= 1:
         forget_starts(directory)
@@ -129,14 +126,15 @@ def uncount_start(directory: str) -> None:
 
 
 def forget_starts(directory: str) -> None:
-    """The store was read without harm, or closed."""
+    """Clear the crash count, once the store has been used without a crash or closed cleanly."""
     remove_if_there(REAL_FILES, f"{directory}/{_STARTS}")
 
 
 class CrashTrace:
-    """Has the interpreter write down what it was doing when a signal ends it, in the file ``crash`` of a store in use.
+    """Makes ``faulthandler`` write a traceback to the store's ``crash`` file if a signal kills the process.
 
-    The newest of these counts for the process. Where somebody else asked for that (``PYTHONFAULTHANDLER``), nothing is changed.
+    Only the most recently created instance is active. If ``faulthandler`` was already enabled by other means, such as
+    ``PYTHONFAULTHANDLER``, it is left alone.
     """
 
     _current: CrashTrace | None = None
@@ -155,7 +153,7 @@ class CrashTrace:
         CrashTrace._current = self
 
     def end(self) -> None:
-        """The store is closed."""
+        """Stop tracing, because the store is being closed."""
         if CrashTrace._current is self:
             faulthandler.disable()
             CrashTrace._current = None

@@ -1,4 +1,4 @@
-"""The interface of the replicated log as the key-value store needs it. ``Broker`` implements it."""
+"""The view of the replicated log that the KV store needs. ``Broker`` implements it."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class _State(Protocol):
 
     @property
     def kv(self) -> KvStateMachine:
-        """The state machine of keys."""
+        """The KV state machine."""
         ...
 
     @property
@@ -33,12 +33,12 @@ class _Driver(Protocol):
 
     @property
     def ready(self) -> bool:
-        """Whether this node leads and has applied everything that was committed before."""
+        """Whether this node is the leader and has applied all previously committed entries."""
         ...
 
 
 class Log(Protocol):
-    """A replicated log that takes commands, with the state that applying it gives."""
+    """A replicated log that accepts commands, together with the state that results from applying them."""
 
     @property
     def config(self) -> Config:
@@ -47,7 +47,7 @@ class Log(Protocol):
 
     @property
     def clock_ns(self) -> Callable[[], int]:
-        """The monotonic clock of deadlines."""
+        """The monotonic clock on which deadlines are measured."""
         ...
 
     @property
@@ -66,9 +66,9 @@ class Log(Protocol):
         ...
 
     def not_ready(self) -> AyderError:
-        """The error for a read that this node cannot serve and another one can, or perhaps this one later."""
+        """Return the error for a read that must be retried later or on another node."""
         ...
 
     def submit(self, tag: int, body: bytes, waiter: ResultWaiter | None, /) -> None:
-        """Append an encoded command. Raises ``AyderError``, and then nothing has entered the log."""
+        """Append an encoded command. If this raises ``AyderError``, nothing was added to the log."""
         ...

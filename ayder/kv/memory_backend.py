@@ -1,7 +1,6 @@
-"""Keys in memory: the backend for tests and for nodes whose log is in memory.
+"""The in-memory KV backend, for tests and for nodes whose log is in memory.
 
-Must not know: the meaning of an item. Invariant: it keeps the contract of ``backend.py`` and passes the same conformance suite as
-``lmdb_backend.py``.
+It passes the same conformance tests as the LMDB backend.
 """
 
 from __future__ import annotations
@@ -24,21 +23,17 @@ class _Copy:
         self._history = history
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
-        """See ``KvView.items``."""
         return iter(self._items)
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``."""
         return iter(self._history)
 
 
 class MemoryKv:
-    """Sorted tables as a ``KvBackend``. ``max_bytes`` is the configured size, for ``fill_ratio``."""
+    """A ``KvBackend`` on sorted in-memory tables. ``max_bytes`` is the configured size, which ``fill_ratio`` uses."""
 
     shortage: str = ""
-    """See ``KvBackend.shortage``."""
     room_bytes: int = 0
-    """See ``KvBackend.room_bytes``."""
 
     def __init__(self, *, history_revisions: int = 100_000, history_bytes: int = 64 << 20, max_bytes: int = 1 << 30) -> None:
         self._max_history = (history_revisions, history_bytes)
@@ -53,40 +48,32 @@ class MemoryKv:
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def facts(self) -> KvFacts:
-        """See ``KvBackend.facts``."""
         return self._facts
 
     @property
     def history_first(self) -> int:
-        """See ``KvBackend.history_first``."""
         return self._history[0][0] if self._history else self._facts.revision + 1
 
     @property
     def history_bytes(self) -> int:
-        """See ``KvBackend.history_bytes``."""
         return self._history_bytes
 
     def fill_ratio(self) -> float:
-        """See ``KvBackend.fill_ratio``."""
         return (self._facts.live_bytes + self._history_bytes) / self._max_bytes
 
     def get(self, key: bytes) -> bytes | None:
-        """See ``KvBackend.get``."""
         return self._items.get(key)
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
-        """See ``KvBackend.scan``."""
         at = bisect_left(self._keys, first)
         end = len(self._keys) if stop is None else bisect_left(self._keys, stop)
         return [(key, self._items[key]) for key in self._keys[at : min(end, at + limit)]]
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
-        """See ``KvBackend.due``."""
         end = bisect_left(self._expiries, (until_ms + 1,))
         return self._expiries[: min(end, limit)]
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        """See ``KvBackend.changes``."""
         found: list[tuple[int, bytes]] = []
         size = 0
         if after >= self._facts.revision:
@@ -100,14 +87,13 @@ class MemoryKv:
         return found
 
     def condemn(self, reason: str) -> None:
-        """See ``KvBackend.condemn``. Nothing to do: the store ends with the process."""
+        """Do nothing: the store does not outlive the process."""
 
     def trust(self) -> None:
-        """See ``KvBackend.trust``."""
+        """Do nothing."""
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
-        """See ``KvBackend.write``."""
         for key, item in batch.items.items():
             if item is None:
                 if self._items.pop(key, None) is not None:
@@ -134,16 +120,15 @@ class MemoryKv:
         del history[:drop]
 
     def look_for_room(self) -> None:
-        """See ``KvBackend.look_for_room``."""
+        """Do nothing."""
 
     def sync(self) -> None:
-        """See ``KvBackend.sync``."""
+        """Do nothing."""
 
     def close(self) -> None:
-        """See ``KvBackend.close``."""
+        """Do nothing."""
 
     # -- worker ---------------------------------------------------------------------------------------------------
     @contextmanager
     def view(self) -> Iterator[KvView]:
-        """See ``KvBackend.view``."""
         yield _Copy(self._facts, [(key, self._items[key]) for key in self._keys], list(self._history))

@@ -1,7 +1,6 @@
-"""Overlay of unwritten changes: what was applied and is not in the backend yet, merged with the backend for reads.
+"""The overlay: applied KV changes that are not yet in the backend, and their merge with the backend for reads.
 
-Owns: one generation of changes, the merge of generations and backend in key order. Must not know: the meaning of an item, when a
-generation is written. Invariant: a frozen generation never changes, so the writer thread may read it.
+A frozen generation never changes, so the writer thread can read it safely.
 """
 
 from __future__ import annotations
@@ -20,23 +19,23 @@ _ENTRY_OVERHEAD_BYTES: Final = 150
 
 
 class Generation:
-    """Changes that will be one batch."""
+    """The changes that will be flushed as one batch."""
 
     __slots__ = ("_new_keys", "_sorted_keys", "ended", "expiries", "history", "items", "size_bytes")
 
     def __init__(self) -> None:
         self.items: dict[bytes, bytes | None] = {}
-        """By stored key; ``None``: the key was removed."""
+        """Items by stored key. ``None`` means that the key was removed."""
         self.expiries: list[Expiry] = []
         self.ended: list[tuple[int, int]] = []
         self.history: list[ChangeRun] = []
         self.size_bytes = 0
-        """Memory of the generation, about. Items that it shares with the history are counted there."""
+        """Approximate memory use in bytes. Items shared with the history are counted only once, there."""
         self._sorted_keys: list[bytes] = []
         self._new_keys: list[bytes] = []
 
     def put(self, key: bytes, item: bytes | None) -> None:
-        """Set the item of a key, or that the key was removed (``None``)."""
+        """Set a key's item, or record its removal if ``item`` is ``None``."""
         if key not in self.items:
             self._new_keys.append(key)
             self.size_bytes += len(key) + _ENTRY_OVERHEAD_BYTES
@@ -48,7 +47,7 @@ class Generation:
         self.size_bytes += run.size_bytes
 
     def absorb(self, later: Generation) -> None:
-        """Take over the changes of the next generation: one batch will hold both, without what was removed or replaced since."""
+        """Merge a later generation into this one, so that one batch holds both. The later items take precedence."""
         self._new_keys += [key for key in later.items if key not in self.items]
         self.items |= later.items
         self.expiries += later.expiries
@@ -57,18 +56,18 @@ class Generation:
         self.size_bytes += later.size_bytes
 
     def keys_between(self, first: bytes, stop: bytes | None) -> list[bytes]:
-        """Its keys with ``first <= key < stop``, in order."""
+        """Return this generation's keys with ``first <= key < stop``, in order."""
         keys = self._in_order()
         return keys[bisect_left(keys, first) : len(keys) if stop is None else bisect_left(keys, stop)]
 
     def key_from(self, first: bytes) -> bytes | None:
-        """The first of its keys at or after ``first``, even if the key was removed."""
+        """Return this generation's first key at or after ``first``, even if it records a removal."""
         keys = self._in_order()
         at = bisect_left(keys, first)
         return keys[at] if at < len(keys) else None
 
     def _in_order(self) -> list[bytes]:
-        """All keys, sorted. New keys are sorted in at the first call after they were added."""
+        """Return all keys in order, sorting any that were added since the last call."""
         if self._new_keys:
             self._sorted_keys = sorted(self._sorted_keys + self._new_keys)
             self._new_keys = []
@@ -78,9 +77,9 @@ class Generation:
 def merged(
     generations: Sequence[Generation], backend: KvBackend, first: bytes, stop: bytes | None, page: int
 ) -> Iterator[tuple[bytes, bytes, bool]]:
-    """Every key with ``first <= key < stop``, in order, with its item and whether the item comes from the backend.
+    """Yield ``(key, item, is_from_backend)`` for every key with ``first <= key < stop``, in order.
 
-    ``generations`` are newest first; ``page`` is the number of items read from the backend at a time.
+    ``generations`` must be ordered newest first. ``page`` is the number of items to read from the backend at a time.
     """
     recent = _recent(generations, first, stop)
     overlaid = next(recent, None)
@@ -107,7 +106,7 @@ def _stored(backend: KvBackend, first: bytes, stop: bytes | None, page: int) -> 
 
 
 def _recent(generations: Sequence[Generation], first: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-    """The newest item of each key in any generation, in key order."""
+    """Yield the newest item of each key across the generations, in key order."""
     ranked = [[(key, rank) for key in generation.keys_between(first, stop)] for rank, generation in enumerate(generations)]
     last = None
     for key, rank in merge(*ranked):

@@ -1,16 +1,17 @@
-"""Recovery of the key-value store when a node starts: opens LMDB or rebuilds it, and brings it up to the rest of the state.
+"""KV store recovery at startup: opens or rebuilds LMDB and brings it level with the rest of the state.
 
-Owns: which of the copies is used. Must not know: Trio, HTTP, formats. Everything here blocks; it runs in a worker thread before
-the node serves.
+Everything here blocks, and runs in a worker thread before the node starts serving.
 
-Three things hold keys: LMDB at entry K, the exports, the log. All other state is at the newest checkpoint, at entry C. LMDB is
-not used when it proves to be damaged, was marked as damaged, or is at an entry that the log does not continue. Then it is
-rebuilt from the newest export that verifies and the log after it, and the old one is moved aside. A store that cannot be opened
-for any other reason (memory, descriptors, rights, a full disk) ends the start and stays as it is. Where K < C the entries
-between them are applied to the store alone; where C < K the state machine skips the commands that the store has.
+KV data exists in three places: LMDB (at log index K), the exports and the log. All other state is restored from the newest
+checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If C < K, the state machine skips
+the commands that the store already has.
 
-Invariant: entries that left the log changed no key after the newest export (``flusher.py``), so replaying may begin where the log
-does. Source: guarantees S-5, S-6; ADR 0020.
+If LMDB is corrupt, marked as damaged, or at an index that the log does not continue, it is moved aside and rebuilt from the
+newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a
+full disk), startup fails and the store is left unchanged.
+
+Invariant: no entry that has been removed from the log changed a key after the newest export (``flusher.py``), so replay can
+start at the beginning of the log. See guarantees S-5 and S-6, and ADR 0020.
 """
 
 from __future__ import annotations
@@ -47,33 +48,34 @@ REPAIRED: Final = ".repaired-"
 _REPLACED: Final = ".replaced"
 _ASIDE: Final = ".aside"
 _KEPT_ASIDE: Final = 3
-"""Stores that are kept for inspection: the first that was moved aside, and the last two."""
+"""Number of damaged stores kept for inspection: the first one moved aside, and the two most recent."""
 _REPLAY_BYTES: Final = 4 << 20
 _FLUSH_BYTES: Final = 8 << 20
 _ITEMS_AT_ONCE: Final = 20_000
 _HISTORY_SHARE: Final = 4
-"""The history may take a quarter of a small store: otherwise frequent changes of a few keys could fill it."""
+"""The history is limited to a quarter of the store, so that frequent changes to a few keys cannot fill a small one."""
 K = TypeVar("K")
 
 
 def open_memory_kv(config: KvConfig) -> KvStateMachine:
-    """The state machine of keys for a node whose log is in memory."""
+    """Return the KV state machine for a node whose log is in memory."""
     revisions, most_bytes = _history(config)
     backend = MemoryKv(history_revisions=revisions, history_bytes=most_bytes, max_bytes=config.map_bytes)
     return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
 
 
 def open_kv(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> KvStateMachine:
-    """The state machine of keys with the store in ``directory``, at an entry that ``catch_up`` can continue.
+    """Open the KV state machine on the store in ``directory``, at an index from which ``catch_up`` can continue.
 
-    Raises ``CorruptLog`` when no copy is whole; ``KvNotOpened``, ``StorageFull``, ``OSError``: then the store is as it was.
+    Raises ``CorruptLog`` if no intact copy exists. After ``KvNotOpened``, ``StorageFull`` or ``OSError``, the store is
+    unchanged.
     """
     backend = _open_whole(config, directory, log, exports)
     try:
         for suffix in (_REPLACED, _INCOMING + "*", REPAIRED + "*"):
             for leftover in glob.glob(glob.escape(directory) + suffix):
                 shutil.rmtree(leftover, ignore_errors=True)
-        # Without this a power cut could take the directory with all that is synced in it, and the log that had it is gone then.
+        # Otherwise a power failure could lose the whole directory, synced contents included, after the log was removed.
         REAL_FILES.fsync_dir(os.path.dirname(directory))
         backend.trace_crashes()
         return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
@@ -93,11 +95,11 @@ def prepare_kv(
     keys_mark: int = 0,
     suffix: str = _INCOMING,
 ) -> tuple[LmdbKv, str]:
-    """Build the store as of ``index`` in a directory beside ``directory``; returns it and its directory.
+    """Build a store as of ``index`` in a sibling of ``directory``, and return it with its path.
 
-    It is made of the file ``export`` and of the entries after that, which ``entries`` gives. ``log_time_ms`` is log time at
-    ``index``; the entry itself may have left the log. ``keys_mark`` is that of the checkpoint at ``index``
-    (``CheckpointStore.write``). Raises ``CorruptLog``, ``StorageFull``, ``OSError``.
+    The store is built from the file ``export`` and the later log entries that ``entries`` supplies. ``log_time_ms`` is the
+    log time at ``index``, whose entry may no longer be in the log. ``keys_mark`` is the KV fingerprint in the checkpoint at
+    ``index``. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
     """
     place = f"{directory}{suffix}{index:016x}"
     shutil.rmtree(place, ignore_errors=True)
@@ -114,7 +116,7 @@ def prepare_kv(
                 store.flush()
         store.skip_to(index, log_time_ms)
         if keys_mark and store.mark_at(index) != keys_mark:
-            raise CorruptLog(f"a snapshot at entry {index} holds other keys than its checkpoint says")
+            raise CorruptLog(f"the KV data in the snapshot at entry {index} does not match its checkpoint")
         store.flush()
         backend.sync()
     except BaseException:
@@ -125,9 +127,9 @@ def prepare_kv(
 
 
 def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str]:
-    """Build a store beside ``directory`` with the items of ``view`` alone: no history, and no pages that were in use before.
+    """Build a store in a sibling of ``directory`` with only the items of ``view``, and no history or stale pages.
 
-    Raises as ``prepare_kv`` does.
+    Raises like ``prepare_kv``.
     """
     place = f"{directory}{REPAIRED}{view.facts.applied_index:016x}"
     shutil.rmtree(place, ignore_errors=True)
@@ -147,23 +149,23 @@ class _WithoutHistory:
         self.facts, self.items = view.facts, view.items
 
     def history(self) -> Iterator[tuple[int, bytes]]:
-        """See ``KvView.history``."""
         return iter(())
 
 
 def remove_aside(directory: str) -> None:
-    """Remove the damaged stores that were kept for inspection. Raises ``CorruptLog`` for one that stays."""
+    """Remove the damaged stores that were kept for inspection. Raises ``CorruptLog`` if one cannot be removed."""
     for number in list(_numbers_aside(directory)):
         place = _aside(directory, number)
         shutil.rmtree(place, ignore_errors=True)
         if os.path.exists(place):
-            raise CorruptLog(f"{place} holds deleted keys and cannot be removed: remove it")
+            raise CorruptLog(f"{place} contains deleted KV keys and could not be removed; remove it manually")
 
 
 def replace_kv(directory: str, place: str, backend: LmdbKv, *, keep_old: bool = False) -> None:
-    """Replace the store in ``directory`` by the one that ``prepare_kv`` built, with two renames. A start repairs half of it.
+    """Replace the store in ``directory`` with one built by ``prepare_kv``. Startup recovers from a crash between the renames.
 
-    ``keep_old``: it is damaged, and kept for inspection. Else the log that it belongs to is gone.
+    If ``keep_old`` is true, the old store is damaged and is kept for inspection. Otherwise it is deleted, since its log is
+    gone.
     """
     if keep_old:
         _move_aside(directory)
@@ -171,7 +173,7 @@ def replace_kv(directory: str, place: str, backend: LmdbKv, *, keep_old: bool = 
         shutil.rmtree(directory + _REPLACED, ignore_errors=True)
         os.rename(directory, directory + _REPLACED)
     os.rename(place, directory)
-    REAL_FILES.fsync_dir(os.path.dirname(directory))  # later syncs of the store rely on the name of its directory
+    REAL_FILES.fsync_dir(os.path.dirname(directory))  # later syncs of the store rely on this rename being durable
     backend.moved_to(directory)
     backend.trace_crashes()
     shutil.rmtree(directory + _REPLACED, ignore_errors=True)
@@ -183,15 +185,15 @@ def _newest_usable(exports: KvExports, log: LogStore) -> LogIndex:
 
 
 def _open_whole(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
-    """LMDB as it is, where it is whole and the log continues it, else rebuilt."""
+    """Open LMDB, first rebuilding it if it is damaged or the log does not continue from it."""
     try:
         backend = _open(config, directory)
         index = backend.facts.applied_index
         if not _newest_usable(exports, log) <= index <= log.last_index:
             backend.close()
-            raise KvDamaged(f"{directory} stands at entry {index}, which the log does not continue")
+            raise KvDamaged(f"{directory} is at entry {index}, which the log does not continue")
     except KvDamaged as damage:
-        logger.error("the key-value store is rebuilt", extra={"reason": str(damage)})
+        logger.error("rebuilding the KV store", extra={"reason": str(damage)})
         _rebuild(config, directory, log, exports)
         backend = _open(config, directory)
     return backend
@@ -203,12 +205,12 @@ def _open(config: KvConfig, directory: str) -> LmdbKv:
 
 
 def _history(config: KvConfig) -> tuple[int, int]:
-    """The bounds of the history: revisions and bytes."""
+    """Return the history's limits: the maximum number of revisions and the maximum size in bytes."""
     return config.history_revisions, min(config.history_bytes, config.map_bytes // _HISTORY_SHARE)
 
 
 def _move_aside(directory: str) -> None:
-    """Rename the store in ``directory`` to ``.aside``, or ``.aside-N`` where there is one, for inspection."""
+    """Keep the store for inspection by adding the suffix ``.aside`` to its directory, or ``.aside-N`` if that is taken."""
     if not os.path.exists(directory):
         return
     numbers = sorted(_numbers_aside(directory))
@@ -230,58 +232,61 @@ def _numbers_aside(directory: str) -> Iterator[int]:
 
 
 def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> None:
-    """Install the newest export that verifies and that the log continues; without any, an empty store.
+    """Install the newest valid export that the log continues, or an empty store if there is none.
 
-    The old store stays where it is until the new one is complete.
+    The old store stays in place until the new one is complete.
     """
     damaged: list[str] = []
     for index in exports.indexes():
         if index > log.last_index:
             continue
         if damaged and log.first_index > index + 1:
-            break  # entries between this export and the damaged one may have left the log
+            break  # entries between this export and the damaged one may have been removed
         try:
             install_export(config, directory, exports, index)
         except NewerFormat:
             raise
         except CorruptLog as damage:
             damaged.append(str(damage))
-            logger.error("an export is passed over", extra={"reason": str(damage)})
+            logger.error("skipping a damaged KV export", extra={"reason": str(damage)})
             continue
         return
     if damaged and log.first_index > 1:
         lost = (
-            f"the key-value store is lost: LMDB cannot be used, no export verifies ({'; '.join(damaged)}), and the log behind "
-            "older ones is gone. "
+            f"the KV store is lost: LMDB is unusable, no usable export is intact ({'; '.join(damaged)}), and the log "
+            "entries needed to rebuild it have been removed. "
         )
         raise lost_keys(log, lost)
     _install(config, directory, None)
 
 
 def lost_keys(log: LogStore, lost: str) -> CorruptLog:
-    """The error that ends the start of a node which lost keys; a member of a cluster is repaired at its next start."""
+    """Return the error that stops a node whose KV data is lost. A cluster member is set up to be repaired at its next start."""
     if log.start_over_next(lost):
-        return LostBytes(lost + "Start this node again: it begins with an empty log and is repaired from the other nodes")
-    return CorruptLog(lost + "Keep the directory as it is and restore a backup")
+        return LostBytes(lost + "Start this node again: it will begin with an empty log and be repaired from the other nodes")
+    return CorruptLog(lost + "Leave the directory unchanged and restore a backup")
 
 
 def demand_keys(store: KvStateMachine, log: LogStore, checkpoints: CheckpointStore, index: LogIndex) -> None:
-    """Compare the store with the mark of keys in the checkpoint at ``index``. Raises ``CorruptLog`` where they differ.
+    """Raise ``CorruptLog`` if the store does not match the KV fingerprint in the checkpoint at ``index``.
 
-    Without this check a node that lost LMDB and the exports would silently start with the keys that the log still holds.
+    Without this check, a node that lost both LMDB and the exports would silently start with only the keys still in the log.
     """
     expected = checkpoints.keys_mark(index) if index else 0
     if expected and store.applied_index == index and store.mark_at(index) != expected:
-        lost = f"the keys at entry {index} are not those of the checkpoint there: LMDB and the exports that held them are gone. "
+        lost = (
+            f"the KV store at entry {index} does not match the checkpoint: the LMDB files and exports that held its data "
+            "are gone. "
+        )
         store.backend.condemn(lost)  # so that it is rebuilt once the missing files are back
         raise lost_keys(log, lost)
 
 
 def install_export(config: KvConfig, directory: str, exports: KvExports, index: LogIndex) -> None:
-    """Replace the store in ``directory``, which must not be open, by the contents of the export at ``index``.
+    """Replace the store in ``directory``, which must not be open, with the contents of the export at ``index``.
 
-    The whole export is verified before the old store is moved aside. Raises ``CorruptLog``, ``StorageFull``, ``OSError``; then
-    the old one stays.
+    The whole export is verified before the old store is moved aside. After ``CorruptLog``, ``StorageFull`` or ``OSError``,
+    the old store is still in place.
     """
     with closing(exports.open(index)) as export:
         export.verify()
@@ -308,9 +313,9 @@ def _install(config: KvConfig, directory: str, export: ExportReader | None) -> N
 
 
 def fill(backend: LmdbKv | MemoryKv, view: KvView) -> None:
-    """Copy ``view`` into an empty backend in several transactions; the last one writes the facts.
+    """Copy ``view`` into an empty backend in several transactions, the last of which writes the stats.
 
-    Raises ``KvDamaged`` for an item that fails its checksum.
+    Raises ``KvDamaged`` if an item fails its checksum.
     """
     for items in _chunks(view.items()):
         backend.write(KvBatch(dict(items), list(_expiries(items)), (), (), NO_FACTS))
@@ -328,7 +333,7 @@ def _expiries(items: list[tuple[bytes, bytes]]) -> Iterator[Expiry]:
 
 
 def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]]:
-    """Lists of items that are bounded in number and in bytes, because the store may be larger than memory."""
+    """Yield lists of items bounded in count and size, because the store may be larger than memory."""
     chunk: list[tuple[K, bytes]] = []
     size = 0
     for one in source:
@@ -342,7 +347,7 @@ def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]
 
 
 def catch_up(store: KvStateMachine, log: LogStore, until: LogIndex, log_time_ms: int = 0) -> None:
-    """Apply the log up to ``until`` to the store alone; ``log_time_ms`` is log time there. Raises ``CorruptLog``."""
+    """Apply the log up to ``until``, whose log time is ``log_time_ms``, to the KV store alone. Raises ``CorruptLog``."""
     first = max(store.applied_index + 1, log.first_index)
     while first <= until:
         entries = log.read_entries(first, until, _REPLAY_BYTES)
@@ -358,5 +363,5 @@ def catch_up(store: KvStateMachine, log: LogStore, until: LogIndex, log_time_ms:
 def _flush_if_there_is_room(store: KvStateMachine) -> None:
     try:
         store.flush()
-    except StorageFull as full:  # unwritten changes are bounded, and a node must start on a full disk
-        logger.warning("no room to write keys; it will be tried again", extra={"reason": str(full)})
+    except StorageFull as full:  # unflushed changes are bounded, and a node must be able to start on a full disk
+        logger.warning("cannot flush the KV store: out of space; the flush will be retried", extra={"reason": str(full)})

@@ -1,13 +1,12 @@
-"""Repair of the key-value store while the node runs: a damaged backend is replaced by one that is built of export and log.
+"""Online repair of the KV store: replaces a damaged backend with one rebuilt from an export and the log.
 
-Owns: building the new backend beside the old one, when it takes its place. Must not know: how damage is found, LMDB, HTTP.
+The new backend is built at the same log index as the damaged one, so unflushed changes apply on top of it as before, and an
+equal state hash proves that the contents match. It is normally built in a worker thread while intact keys continue to be
+served. If an entry being applied needs a damaged item, the event loop blocks until the repair is done, because the state
+cannot advance without it.
 
-The new backend is built at the entry where the damaged one stands, so unwritten changes go on top of it as before. That the
-state hash is the same proves that it holds the same. Usually it is built in a worker thread, while whole keys are read and
-written as ever. When an entry is applied that needs what the damaged backend cannot give, the event loop waits here: state must
-not go on without it.
-
-Invariants: the log from the newest whole export on is complete (``flusher.py``); nothing writes to a damaged backend.
+This relies on two invariants: the log is complete from the newest intact export onwards (``flusher.py``), and nothing writes
+to a damaged backend.
 """
 
 from __future__ import annotations
@@ -46,13 +45,13 @@ class KvRepair:
         self._exports = exports
         self._building = threading.Lock()
         self._built: tuple[KvFacts, LmdbKv, str] | None = None
-        """What the backend holds, the backend, and its directory."""
+        """The rebuilt backend's stats, the backend itself and its directory."""
 
     def build(self) -> None:
-        """Build a backend that holds what the damaged one should. Any thread; a second call waits for the first.
+        """Build a backend with the contents that the damaged one should have. Thread-safe; concurrent calls are serialised.
 
-        Raises ``CorruptLog`` when export and log do not have it, ``LookupError`` when entries left the log meanwhile,
-        ``StorageFull``, ``OSError``.
+        Raises ``CorruptLog`` if the exports and log are insufficient, ``LookupError`` if entries were removed from the log
+        meanwhile, ``StorageFull`` or ``OSError``.
         """
         with self._building:
             facts = self._store.stored
@@ -64,7 +63,7 @@ class KvRepair:
             backend, place = self._made_of_copies(facts)
             self._built = facts, backend, place
             seconds = round(time.perf_counter() - started, 3)
-            logger.info("the key-value store was built again", extra={"index": facts.applied_index, "seconds": seconds})
+            logger.info("rebuilt the KV store", extra={"index": facts.applied_index, "seconds": seconds})
 
     def _made_of_copies(self, facts: KvFacts) -> tuple[LmdbKv, str]:
         damaged: list[str] = []
@@ -72,13 +71,16 @@ class KvRepair:
             if index and not self._exports.verifies(index):
                 damaged.append(self._exports.path(index))
             elif damaged and self._log.first_index > index + 1:
-                break  # entries between this export and the damaged one may have left the log
+                break  # entries between this export and the damaged one may have been removed
             else:
                 return self._made_of(index, facts)
-        raise CorruptLog(f"no copy of the keys is whole: {', '.join(damaged)}, and the log no longer has what came before")
+        raise CorruptLog(
+            f"no intact copy of the KV store exists: {', '.join(damaged)} failed verification, and the earlier log entries "
+            "have been removed"
+        )
 
     def _made_of(self, index: LogIndex, facts: KvFacts) -> tuple[LmdbKv, str]:
-        """A backend made of the export at ``index`` (0: of none) and the log after it."""
+        """Build a backend from the export at ``index`` (none if 0) and the log after it."""
         backend, place = prepare_kv(
             self._config,
             self._directory,
@@ -90,7 +92,9 @@ class KvRepair:
         )
         if backend.facts.state_hash != facts.state_hash:
             backend.close()
-            raise CorruptLog(f"export {index} and the log after it give other keys at entry {facts.applied_index}")
+            raise CorruptLog(
+                f"rebuilding from export {index} and the log produced different KV data at entry {facts.applied_index}"
+            )
         return backend, place
 
     def _entries(self, first: LogIndex, last: LogIndex) -> Iterator[LogEntry]:
@@ -101,9 +105,9 @@ class KvRepair:
             first = entries[-1].index + 1
 
     def replace(self) -> KvBackend | None:
-        """Put what ``build`` has made in the place of the damaged backend, which is returned and still open. On the event loop.
+        """Swap in the backend made by ``build``, and return the damaged one, which is still open. Runs on the event loop.
 
-        ``None``: the state went on meanwhile, or was replaced by a snapshot.
+        Returns ``None`` if the state has meanwhile advanced or been replaced by a snapshot.
         """
         if self._built is None or not self._store.damage or self._built[0] != self._store.stored:
             return None
@@ -111,7 +115,7 @@ class KvRepair:
         replace_kv(self._directory, place, backend, keep_old=True)
         old = self._store.backend
         self._store.replace_backend(backend)
-        logger.info("the key-value store is whole again", extra={"keys": self._store.keys})
+        logger.info("the KV store has been repaired", extra={"keys": self._store.keys})
         return old
 
     def _discard(self) -> None:

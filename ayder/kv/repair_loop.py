@@ -1,10 +1,7 @@
-"""The task that has a damaged key-value store repaired, while the node serves what is whole.
+"""The task that repairs a damaged KV store while the node keeps serving the intact keys.
 
-Owns: when a repair is tried, what the node does meanwhile, what it says. Must not know: how a backend is built (``repair.py``),
-what the damage is.
-
-Writing and exporting rest until the store is whole; changes wait in memory, where admission bounds them. A leader of a cluster
-hands over if it takes long: the other nodes have the keys.
+Flushes and exports are paused until the repair is done. Changes accumulate in memory, bounded by admission control. If the
+repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.
 """
 
 from __future__ import annotations
@@ -34,18 +31,18 @@ _HAND_OVER_AFTER_S: Final = 1.0
 
 
 class Writing(Protocol):
-    """What the flusher does with the backend."""
+    """The flusher operations that a repair needs."""
 
     def resting(self) -> AbstractAsyncContextManager[None]:
-        """A block in which nothing writes to the backend or exports it."""
+        """Wait for any flush or export in progress, and block new ones for the duration of the context."""
         ...
 
     def wait_for_writer(self) -> None:
-        """Block until the batch under way is written."""
+        """Block until the current batch is written."""
         ...
 
     def retire(self, backend: KvBackend) -> None:
-        """Close a backend that was replaced, once nobody uses it."""
+        """Schedule a replaced backend to be closed once it is no longer in use."""
         ...
 
 
@@ -59,19 +56,19 @@ class RepairLoop:
         self._repair = KvRepair(log.config.kv, f"{log.config.storage.data_dir}/kv", self._store, log.store, exports)
         self._damaged = trio.Event()
         self.progress = ""
-        """What is done about the damage, for people."""
+        """A human-readable status of the repair."""
         self.hand_over: Callable[[], Awaitable[None]] | None = None
-        """Has another node lead, if there is one."""
+        """Transfers leadership to another node, if there is one."""
         self._store.on_damage, self._store.mend = self._begin, self._repair_now
 
     def _begin(self, reason: str) -> None:
-        """See ``KvStateMachine.on_damage``."""
-        self.progress = "it is being built again from export and log"
-        logger.error("the key-value store is damaged: it is built again while the node goes on", extra={"reason": reason})
+        """Start a repair. This is the ``KvStateMachine.on_damage`` callback."""
+        self.progress = "it is being rebuilt from an export and the log"
+        logger.error("the KV store is damaged; rebuilding it while the node keeps running", extra={"reason": reason})
         self._damaged.set()
 
     async def run(self) -> None:
-        """Run until cancelled. Raises ``LostBytes`` where only other nodes have the keys: they fill this one after a restart."""
+        """Run until cancelled. Raises ``LostBytes`` if only other nodes have the data; they repair this one after a restart."""
         while True:
             await self._damaged.wait()
             self._damaged = trio.Event()
@@ -89,17 +86,20 @@ class RepairLoop:
         while trouble := await self._trouble():
             if trouble != self.progress:
                 self.progress = trouble
-                logger.error("the keys are not repaired yet; whole ones are served", extra={"reason": trouble})
+                logger.error(
+                    "the KV store cannot be repaired yet; intact keys are still served, and the repair will be retried",
+                    extra={"reason": trouble},
+                )
             await trio.sleep(_RETRY_S)
 
     async def _trouble(self) -> str:
-        """Repair the store; returns why that cannot be done yet, or the empty string."""
+        """Try to repair the store. Returns the reason why that is not yet possible, or an empty string on success."""
         async with self._writing.resting():
             if not self._store.damage:
                 return ""  # an installed snapshot has replaced it
             try:
                 await trio.to_thread.run_sync(self._repair.build)
-            except (StorageFull, LookupError) as later:  # or entries that are not needed left the log while it was read
+            except (StorageFull, LookupError) as later:  # LookupError: unneeded entries were removed during the read
                 return str(later)
             except CorruptLog as lost:
                 failure = lost_keys(self._log, f"{lost}. ")
@@ -110,7 +110,7 @@ class RepairLoop:
         return ""
 
     def _repair_now(self) -> None:
-        """See ``KvStateMachine.mend``. Nothing else happens on this node meanwhile; in a cluster the others go on."""
+        """Repair the store synchronously. This blocks the node, but the rest of a cluster keeps running."""
         self._writing.wait_for_writer()
         self._repair.build()
         self._use_built()

@@ -1,13 +1,10 @@
-"""The key-value store as part of a node's snapshots: which of its files are sent, and how those of another node are installed.
+"""The KV store's part in snapshots: choosing the export to send, and installing one received from another node.
 
-Owns: the store that was prepared from a snapshot, until it replaces the one in use. Must not know: how files travel between
-nodes.
+A snapshot at index C contains an export at or before C, and its sealed segments contain every later entry that changed a key.
+If there is no export, they contain every entry that ever did (``flusher.py``). A follower builds a store at C next to its
+own, so the switch itself is only two renames and an assignment.
 
-A snapshot at entry C contains an export at or before C, and in its sealed segments the entries that changed keys between them;
-without an export, all entries that ever did (``flusher.py``). A follower builds a store at C from these beside its own, so that
-the switch itself is two renames and an assignment.
-
-Invariant: a crash at any moment leaves a store that the next start uses only if the log continues it (``recovery.py``).
+After a crash at any point, the next start uses the store only if the log continues from it (``recovery.py``).
 """
 
 from __future__ import annotations
@@ -34,7 +31,7 @@ _EXPORT = f"{CHECKPOINTS}/kv-"
 
 
 class KvSnapshots:
-    """The key-value store as a ``SnapshotCompanion`` (``node/snapshots.py``). ``directory`` holds the store in use."""
+    """The KV store's ``SnapshotCompanion`` (``node/snapshots.py``). ``directory`` holds the store in use."""
 
     def __init__(self, config: KvConfig, directory: str, exports: KvExports, flusher: KvFlusher, log: LogStore) -> None:
         self._config = config
@@ -45,25 +42,25 @@ class KvSnapshots:
         self._prepared: tuple[LmdbKv, str] | None = None
 
     def names(self, index: LogIndex) -> list[str]:
-        """See ``SnapshotCompanion.names``."""
+        """Return the file name of the export to include in a snapshot at ``index``, as a list that is empty if none is needed."""
         wanted = [at for at in self._exports.indexes() if at <= index]
         for at in wanted:
             if self._is_continued(at, newest=at == wanted[0]) and self._exports.verifies(at):
                 return [os.path.basename(self._exports.path(at))]
         if wanted and self._log.first_index > 1:
-            raise LookupError("no export of the keys verifies that the log continues; another one is going to be made")
+            raise LookupError("no intact KV export is continued by the log; a new export will be written")
         return []
 
     def _is_continued(self, index: LogIndex, *, newest: bool) -> bool:
-        """Whether the log holds all entries after the export at ``index`` that changed keys.
+        """Return whether the log has every entry that changed a key after the export at ``index``.
 
-        Entries leave the log on account of the newest export; after an older one, none may have left yet.
+        That always holds for the newest export. An older one qualifies only if no later entry has been removed.
         """
         return newest or self._log.first_index - 1 <= index
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """See ``SnapshotCompanion.prepare``. Builds the store at the snapshot's index beside the one in use."""
-        if self._prepared is not None:  # from a snapshot that was not installed
+        """Build a store at the snapshot's index, next to the one in use."""
+        if self._prepared is not None:  # left by a snapshot that was never installed
             (backend, place), self._prepared = self._prepared, None
             backend.close()
             shutil.rmtree(place, ignore_errors=True)
@@ -80,7 +77,7 @@ class KvSnapshots:
         )
 
     def installed(self) -> None:
-        """See ``SnapshotCompanion.installed``."""
+        """Switch to the store built by ``prepare``."""
         assert self._prepared is not None
         backend, place = self._prepared
         self._prepared = None

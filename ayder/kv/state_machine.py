@@ -1,19 +1,20 @@
-"""The state machine of keys: the effect of each command of the key-value store, and what reads see.
+"""The KV state machine, which applies KV commands and serves reads.
 
-It holds versions, unwritten changes and the newest changes for watchers. ``expiry.py`` decides whether a key has expired.
+Commands modify an in-memory *overlay*, so applying them never waits for a disk write. The overlay has up to two generations:
+the active one receives changes, and the frozen one is being written to the backend in one transaction. A read checks the
+active generation, the frozen one, the last flushed batch and then the backend. The backend always holds the state at
+``backend.stats.applied_index``. After a restart, commands up to that index are skipped and later ones are replayed.
 
-Commands change the *overlay*, a dictionary, so applying never waits for a disk. It has two generations: the active one takes
-changes; the frozen one, if any, is being written by the backend's thread in one transaction. A read looks into the active one,
-the frozen one, the items written last, the backend. The backend always holds the state at ``backend.facts.applied_index``; a
-restart applies what the log holds after it, and commands up to that index are skipped here.
+A damaged backend is reported to ``on_damage`` and replaced by an intact one at the same index (``repair.py``). Until then,
+reads of the affected keys fail. Applying a command must not fail, so it blocks on ``repair_now`` instead.
 
-A damaged backend is reported to ``on_damage`` and replaced by a whole one at the same entry (``repair.py``). Reads of what it
-cannot give fail until then; applying cannot, so it waits for ``mend``.
+Invariants:
 
-Invariants: a version is never used twice in the whole store (guarantee K-2): it is the revision, which every change raises by
-one; a command that is refused changes nothing (K-4); expiry depends on log time alone (TTL-2), and as log time never goes back,
-an expired key stays expired (TTL-4); the removal of an expired key names its version, so it cannot remove a key that was written
-again (TTL-6). ``state_hash`` chains the effects of all commands: it is equal at equal ``applied_index`` on every node.
+* A key's version is the store's revision, which every change increments, so no version is ever reused (guarantee K-2).
+* A rejected command changes nothing (K-4).
+* Expiry depends only on log time (TTL-2), which never decreases, so an expired key stays expired (TTL-4).
+* An expire command names the key's version, so it cannot remove a key that has since been rewritten (TTL-6).
+* ``state_hash`` chains the effects of all commands, and is equal on all nodes at the same ``applied_index``.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ _FENCE: Final = struct.Struct("<QQ?")
 _INDEX: Final = struct.Struct("<Q")
 _REMEMBERED_EXPIRIES: Final = 10_000
 _SCAN_SLACK: Final = 1_000
-"""Invisible keys, or changes of other keys, that one read may pass over."""
+"""Maximum number of expired keys, or changes to other keys, that one read skips."""
 _CHANGE_OVERHEAD_BYTES: Final = 150
 _MAX_LAST_WRITTEN_BYTES: Final = 8 << 20
 _PUT: Final = ChangeKind.PUT.value
@@ -85,58 +86,58 @@ _MARK_BYTES: Final = 4
 
 
 class KvEntry(NamedTuple):
-    """A visible key."""
+    """A key that exists and has not expired."""
 
     key: bytes
     """Stored key."""
     value: bytes
     version: int
     expires_at_ms: int
-    """Log time; 0: never."""
+    """The expiry time in log time, or 0 if the key never expires."""
 
 
 class KvPage(NamedTuple):
-    """Visible keys of a range, in order."""
+    """One page of the unexpired keys in a range, in order."""
 
     entries: list[KvEntry]
     next_after: bytes | None
-    """The stored key after which the next page begins; ``None``: this is the last page."""
+    """The stored key after which the next page starts, or ``None`` on the last page."""
     revision: int
-    """Of the store when the page was read."""
+    """The store's revision when the page was read."""
 
 
 class KvStateMachine:
-    """All keys as of the last entry applied. Synchronous; used by one thread. ``ring_bytes`` bounds the changes in memory."""
+    """The KV state as of the last applied entry. Synchronous and single-threaded. ``ring_bytes`` caps in-memory history."""
 
     def __init__(self, backend: KvBackend, *, ring_bytes: int = 16 << 20) -> None:
         self._max_ring_bytes = ring_bytes
         self.on_change: Callable[[ChangeRun], None] | None = None
         """Called after each entry that changed a key, with its changes."""
         self.on_begin: Callable[[], None] | None = None
-        """Called when another state was begun with: which keys differ is not known."""
+        """Called when the whole state is replaced, so that any key may have changed."""
         self._history_from = 0
-        """Watchers get no older changes (``hide_history``)."""
+        """The oldest revision that watchers may see (``hide_history``)."""
         self._max_overlay_bytes = _UNLIMITED
         self._on_overflow: Callable[[], None] | None = None
         self.on_damage: Callable[[str], None] = lambda reason: None
         """Called when the backend is found to be damaged, once for each backend."""
         self.mend: Callable[[], None] | None = None
-        """Replaces a damaged backend before it returns. Raises ``CorruptLog``. ``None``: the node must stop."""
+        """Replaces a damaged backend synchronously, or raises ``CorruptLog``. If ``None``, damage stops the node."""
         self._applying = False
         """Whether an entry is being applied."""
         self.begin(backend)
 
     def limit_overlay(self, max_bytes: int, on_overflow: Callable[[], None]) -> None:
-        """Have ``on_overflow`` called after each entry that leaves more than ``max_bytes`` unwritten."""
+        """Call ``on_overflow`` after each entry that leaves more than ``max_bytes`` unflushed."""
         self._max_overlay_bytes, self._on_overflow = max_bytes, on_overflow
 
     def begin(self, backend: KvBackend) -> None:
-        """Start with the state in ``backend``; everything applied before is dropped."""
+        """Reset to the state in ``backend``, discarding everything applied so far."""
         self.backend = backend
         self.damage = ""
-        """Why the backend cannot be trusted; empty: it can."""
+        """A description of the backend's corruption, or an empty string if none is known."""
         self.stored = facts = backend.facts
-        """The state in the backend, but for the batch that is being written."""
+        """The backend's stats, excluding any batch that is still being written."""
         self.applied_index: LogIndex = facts.applied_index
         self.log_time_ms = facts.log_time_ms
         self.revision = facts.revision
@@ -147,23 +148,24 @@ class KvStateMachine:
         self._active = Generation()
         self._frozen: Generation | None = None
         self._last_written: dict[bytes, bytes | None] = {}
-        """Items of the newest batch, unless they are many: faster to read than the backend, which holds the same."""
+        """Cache of the last flushed batch's items, unless it was large. It is faster to read than the backend."""
         self._expiries = ExpiryQueue(backend, self._is_current)
         self._ring = ChangeRing(self._max_ring_bytes)
         self._changes: list[tuple[int, bytes, bytes]] = []
         """Changes of the entry that is being applied: kind, stored key, item (empty: the key was removed)."""
         self._hidden_effects: list[bytes] = []
-        """What that entry did to internal items (``keep``): part of the state hash, not of the history."""
+        """That entry's effects on internal items (``keep``), which count towards the state hash but not the history."""
         self._recently_expired: dict[bytes, None] = {}
-        """Removed after their expiry, in order of removal; the last ``_REMEMBERED_EXPIRIES``."""
+        """The last ``_REMEMBERED_EXPIRIES`` keys that were removed by expiry, oldest first."""
         if self.on_begin is not None:
             self.on_begin()
 
     # -- apply ----------------------------------------------------------------------------------------------------
     def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
-        """Apply one command of ``entry``, whose body is ``payload[position : position + length]``; ``applied`` ends the entry.
+        """Apply the command of ``entry`` whose body is ``payload[position : position + length]``.
 
-        Raises ``CorruptLog``; ``KvDamaged`` when an item that the command depends on fails its checksum: the node must stop.
+        Call ``applied`` after the entry's last command. Raises ``CorruptLog``, or ``KvDamaged`` if an item that the command
+        depends on is corrupt, in which case the node must stop.
         """
         if entry.index <= self.applied_index:
             return KvSkipped()
@@ -181,7 +183,7 @@ class KvStateMachine:
         return apply_forget(self, payload, position, length, entry) if tag == KV_FORGET else KvExpired(0)  # KV_CLOCK_TICK
 
     def applied(self, entry: LogEntry) -> None:
-        """All commands of ``entry`` were applied; called for entries of every kind."""
+        """Finish ``entry`` after all its commands have been applied. Must be called for entries of every kind."""
         self._applying = False
         if entry.index <= self.applied_index:
             return
@@ -202,11 +204,11 @@ class KvStateMachine:
             self._on_overflow()
 
     def mark_at(self, index: LogIndex) -> int:
-        """Part of the state hash, for ``CheckpointStore.write``; 0 where this is not the state at ``index`` or never had keys."""
+        """Return the KV fingerprint for a checkpoint, or 0 if the state is not at ``index`` or has never had any keys."""
         return int.from_bytes(self.state_hash[:_MARK_BYTES], "little") if self.applied_index == index else 0
 
     def replay(self, entry: LogEntry) -> None:
-        """Apply the commands of ``entry`` that concern keys: all other state has it already. Raises as ``apply``."""
+        """Apply only the KV effects of ``entry``, which the rest of the state already includes. Raises like ``apply``."""
         if entry.kind is EntryKind.BLOCK and entry.index > self.applied_index:
             to_skip = 0
             for tag, position, length, command in decode_block(entry.payload):
@@ -221,9 +223,9 @@ class KvStateMachine:
         self.applied(entry)
 
     def judge(self, command: StreamCommand, entry: LogEntry) -> bool | None:
-        """Apply a command of a continuous query to its fence (``model/fence.py``), which is an internal item.
+        """Apply a continuous query's command to its fence (``model/fence.py``), which is an internal item.
 
-        Returns whether the command counts; ``None`` where the store has this entry already.
+        Returns whether the fence accepts the command, or ``None`` if the store has already applied this entry.
         """
         if entry.index <= self.applied_index:
             return None
@@ -242,19 +244,19 @@ class KvStateMachine:
         return counts
 
     def recall(self, key: bytes) -> bytes | None:
-        """See ``idempotency.InternalItems``."""
+        """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
         item = self._current(key)
         return None if item is None else item_value(item)
 
     def keep(self, key: bytes, value: bytes | None) -> None:
-        """See ``idempotency.InternalItems``: not part of the history, since no client can name the key, but of the state hash."""
+        """Set or remove an internal item. The change affects the state hash, but not the history, since clients cannot see it."""
         item = None if value is None else encode_item(key, self.revision, 0, value)
         self._replace(key, self._current(key), item)
         self._active.size_bytes += 0 if item is None else len(item)
         self._hidden_effects.append(key if item is None else item[:CHECKSUM_BYTES] + key)
 
     def skip_to(self, index: LogIndex, log_time_ms: int = 0) -> None:
-        """No entry up to ``index`` changes keys any more: continue there. ``log_time_ms`` is log time at ``index``, if known."""
+        """Advance to ``index``, given that no entry up to it changes a key. ``log_time_ms`` is the log time there, if known."""
         if index >= self.applied_index:
             self.applied_index, self.log_time_ms = index, max(self.log_time_ms, log_time_ms)
 
@@ -305,11 +307,11 @@ class KvStateMachine:
         self._changes.append((kind.value, key, b""))
 
     def _replace(self, key: bytes, old: bytes | None, item: bytes | None) -> None:
-        """Replace the item of a key (``None``: there is none) and update the counters."""
+        """Replace a key's item and update the counters. ``None`` means that the key is absent."""
         if old is not None:
             self.keys -= 1
             self.live_bytes -= len(key) + len(old)
-            if self.ttl_keys:  # spares decoding the old item where no key expires
+            if self.ttl_keys:  # avoid decoding the old item if no key has a TTL
                 version, expires_at_ms = item_facts(old)
                 if expires_at_ms:
                     self.ttl_keys -= 1
@@ -327,7 +329,7 @@ class KvStateMachine:
             del self._recently_expired[next(iter(self._recently_expired))]
 
     def _current(self, key: bytes) -> bytes | None:
-        """The item of a key, expired or not. Raises ``KvDamaged``."""
+        """Return a key's item, even if it has expired. Raises ``KvDamaged``."""
         active = self._active.items
         if key in active:
             return active[key]
@@ -354,14 +356,14 @@ class KvStateMachine:
         return item
 
     def report(self, damage: KvDamaged) -> None:
-        """The backend is damaged: have it replaced, now or at the next start."""
+        """Mark the backend as damaged, so that it is replaced either now or at the next start."""
         if not self.damage:
             self.damage = str(damage)
             self.backend.condemn(self.damage)
             self.on_damage(self.damage)
 
     def is_certain(self, key: bytes) -> bool:
-        """Whether ``_current`` can be relied on: a damaged backend may lack a key that it should have."""
+        """Return whether a lookup of ``key`` is reliable. A damaged backend may be missing keys that it should have."""
         if not self.damage:
             return True
         if any(key in generation.items for generation in self._generations()) or key in self._last_written:
@@ -373,7 +375,7 @@ class KvStateMachine:
 
     @staticmethod
     def _visible_version(item: bytes | None, log_time_ms: int) -> int:
-        """The version of an item, 0 when it is absent or has expired."""
+        """Return an item's version, or 0 if it is absent or has expired."""
         if item is None:
             return 0
         version, expires_at_ms = item_facts(item)
@@ -381,11 +383,11 @@ class KvStateMachine:
 
     # -- reading --------------------------------------------------------------------------------------------------
     def version_at(self, key: bytes, log_time_ms: int) -> int:
-        """The version of a stored key, 0 where it is absent or has expired by then. Raises ``KvDamaged``."""
+        """Return a stored key's version, or 0 if it is absent or has expired by ``log_time_ms``. Raises ``KvDamaged``."""
         return self._visible_version(self._current(key), log_time_ms)
 
     def get(self, key: bytes) -> KvEntry | None:
-        """The visible value of a stored key. Raises ``KvDamaged``."""
+        """Return a stored key's entry, or ``None`` if it is absent or has expired. Raises ``KvDamaged``."""
         item = self._current(key)
         if item is None:
             return None
@@ -395,13 +397,13 @@ class KvStateMachine:
         return KvEntry(key, item_value(item), version, expires_at_ms)
 
     def has_expired(self, key: bytes) -> bool:
-        """Whether a key that ``get`` does not find has expired; False where this node no longer remembers."""
+        """Return whether a key that ``get`` did not find has expired. Returns false if the expiry has been forgotten."""
         return key in self._recently_expired or self._current(key) is not None
 
     def page(self, prefix: bytes, after: bytes, limit: int, max_bytes: int) -> KvPage:
-        """Visible keys with a stored ``prefix``, after the stored key ``after``, in order. Raises ``KvDamaged``.
+        """Return the unexpired keys with the stored ``prefix`` that sort after ``after``. Raises ``KvDamaged``.
 
-        At most ``limit`` keys; the page ends with the key that reaches ``max_bytes``.
+        The page has at most ``limit`` keys, and ends with the key that brings its size to ``max_bytes``.
         """
         entries: list[KvEntry] = []
         size = looked_at = 0
@@ -422,9 +424,9 @@ class KvStateMachine:
         return KvPage(entries, None, self.revision)
 
     def key_from(self, first: bytes) -> bytes | None:
-        """The first visible key at or after ``first``. Raises ``KvDamaged``.
+        """Return the first unexpired key at or after ``first``. Raises ``KvDamaged``.
 
-        After ``_SCAN_SLACK`` keys that are not visible, the next one is returned even if it is not visible either.
+        The search gives up after ``_SCAN_SLACK`` expired or removed keys, and returns the last one examined.
         """
         key = None
         for _ in range(_SCAN_SLACK):
@@ -438,24 +440,28 @@ class KvStateMachine:
 
     @property
     def oldest_revision(self) -> int:
-        """The oldest change that ``changes_since`` can still give; ``revision + 1`` when there is none."""
+        """The oldest revision that ``changes_since`` can return, or ``revision + 1`` if there is none."""
         in_memory = self._ring.oldest_revision or self.revision + 1
         written = self.backend.facts.revision
         oldest = min(in_memory, self.backend.history_first) if in_memory <= written + 1 else in_memory
         return max(oldest, self._history_from)
 
     def hide_history(self) -> None:
-        """Show no watcher the changes so far: they name keys that were erased."""
+        """Hide all changes so far from watchers, because they may contain erased keys."""
         self._history_from = self.revision + 1
 
     def changes_since(self, revision: int, prefix: bytes, limit: int, max_bytes: int) -> tuple[list[Change], int]:
-        """Changes after ``revision`` to keys with a stored ``prefix``, in order, and the last revision that was examined.
+        """Return the changes after ``revision`` to keys with the stored ``prefix``, and the last revision examined.
 
-        Ends at ``limit`` changes or ``max_bytes`` of examined ones. Raises ``AyderError`` (revision_compacted, with
-        ``oldest_revision``; invalid_request for a revision in the future), ``KvDamaged``.
+        Stops after finding ``limit`` changes or examining ``max_bytes``. Raises ``KvDamaged`` or ``AyderError``:
+        revision_compacted (with ``oldest_revision``), or invalid_request for a future revision.
         """
         if revision > self.revision:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"since: the newest revision is {self.revision}", revision=self.revision)
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"since must not be greater than the newest revision, which is {self.revision}",
+                revision=self.revision,
+            )
         if revision + 1 < (oldest := self.oldest_revision):
             raise self._compacted(oldest)
         found: list[Change] = []
@@ -470,12 +476,12 @@ class KvStateMachine:
         return found, reached
 
     def _changes_after(self, revision: int, max_bytes: int) -> Iterator[Change]:
-        """Changes after ``revision``, perhaps not all: from memory if it has the first of them, else from the backend."""
+        """Return some or all changes after ``revision``, from memory if it has the first of them, or else from the backend."""
         recent = self._ring.after(revision)
         if recent is not None:
             return recent
         stored = self.backend.changes(revision, max_bytes)
-        if stored and stored[0][0] > revision + 1:  # the writer dropped it after the check of the oldest revision
+        if stored and stored[0][0] > revision + 1:  # the writer trimmed it after the oldest revision was checked
             raise self._compacted(stored[0][0])
         changes = (change for first, record in stored for change in decode_changes(first, record))
         return (change for change in changes if change.revision > revision)
@@ -483,16 +489,16 @@ class KvStateMachine:
     def _compacted(self, oldest: int) -> AyderError:
         return AyderError(
             ErrorCode.REVISION_COMPACTED,
-            f"changes before revision {oldest} are gone: list the keys and watch from there",
+            f"changes before revision {oldest} have been compacted; list the keys, then watch from the revision of that listing",
             oldest_revision=oldest,
             revision=self.revision,
         )
 
     # -- expiry ---------------------------------------------------------------------------------------------------
     def next_expiry_ms(self) -> int | None:
-        """Log time of the next expiry, or a little too early; ``None``: no key expires. See ``ExpiryQueue.next_ms``.
+        """Return the log time of the next expiry, which may be an underestimate, or ``None`` if no key expires.
 
-        ``None`` also while the backend is damaged: keys are removed later then.
+        Also returns ``None`` while the backend is damaged, which delays the removal of expired keys.
         """
         try:
             return self._expiries.next_ms() if self.ttl_keys and not self.damage else None
@@ -501,7 +507,7 @@ class KvStateMachine:
             return None
 
     def due(self, until_ms: int, limit: int) -> list[tuple[bytes, int]]:
-        """Up to ``limit`` keys that expire at or before ``until_ms``, with their versions. None while the backend is damaged."""
+        """Return up to ``limit`` (key, version) pairs that expire by ``until_ms``. Empty while the backend is damaged."""
         try:
             return self._expiries.due(until_ms, limit) if self.ttl_keys and not self.damage else []
         except KvDamaged as damage:
@@ -512,7 +518,7 @@ class KvStateMachine:
         item = self._current(entry.key)
         return item is not None and item_facts(item)[0] == entry.version
 
-    # -- to the backend -------------------------------------------------------------------------------------------
+    # -- flushing -------------------------------------------------------------------------------------------------
     def _generations(self) -> list[Generation]:
         return [self._active] if self._frozen is None else [self._active, self._frozen]
 
@@ -524,13 +530,13 @@ class KvStateMachine:
 
     @property
     def overlay_bytes(self) -> int:
-        """Memory of all unwritten changes, about."""
+        """Approximate memory used by all unflushed changes, in bytes."""
         frozen = self._frozen
         return self._active.size_bytes + (0 if frozen is None else frozen.size_bytes)
 
     @property
     def dirty_bytes(self) -> int:
-        """Memory of the changes that are in no batch yet."""
+        """Approximate memory used by changes that are not yet in a batch, in bytes."""
         return self._active.size_bytes
 
     @property
@@ -539,14 +545,16 @@ class KvStateMachine:
         return self._frozen is not None
 
     def freeze(self) -> KvBatch:
-        """All unwritten changes as one batch. Write it, then call ``flushed``, or ``thaw`` if nothing was written."""
-        assert self._frozen is None and not (self._changes or self._hidden_effects), "one batch at a time, between two entries"
+        """Return all unflushed changes as one batch. After writing it call ``flushed``, or call ``thaw`` if the write failed."""
+        assert self._frozen is None and not (self._changes or self._hidden_effects), (
+            "only one batch may be frozen at a time, and only between entries"
+        )
         frozen, self._active = self._active, Generation()
         self._frozen = frozen
         return KvBatch(frozen.items, frozen.expiries, frozen.ended, _HistoryRecords(frozen.history), self.facts)
 
     def flushed(self) -> None:
-        """The backend holds the batch."""
+        """Record that the frozen batch has been written to the backend."""
         assert self._frozen is not None
         self._last_written = self._frozen.items if self._frozen.size_bytes <= _MAX_LAST_WRITTEN_BYTES else {}
         self._frozen = None
@@ -555,22 +563,22 @@ class KvStateMachine:
         self._ring.trim(self.backend.facts.revision)
 
     def thaw(self) -> None:
-        """The batch was not written: the next one has its changes too, but for keys that were deleted or replaced meanwhile."""
+        """Merge the frozen batch, which was not written, back into the active generation."""
         assert self._frozen is not None
         self._frozen.absorb(self._active)
         self._active, self._frozen = self._frozen, None
 
     def replace_backend(self, backend: KvBackend) -> None:
-        """Continue with another backend that holds the same state as this one, ``stored``. Unwritten changes stay."""
-        assert backend.facts.state_hash == self.stored.state_hash, "it holds another state"
+        """Switch to another backend whose state equals ``stored``, keeping the unflushed changes."""
+        assert backend.facts.state_hash == self.stored.state_hash, "the new backend has a different state"
         self.backend, self.damage = backend, ""
         self._expiries = ExpiryQueue(backend, self._is_current)
         self._expiries.written([expiry for generation in self._generations() for expiry in generation.expiries])
 
     def flush(self) -> None:
-        """Write all unwritten changes in the calling thread, which must be the only user of the store (recovery, tests).
+        """Flush synchronously. The calling thread must be the store's only user, as in recovery and tests.
 
-        Raises what the backend raises; then nothing was written and the changes stay.
+        If the backend raises, nothing was written and the changes are kept.
         """
         batch = self.freeze()
         try:
@@ -582,7 +590,7 @@ class KvStateMachine:
 
 
 class _HistoryRecords:
-    """Records of changes, encoded when they are iterated: by the writer thread, not the event loop."""
+    """History records that are encoded lazily, so that the writer thread does the work instead of the event loop."""
 
     __slots__ = ("_runs",)
 
@@ -595,6 +603,6 @@ class _HistoryRecords:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The first byte string after all that begin with ``prefix``; ``None``: there is none."""
+    """Return the smallest byte string that sorts after everything with ``prefix``, or ``None`` if there is none."""
     kept = prefix.rstrip(b"\xff")
     return kept[:-1] + bytes((kept[-1] + 1,)) if kept else None

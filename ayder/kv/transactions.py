@@ -1,13 +1,15 @@
-"""The part of a transaction that the key-value store applies: its puts and deletes, and the memory of its idempotency key.
+"""The KV part of a transaction: its puts and deletes, and the record of its idempotency key.
 
-Owns: the body of this command. Must not know: records, groups, what the rest of the outcome says.
+The leader has already evaluated the transaction's conditions (ADR 0033), so none are checked here. A rejected transaction
+with an idempotency key records its rejection and changes nothing, so that a delayed duplicate cannot succeed (guarantee
+API-0).
 
-The leader has judged the transaction (ADR 0033), so nothing is judged here. A refused one with an idempotency key leaves its
-refusal, and no changes: a copy that arrives late must not succeed (guarantee API-0).
+Command body, little-endian::
 
-Body, little-endian: 16 bytes digest of the request, u64 window in ms, u32 window in entries, u32 length of the outcome, u16
-length of the identity, u8 minimum lifetime in seconds, a zero byte, identity (if it is empty, nothing is remembered), outcome,
-which is opaque here; then for each change u8 tag (8, 9), 3 zero bytes, u32 length, body.
+    16 bytes request digest | u64 window in ms | u32 window in entries | u32 outcome length
+    u16 identity length | u8 minimum lifetime in seconds | u8 0
+    identity (if empty, nothing is recorded) | outcome (opaque to this module)
+    per change: u8 tag (8 or 9) | 3 zero bytes | u32 length | body
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ __all__ = ["NO_USE", "apply_transaction", "encode_transaction", "first_outcome",
 _HEAD: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIHBx")
 _CHANGE: Final = struct.Struct("<B3xI")
 NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)
-"""Of a request without an idempotency key."""
+"""The placeholder for a request without an idempotency key."""
 
 
 class _Facts(msgspec.Struct, array_like=True, frozen=True):
-    """What is remembered of a transaction besides the identity."""
+    """The transaction result that is stored after the identity."""
 
     outcome: bytes
     versions: tuple[int, ...]
@@ -44,7 +46,7 @@ _decode_facts = msgspec.msgpack.Decoder(_Facts).decode
 
 
 def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, bytes]]) -> bytes:
-    """The body of a transaction with these changes: tags and bodies of puts and deletes without a condition."""
+    """Encode a transaction command. ``changes`` lists the (tag, body) of unconditional puts and deletes."""
     identity, digest, window_ms, window_entries, minimum_s = use
     parts = [_HEAD.pack(digest, window_ms, window_entries, len(outcome), len(identity), minimum_s), identity, outcome]
     for tag, body in changes:
@@ -53,7 +55,7 @@ def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, by
 
 
 def transaction_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """The body of a transaction in which each put and delete is replaced by another one of the same tag."""
+    """Return a transaction's body with ``change`` applied to the body of each put and delete."""
     _, _, _, outcome_length, identity_length, _ = _HEAD.unpack_from(body)
     at = _HEAD.size + identity_length + outcome_length
     parts = [body[:at]]
@@ -64,7 +66,7 @@ def transaction_with(body: bytes, change: Callable[[int, bytes], bytes]) -> byte
 
 
 def _changes_in(payload: bytes, at: int, end: int) -> Iterator[tuple[int, int, int]]:
-    """The tag, position and length of each change."""
+    """Yield the tag, position and length of each change."""
     while at < end:
         if at + _CHANGE.size > end:
             raise _torn()
@@ -77,11 +79,11 @@ def _changes_in(payload: bytes, at: int, end: int) -> Iterator[tuple[int, int, i
 
 
 def _torn() -> CorruptLog:
-    return CorruptLog("the keys of a transaction do not hold what they announce")
+    return CorruptLog("the KV command of a transaction is malformed: its length does not match its contents")
 
 
 def apply_transaction(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvDecided:
-    """Apply the changes and remember the outcome. Raises as ``InternalItems.apply``."""
+    """Apply the changes and record the outcome. Raises like ``InternalItems.apply``."""
     if length < _HEAD.size:
         raise _torn()
     digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEAD.unpack_from(payload, position)
@@ -105,7 +107,7 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
 
 
 def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Remembered, KvDecided] | None:
-    """The first use of the idempotency key of a transaction, and what came of it. Raises ``KvDamaged``."""
+    """Return the first use of a transaction's idempotency key and its result, or ``None``. Raises ``KvDamaged``."""
     first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
     if first is None or first.identity[: first.one] != use.identity:
         return None

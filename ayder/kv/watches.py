@@ -1,12 +1,10 @@
-"""Waits for changes of keys: each change wakes those who wait for its key, and nobody else.
+"""KV watches: each change wakes only the tasks that are watching its key.
 
-Owns: which waits a change concerns. Must not know: what a change does, the history, who waits.
+A watch covers one key or one prefix, and fires once, on the first matching change. Each change costs one lookup per distinct
+length of watched prefix, however many watchers there are. A watcher that wakes or times out knows the revision up to which
+its keys are unchanged, so it never has to scan unrelated history.
 
-A wait is for one key or for all keys with a prefix, and ends with the first change of them. Until then the changes of other keys
-cost it nothing: one look-up for each length of a prefix that somebody waits for. Who is woken, or gives up, knows up to which
-revision nothing that it waits for has changed, so it never searches the history for its changes.
-
-Invariants: of equal waits there is one, shared; one that nobody needs any more is forgotten.
+Identical watches share one object, which is discarded when its last user leaves.
 """
 
 from __future__ import annotations
@@ -23,42 +21,42 @@ _UNKNOWN: Final = 0
 
 
 class Watch:
-    """The wait for the next change of some keys. ``changed`` is set by that change, or when nothing is known about them."""
+    """A one-shot watch. ``changed`` is set by the first matching change, or when the store is replaced or stopped."""
 
     __slots__ = ("_first_revision", "changed", "is_key", "stored", "users")
 
     def __init__(self, stored: bytes, *, is_key: bool) -> None:
         self.stored = stored
-        """The stored key; unless ``is_key``, what the stored keys begin with."""
+        """The stored key if ``is_key`` is true, or else the stored prefix."""
         self.is_key = is_key
         self.users = 0
         self.changed = trio.Event()
         self._first_revision = _UNKNOWN
 
     def end(self, first_revision: int = _UNKNOWN) -> None:
-        """The first change came, and has this revision."""
+        """Fire the watch. ``first_revision`` is the revision of the first matching change, if known."""
         self._first_revision = first_revision
         self.changed.set()
 
     def quiet_until(self, revision: int) -> int:
-        """None of the keys has changed since the wait began and up to here; ``revision`` is the newest of the store."""
+        """Return the revision up to which no watched key has changed. ``revision`` is the store's current revision."""
         return self._first_revision - 1 if self.changed.is_set() else revision
 
 
 class Watches:
-    """All waits of one store."""
+    """All active watches of one store."""
 
     def __init__(self) -> None:
         self._of_keys: dict[bytes, Watch] = {}
         self._of_prefixes: dict[bytes, Watch] = {}
         self._lengths: dict[int, int] = {}
-        """How many prefixes have this length."""
+        """The number of watched prefixes of each length."""
 
     def __len__(self) -> int:
         return len(self._of_keys) + len(self._of_prefixes)
 
     def join(self, stored: bytes, *, is_key: bool) -> Watch:
-        """Wait from now on for the next change. Whoever joins must ``leave``."""
+        """Start watching for the next change. The caller must call ``leave`` afterwards."""
         table = self._of_keys if is_key else self._of_prefixes
         watch = table.get(stored)
         if watch is None:
@@ -69,7 +67,7 @@ class Watches:
         return watch
 
     def leave(self, watch: Watch) -> None:
-        """One user fewer."""
+        """Release a watch, discarding it if this was its last user."""
         watch.users -= 1
         if not watch.users and not watch.changed.is_set():
             self._forget(watch)
@@ -85,7 +83,7 @@ class Watches:
             del self._lengths[length]
 
     def tell(self, run: ChangeRun) -> None:
-        """End the waits that these changes concern."""
+        """Fire the watches that match these changes."""
         if not self._lengths and not self._of_keys:
             return
         for revision, (_, key, _) in enumerate(run.changes, run.first_revision):
@@ -96,7 +94,7 @@ class Watches:
                     watch.end(revision)
 
     def end_all(self) -> None:
-        """Wake everybody: the store was replaced, or the node stops."""
+        """Fire all watches, because the store was replaced or the node is stopping."""
         for watch in (*self._of_keys.values(), *self._of_prefixes.values()):
             self._forget(watch)
             watch.end()

@@ -1,16 +1,12 @@
-"""The append-only log on disk (``aof``): a ``LogStore`` that appends to a directory of segments.
-
-Owns: the open log: appending, beginning new segments, the synced watermark, the view of the segments. Must not know: what
-commands mean, Trio, the clock (``monotonic_ns`` is an argument). The formats are in ``frame``, ``segment``, ``footer`` and
-``meta``; opening is in ``opening`` and ``recovery``, look-ups are in ``lookup``, changes of whole segments in
-``segment_changes``.
+"""The append-only on-disk log (``aof``): a ``LogStore`` that appends to a directory of segment files.
 
 Invariants:
 
-* One ``append`` is one write and one fdatasync, whatever it holds. A new segment begins *before* it, never in the middle, so that
-  a full disk refuses all of it or none. So a segment may exceed its limits by one append.
-* Readers use one immutable ``View`` of the segments (``lookup.Views``), in any thread.
-* The watermark is written only after the sync of what it covers.
+* Each ``append`` is one write and one fdatasync, regardless of its size. A new segment is started before an append, never in
+  the middle of one, so a full disk rejects either the whole append or none of it. A segment can therefore exceed its limits
+  by one append.
+* Readers in any thread work on one immutable ``View`` of the segments (``lookup.Views``).
+* The synced watermark is written only after the data that it covers has been synced.
 """
 
 from __future__ import annotations
@@ -45,9 +41,9 @@ from ayder.storage.segments.verification import scrub_segment
 __all__ = ["AofLogStore", "AofOptions"]
 
 _Result = TypeVar("_Result")
-_MAX_BUFFERS = 512  # writev takes 1024
+_MAX_BUFFERS = 512  # pwritev accepts at most 1024 buffers
 _SWITCH_BYTES = 256 << 10
-"""Released from the reserve for the small files that replace the log with a snapshot."""
+"""Bytes released from the reserve for the small files written when a snapshot replaces the log."""
 _CLEANER_ENTRY_BYTES = 256
 """Upper bound for the empty commands that the log cleaner appends in order to end a segment."""
 _NS_PER_MS = 1_000_000
@@ -55,7 +51,7 @@ _NS_PER_MS = 1_000_000
 
 @attrs.frozen(kw_only=True)
 class AofOptions:
-    """The settings of an ``AofLogStore``; ``settings.StorageConfig`` explains them."""
+    """Options of an ``AofLogStore``. The fields are documented in ``settings.StorageConfig``."""
 
     segment_bytes: int = 64 << 20
     segment_blocks: int = 32_768
@@ -65,7 +61,7 @@ class AofOptions:
 
 
 class AofLogStore:
-    """The log store on disk. See ``LogStore``."""
+    """The on-disk log store. The protocols in ``interface`` document its methods and the threads that may call them."""
 
     def __init__(
         self,
@@ -78,13 +74,13 @@ class AofLogStore:
         reserve: Reserve,
         is_member: bool,
     ) -> None:
-        """Use ``open``."""
+        """Do not call the constructor directly; use ``open``."""
         log = opened.log
         self.report = log.report
-        """What the recovery found and did."""
+        """The findings and repairs of crash recovery."""
         self._reader = reader
         self._files = reserve.without
-        """For client writes. Those of ``reader`` may draw on the reserve."""
+        """File access for client writes, which must not use the reserve. ``reader.files`` may use it."""
         self._reserve = reserve
         self._directory = reader.directory
         self._options = options
@@ -93,7 +89,7 @@ class AofLogStore:
         self._meta = opened.meta
         self._dropped = opened.dropped
         self._is_member = is_member
-        """Whether other nodes have the log too, so that lost bytes can be repaired."""
+        """Whether other nodes also hold the log, so that lost data can be repaired."""
         self._watermark_interval_ns = options.watermark_interval_ms * _NS_PER_MS
         self._watermark_saved_ns = monotonic_ns()
         self._closed = False
@@ -101,12 +97,12 @@ class AofLogStore:
         self._is_watermark_owed = False
         """Whether the watermark must be synced before the next append.
 
-        Until then, an open segment whose beginning is lost looks like one that was created and never used.
+        Until it is synced, an open segment with a lost header is indistinguishable from one that was created but never used.
         """
         self._may_use_reserve = False
-        """Whether the next append may take what is left of a full disk."""
+        """Whether the next append may use the reserve on a full disk."""
         self._tell_rot: Callable[[], None] | None = None
-        """See ``on_rot``."""
+        """The corruption callback registered with ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
         self._segment_changes = SegmentChanges(
             reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve=reserve
@@ -119,13 +115,16 @@ class AofLogStore:
         node_id: NodeId = "node-1", cluster_id: str = "0" * 32, incarnation: int = 0,
         start_over: bool = False,
     ) -> AofLogStore:  # fmt: skip
-        """Open the log in directory ``path``, which is made if it is missing.
+        """Open the log in directory ``path``, creating the directory if necessary.
 
-        ``node_id`` must be the one it was made with. ``monotonic_ns`` paces the saving of the watermark. ``incarnation`` is 0 for
-        a node alone: ``cluster_id`` (32 hex digits) is used when the log is made, and the start fails when synced bytes are lost.
-        For a member of a cluster it is a number above all earlier ones, and ``cluster_id`` is compared: a new directory begins as
-        damaged, and a log that lost bytes is cut. ``start_over``: put the log aside and begin with an empty one. Raises
-        ``CorruptLog``, ``StorageFull``, ``StoragePoisoned``, ``OSError``.
+        ``node_id`` must match the ID that the log was created with. ``monotonic_ns`` is the clock that paces watermark saves.
+        If ``start_over`` is true, the existing log is moved aside and replaced by an empty one.
+
+        On a standalone node ``incarnation`` is 0: ``cluster_id`` (32 hex digits) is used only to create the log, and opening
+        fails if synced data was lost. On a cluster member it is higher than at any earlier start: ``cluster_id`` is checked,
+        a new directory starts out marked as damaged, and a log that lost data is truncated.
+
+        Raises ``CorruptLog``, ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
         """
         directory, poison, is_member = str(path), Poison(), incarnation > 0
         files.mkdir(directory)
@@ -145,10 +144,10 @@ class AofLogStore:
         return store
 
     def join_cluster(self, cluster_id: str) -> None:
-        """See ``GrowingLogStore.join_cluster``.
+        """Durably adopt ``cluster_id``. The log must be empty.
 
-        After a crash on the way the log is still empty. Its only segment may be of the old cluster then, which counts as damage;
-        but such a node has no vote before the others have repaired it anyway.
+        After a crash partway through, the log is still empty, but its only segment may carry the old cluster ID, which counts
+        as damage. That is harmless, because a joining node cannot vote until the other members have repaired it anyway.
         """
         assert self._last_index == 0, self._last_index
         self.replace(lambda _: None, partial(self._begin_in, cluster_id))
@@ -165,7 +164,6 @@ class AofLogStore:
         replace_file(self._files, self._directory, self._open_segment.name, header.encode() + state)
 
     def serve_member(self, is_member: bool) -> None:
-        """See ``GrowingLogStore.serve_member``."""
         self._is_member = is_member
 
     def _start(self) -> None:
@@ -177,7 +175,7 @@ class AofLogStore:
         self.has_room()
 
     def _take_over(self, log: Recovered) -> None:
-        """Continue the log that the directory has: open its newest segment for writing, or begin the first one."""
+        """Continue a recovered log: open its newest segment for writing, or create the first segment."""
         self._terms, self._hard_state, self._last_index = log.terms, log.hard_state, log.last_index
         if not log.unsealed:
             self._begin_segment(1, 0, 0, self._files)
@@ -192,11 +190,11 @@ class AofLogStore:
         )  # fmt: skip
 
     def replace(self, prepare: Callable[[HardState], None], switch: Callable[[], None]) -> None:
-        """Replace the log by another one, which keeps this node's term and vote. Writer thread. Readers wait meanwhile.
+        """Replace the whole log, keeping this node's term and vote. Runs on the writer thread; readers wait until it returns.
 
-        ``prepare(hard_state)`` may fail with ``StorageFull``; then nothing has happened. ``switch`` replaces the files. When it
-        fails, the state of the directory is unknown: the store is poisoned, the process ends, and the next start completes the
-        switch. Raises ``StorageFull``, ``StoragePoisoned``.
+        If ``prepare(hard_state)`` raises ``StorageFull``, nothing has changed. ``switch`` then replaces the files. If it
+        fails, the state of the directory is unknown, so the store is poisoned, the process exits, and the next start
+        completes the switch. Raises ``StorageFull`` or ``StoragePoisoned``.
         """
         self._poison.check()
         try:
@@ -204,7 +202,7 @@ class AofLogStore:
                 self._reserve.release(_SWITCH_BYTES)
             prepare(self._hard_state)
         except (OSError, CorruptLog) as error:
-            self._poison.raise_for("writing down that a snapshot takes the place of the log", error)
+            self._poison.raise_for("preparing to replace the log with a snapshot", error)
         with self._segment_changes.replacing():
             try:
                 self._writer.close()
@@ -225,71 +223,62 @@ class AofLogStore:
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def node_id(self) -> NodeId:
-        """The node that this directory belongs to."""
+        """The ID of the node that owns this directory."""
         return self._meta.state.node_id
 
     @property
     def cluster_id(self) -> str:
-        """See ``LogStore.cluster_id``."""
         return self._meta.state.cluster_id
 
     @property
     def incarnation(self) -> int:
-        """See ``LogStore.incarnation``."""
         return self._meta.state.incarnation
 
     @property
     def damaged(self) -> bool:
-        """See ``LogStore.damaged``."""
         return self._meta.state.damaged
 
     @property
     def founders(self) -> str:
-        """The voters when the directory was made, separated by commas (``record_founders``); empty: not recorded."""
+        """The comma-separated IDs of the cluster's initial voters, or an empty string if they were not recorded."""
         return self._meta.state.founders
 
     @property
     def had_log(self) -> bool:
-        """See ``MemberLogStore.had_log``. Raises ``OSError``."""
+        """Whether segments of an earlier, lost log are still present. Raises ``OSError``."""
         return damage.keeps_lost(self._files, self._directory)
 
     @property
     def opening_warnings(self) -> list[str]:
-        """See ``MemberLogStore.opening_warnings``."""
         return self.report.warnings
 
     def record_founders(self, founders: str) -> None:
-        """Record the founders, separated by commas, before anything is appended. Raises ``StoragePoisoned``."""
+        """Record the initial voters (comma-separated) before the first append. Raises ``StoragePoisoned``."""
         if founders != self.founders:
             self._meta.save(attrs.evolve(self._meta.state, founders=founders), sync=True)
 
     @property
     def survives_restart(self) -> bool:
-        """See ``LogStore.survives_restart``."""
         return True
 
     @property
     def first_index(self) -> LogIndex:
-        """See ``LogStore.first_index``."""
         return self._views.current.whole_from
 
     @property
     def last_index(self) -> LogIndex:
-        """See ``LogStore.last_index``."""
         return self._last_index
 
     @property
     def unsealed_first_index(self) -> LogIndex:
-        """The oldest index in an unsealed segment; ``last_index + 1`` when those have no entry."""
+        """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         return next((segment.start for segment in self._views.current.unsealed if segment.positions), self._last_index + 1)
 
     @property
     def hard_state(self) -> HardState:
-        """See ``LogStore.hard_state``."""
         return self._hard_state
 
     def term_at(self, index: LogIndex) -> Term:
-        """See ``LogStore.term_at``."""
         if index == 0:
             return 0
         if not self.first_index <= index <= self._last_index:
@@ -297,32 +286,29 @@ class AofLogStore:
         return self._terms.at(index)
 
     def placement(self, index: LogIndex) -> Placement:
-        """Where the payload of an entry in an unsealed segment lies. Raises ``LookupError`` for any other index."""
+        """Return the location of an entry's payload. Raises ``LookupError`` unless the entry is in an unsealed segment."""
         for segment in reversed(self._views.current.unsealed):
             if segment.start <= index <= segment.last_index:
                 return Placement(segment.segment_id, segment.positions[index - segment.start] + FRAME_HEADER_BYTES)
         raise LookupError(f"entry {index} is not in an unsealed segment")
 
     def segments(self) -> list[SegmentInfo]:
-        """See ``LogStore.segments``."""
         view = self._views.current
         return [*(segment.info() for segment in view.sealed), *(segment.info() for segment in view.unsealed)]
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
-        """See ``LogStore.note_run``."""
         for segment in reversed(self._views.current.unsealed):
             if segment.segment_id == segment_id:
                 segment.note_run(uid, entry)
                 return
 
     def forget_partition(self, uid: int) -> None:
-        """See ``LogStore.forget_partition``."""
         for segment in self._views.current.unsealed:
             segment.runs.pop(uid, None)
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:
-        """See ``LogStore.append``. Raises ``ValueError`` for entries that cannot follow the log."""
+        """Write and sync the entries and the hard state with one write and one fdatasync. See ``LogStore.append``."""
         self._poison.check()
         if entries:
             self._check_follows(entries)
@@ -358,8 +344,7 @@ class AofLogStore:
         return [Placement(segment.segment_id, start + FRAME_HEADER_BYTES) for start in starts]
 
     def fill_ahead(self) -> None:
-        """See ``FillingLogStore``."""
-        with suppress(StoragePoisoned):  # the next call raises it again
+        with suppress(StoragePoisoned):  # the next append raises it again
             self._poison.check()
             if not self._reserve.is_short:
                 self._writer.fill_ahead()
@@ -371,10 +356,10 @@ class AofLogStore:
         if len(entries) > 1 and any(entry.index != first + n for n, entry in enumerate(entries)):
             raise ValueError("the entries of one append must be contiguous")
         if first <= self._last_index and first < self._views.current.unsealed[0].start:
-            raise ValueError(f"entry {first} is in a sealed segment, so it was applied: it cannot be replaced")
+            raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
     def _index(self, segment: UnsealedSegment, entries: Sequence[LogEntry], starts: list[int], state: HardState | None) -> None:
-        """Entries, term and vote are on disk: add them to the index in memory."""
+        """Update the in-memory index after the entries and the hard state have been synced."""
         if state is not None:
             self._hard_state = state
         if not entries:
@@ -391,7 +376,7 @@ class AofLogStore:
         self._last_index = entries[-1].index
 
     def _roll(self, files: Files) -> None:
-        """Continue in a new segment. Everything in the old one is synced."""
+        """Start a new segment. All data in the old segment is already synced."""
         old = self._open_segment
         writer = self._writer
         self._end_segment_wanted = False
@@ -401,14 +386,14 @@ class AofLogStore:
         self._save_watermark(sync=True)
 
     def _roll_if_possible(self) -> None:
-        with suppress(StorageFull):  # the open segment stays
+        with suppress(StorageFull):  # keep appending to the current segment
             self._roll(self._reserve.for_metadata)
 
     def _find_max_bytes(self) -> int:
         return segment_limit(self._options.segment_bytes, self._files.free_bytes(self._directory))
 
     def _preallocation(self, files: Files) -> int:
-        """The unit of preallocation: one byte if it would be paid from the reserve, or take space that the reserve lacks."""
+        """Return the preallocation step: one byte if the space would come from the reserve or is needed to refill it."""
         is_scarce = self._reserve.is_short or self._reserve.reclaiming or files is not self._files
         return min(1 if is_scarce else self._max_segment_bytes, self._options.preallocate_bytes)
 
@@ -440,29 +425,29 @@ class AofLogStore:
             self._save_watermark(sync=False)
 
     def end_segment(self) -> None:
-        """Begin a new segment with the next append or the next ``idle``, so that the open one can be sealed. Any thread.
+        """Request a new segment at the next ``append`` or ``idle``, so that the open one can be sealed. Thread-safe.
 
-        Nothing happens while the open segment has no entry, or when the disk has no room for a new one.
+        The request has no effect if the open segment is empty or the disk has no space for a new one.
         """
         self._end_segment_wanted = True
 
     def mark_damaged(self, incarnation: int) -> None:
-        """See ``RevocableLogStore.mark_damaged``."""
         later = attrs.evolve(self._meta.state, incarnation=incarnation, damaged=True, watermark=self._watermark())
         self._meta.save(later, sync=True)
 
     def mark_repaired(self) -> None:
-        """See ``LogStore.mark_repaired``."""
-        damage.forget_lost(self._files, self._directory)  # first: nobody would look for it later
+        damage.forget_lost(self._files, self._directory)  # must come first: nothing would remove these files later
         self._meta.save(attrs.evolve(self._meta.state, damaged=False, watermark=self._watermark()), sync=True)
 
     def release_reserve(self) -> bool:
-        """See ``LogStore.release_reserve``."""
         self._may_use_reserve = self._reserve.held_bytes > 0 or not self._reserve.allows_clients
         return self._may_use_reserve
 
     def _files_for(self, entries: Sequence[LogEntry]) -> Files:
-        """The files for the next append. Raises ``StorageFull`` if it may not use the reserve, and that lacks space."""
+        """Return the ``Files`` for the next append.
+
+        Raises ``StorageFull`` if only reserved space is left and it is off limits.
+        """
         reserve = self._reserve
         if self._may_use_reserve:
             self._may_use_reserve = False
@@ -477,7 +462,6 @@ class AofLogStore:
         return self._files
 
     def idle(self) -> None:
-        """See ``LogStore.idle``."""
         self._poison.check()
         if self._end_segment_wanted and len(self._open_segment.positions):
             self._roll_if_possible()
@@ -487,14 +471,14 @@ class AofLogStore:
             self._save_watermark_if_due()
 
     def close(self) -> None:
-        """See ``LogStore.close``. After it, every call but another ``close`` raises ``StoragePoisoned``."""
+        """Close the store. Afterwards, every call except ``close`` raises ``StoragePoisoned``."""
         if self._closed:
             return
         self._closed = True
         try:
             self._poison.check()
             if self._meta.state.watermark != self._watermark():
-                with suppress(StorageFull):  # the older one is still true
+                with suppress(StorageFull):  # the previous watermark is still valid
                     self._save_watermark(sync=True)
         finally:
             self._poison.reason = self._poison.reason or "the store is closed"
@@ -504,7 +488,6 @@ class AofLogStore:
 
     # -- worker: reading ------------------------------------------------------------------------------------------
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
-        """See ``LogStore.read_entries``. Raises ``LookupError`` for entries that are not in ``first_index..last_index``."""
         if not self.first_index <= first <= last <= self._last_index:
             raise LookupError(f"entries {first}..{last} are not within {self.first_index}..{self._last_index}")
         found: list[LogEntry] = []
@@ -520,33 +503,26 @@ class AofLogStore:
         return found
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
-        """See ``LogStore.read_runs``."""
         return self._look(lambda view: lookup.read_runs(self._reader, view, uid, offset, max_records, max_bytes))
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
-        """See ``LogStore.find_run``."""
         return self._look(lambda view: lookup.find_run(view, uid, offset))
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
-        """See ``LogStore.find_time``."""
         return self._look(lambda view: lookup.find_time(view, uid, time_ms))
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        """See ``LogStore.find_bytes``."""
         return self._look(lambda view: lookup.find_bytes(view, uid, bytes_before))
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``LogStore.live_bytes``. Raises ``LookupError`` when there is no such sealed segment."""
         return self._look(
             lambda view: 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)
         )
 
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``CompactingLogStore.dead_bytes``."""
         return self._look(lambda view: compaction.dead_bytes(view.segment(segment_id), log_starts))
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``CompactingLogStore.compacted_bytes``."""
         return self._look(
             lambda view: 0 if segment_id in view.copied else compaction.compacted_bytes(view.segment(segment_id), log_starts)
         )
@@ -560,64 +536,56 @@ class AofLogStore:
             raise
 
     def _report_rot(self, reason: str) -> None:
-        """A reader found damage (empty: none): in a cluster, have the next start look for it."""
+        """On a cluster member, record detected corruption so that the next start verifies the log. Ignores an empty reason."""
         if reason and self._is_member:
             damage.leave_mark(self._files, self._directory, reason)
             if self._tell_rot is not None:
                 self._tell_rot()
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """See ``MemberLogStore.on_rot``."""
         self._tell_rot = tell
 
     def start_over_next(self, reason: str) -> bool:
-        """See ``LogStore.start_over_next``."""
         return self._is_member and damage.leave_useless(self._files, self._directory, reason)
 
     # -- worker: whole segments -----------------------------------------------------------------------------------
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
-        """See ``LogStore.seal``. Oldest first. Raises ``StorageFull`` (stays unsealed), ``ValueError``, ``StoragePoisoned``."""
+        """Seal the oldest full segment. Raises ``StorageFull`` (it stays unsealed), ``ValueError`` or ``StoragePoisoned``."""
         self._report_rot(self._segment_changes.seal(segment_id, end_offsets))
 
     def drop_segment(self, segment_id: int) -> int:
-        """See ``LogStore.drop_segment``. Raises ``LookupError``, ``StorageFull``, ``StoragePoisoned``."""
+        """Remove a sealed segment and return the bytes freed. Raises ``LookupError``, ``StorageFull`` or ``StoragePoisoned``."""
         return self._segment_changes.drop(segment_id)
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``LogStore.rewrite_segment``. Raises ``LookupError``, ``StorageFull``, ``CorruptLog`` (the old file stays)."""
+        """Compact a sealed segment. On ``LookupError``, ``StorageFull`` or ``CorruptLog``, the old file is kept."""
         return self._segment_changes.rewrite([segment_id], log_starts)
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
-        """See ``ErasingLogStore.holds_erased``."""
         return self._look(lambda view: compaction.holds_erased(view.sealed_segment(segment_id), mask))
 
     def erase_records(self, segment_id: int, log_starts: Mapping[int, int], mask: Mask) -> None:
-        """See ``ErasingLogStore.erase_records``."""
         if self.live_bytes(segment_id, log_starts):
             self._segment_changes.rewrite([segment_id], log_starts, mask)
         else:
             self.drop_segment(segment_id)
 
     def forget_runs(self, segment_id: int, log_starts: Mapping[int, int]) -> None:
-        """See ``CompactingLogStore.forget_runs``."""
         for segment in self._views.current.unsealed:
             if segment.segment_id == segment_id:
                 segment.forget_runs(log_starts)
 
     def has_room(self) -> bool:
-        """See ``CompactingLogStore.has_room``."""
         self._reserve.resize(max(info.size_bytes for info in self.segments()))
         return self._reserve.allows_clients
 
     def lend_reserve(self) -> None:
-        """See ``CompactingLogStore.lend_reserve``."""
         self._reserve.reclaiming = True
         self.has_room()
 
     def take_reserve(self) -> None:
-        """See ``CompactingLogStore.take_reserve``."""
         self._reserve.reclaiming = False
-        self._reserve.is_short = True  # so that the next append restores its normal size
+        self._reserve.is_short = True  # makes the next append restore the reserve to its normal size
 
     @property
     def reserve(self) -> Reserve:
@@ -625,19 +593,16 @@ class AofLogStore:
         return self._reserve
 
     def join_segments(self, segment_ids: Sequence[int], log_starts: Mapping[int, int]) -> int:
-        """See ``CompactingLogStore.join_segments``."""
         return self._segment_changes.rewrite(segment_ids, log_starts)
 
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
-        """See ``Pinnable.pin``."""
         return self._segment_changes.pin(last_index, link)
 
     def scrubs(self) -> list[Scrub]:
-        """See ``LogStore.scrubs``."""
         return [Scrub(one.name, partial(self._scrub, one)) for one in self._views.current.sealed]
 
     def _scrub(self, segment: SealedSegment) -> Iterator[int]:
-        """The steps of ``Scrub`` for one segment. Its file stays open, so that one which takes its name meanwhile is not read."""
+        """Scrub one segment in steps. The file is held open, so a concurrent rewrite cannot swap it mid-scrub."""
         path = f"{self._directory}/{segment.name}"
         with ExitStack() as held:
 
@@ -657,7 +622,6 @@ class AofLogStore:
                     raise CorruptLog(str(rot)) from rot
 
     def verify(self) -> list[str]:
-        """See ``LogStore.verify``."""
         found = self._segment_changes.verify()
         if found:
             self._report_rot(found[0])

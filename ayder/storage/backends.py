@@ -1,11 +1,8 @@
-"""Finds log stores by name, through the entry points of the group ``ayder.log_stores``.
+"""Discovery of log stores by name, through the ``ayder.log_stores`` entry point group.
 
-Owns: the class of a store and the options it takes. Must not know: any store in particular, except that a checkout which is not
-installed has no entry points: then the table below stands in for them.
-
-An entry point names a class (``interface.LogStoreClass``). Beside it in its module stands an attrs class of options, with the
-same name but for ``Options`` in place of ``LogStore``; its fields are settings of the section ``[storage]``. docs/plug-ins.md has
-an example.
+An entry point names a store class (``interface.LogStoreClass``). The same module must define an attrs options class whose
+name ends in ``Options`` instead of ``LogStore``; its fields are settings of the ``[storage]`` section. The built-in stores
+are also listed here, because a source checkout that is not installed has no entry points.
 """
 
 from __future__ import annotations
@@ -24,7 +21,7 @@ if TYPE_CHECKING:
     from ayder.storage.interface import MemberLogStore, SnapshotLogStore
     from ayder.storage.memory import MemoryLogStore
 
-    # The type checker proves here which protocols the built-in stores implement.
+    # These assignments make the type checker verify the protocols that the built-in stores implement.
     _OPENED: tuple[LogStoreClass, ...] = (AofLogStore, MemoryLogStore)
     _FOR_MEMBERS: tuple[type[MemberLogStore], ...] = (AofLogStore, MemoryLogStore)
     _WITH_SNAPSHOTS: type[SnapshotLogStore] = AofLogStore
@@ -37,13 +34,13 @@ _BUILT_IN = {"aof": "ayder.storage.aof:AofLogStore", "memory": "ayder.storage.me
 
 @attrs.frozen
 class LogStoreBackend:
-    """A log store that was found by its name."""
+    """A log store class together with its options class."""
 
     store: LogStoreClass
     options: type[Any]
 
     def make_options(self, settings: Mapping[str, Any]) -> Any:
-        """Options from those of ``settings`` that the store knows; the others belong to other parts of the storage section."""
+        """Build the store's options from ``settings``, ignoring settings that the store does not define."""
         names = {field.name for field in attrs.fields(self.options)}
         return self.options(**{name: value for name, value in settings.items() if name in names})
 
@@ -54,15 +51,15 @@ def _found() -> dict[str, EntryPoint]:
 
 
 def log_store_names() -> list[str]:
-    """The names ``log_store_backend`` knows."""
+    """Return the sorted names of all available log stores."""
     return sorted(_found())
 
 
 def log_store_backend(name: str) -> LogStoreBackend:
-    """The log store of that name. Raises ``LookupError`` that lists the names there are."""
+    """Return the log store called ``name``. Raises ``LookupError``, listing the available names, if there is none."""
     point = _found().get(name)
     if point is None:
-        raise LookupError(f"there is no log store {name!r}; there are {', '.join(log_store_names())}")
+        raise LookupError(f"there is no log store {name!r}; the available stores are {', '.join(log_store_names())}")
     store = point.load()
     options = getattr(import_module(store.__module__), store.__name__.removesuffix("LogStore") + "Options")
     return LogStoreBackend(store, options)

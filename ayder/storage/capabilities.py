@@ -1,7 +1,4 @@
-"""Tells which of the protocols in ``interface.py`` a log store implements: plug-ins need not have all of them.
-
-Must not know: what a node does without one.
-"""
+"""Runtime checks for the optional protocols in ``interface``, which plug-in log stores need not implement."""
 
 from __future__ import annotations
 
@@ -31,40 +28,40 @@ __all__ = [
 
 
 def missing_names(store: object, protocol: type[Any]) -> list[str]:
-    """The names that a protocol lists and a store lacks. Names that the store finds by ``__getattr__`` are there."""
+    """Return the protocol's public attributes that ``store`` lacks. Attributes served by ``__getattr__`` count as present."""
     return [name for name in dir(protocol) if not name.startswith("_") and not hasattr(store, name)]
 
 
 def serves_member(store: LogStore) -> TypeGuard[MemberLogStore]:
-    """Whether a member of a cluster can run on the store."""
+    """Return whether the store can be used by a cluster member."""
     return not missing_names(store, MemberLogStore)
 
 
 def may_be_marked(store: object) -> TypeGuard[RevocableLogStore]:
-    """Whether the store can be marked as damaged while it is open."""
+    """Return whether the store can be marked as damaged while it is open."""
     return hasattr(store, "mark_damaged")
 
 
 def may_grow(store: object) -> TypeGuard[GrowingLogStore]:
-    """Whether the cluster of the store can change while it is open."""
+    """Return whether the store can join or form a cluster while it is open."""
     return not missing_names(store, GrowingLogStore)
 
 
 def fills_ahead(store: object) -> TypeGuard[FillingLogStore]:
-    """Whether the store uses the time between two appends."""
+    """Return whether the store can prepare disk space between appends."""
     return hasattr(store, "fill_ahead")
 
 
 def frees_space(store: LogStore) -> TypeGuard[CompactingLogStore]:
-    """Whether the store frees disk space soon."""
+    """Return whether the store can reclaim disk space promptly and merge small segments."""
     return not missing_names(store, CompactingLogStore)
 
 
 def erases_records(store: LogStore) -> TypeGuard[ErasingLogStore]:
-    """Whether erased records can leave the store."""
+    """Return whether the store can physically remove erased records."""
     return not missing_names(store, ErasingLogStore)
 
 
 def has_segment_files(store: LogStore) -> TypeGuard[SnapshotLogStore]:
-    """Whether snapshots and backups can be made of the store."""
+    """Return whether the store supports snapshots and backups."""
     return not missing_names(store, SnapshotLogStore)

@@ -1,6 +1,6 @@
-"""A magic number and a CRC-32C in front of a byte string: the form of checkpoints, manifests and the small files of the log.
+"""The magic number and CRC-32C prefix shared by checkpoints, manifests and the log's small metadata files.
 
-Layout: 4 bytes magic | u32 crc32c of all that follows, little-endian | the body. Owns: these 8 bytes. Must not know: the bodies.
+Layout: 4 bytes magic | u32 crc32c of the body, little-endian | body.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ _MAGIC_BYTES = 4
 
 
 def with_checksum(magic: bytes, *body: bytes) -> bytes:
-    """The body, in one piece, behind its magic number and checksum."""
+    """Return the concatenated ``body``, prefixed with ``magic`` and its checksum."""
     crc = 0
     for part in body:
         crc = crc32c(part, crc)
@@ -22,6 +22,6 @@ def with_checksum(magic: bytes, *body: bytes) -> bytes:
 
 
 def checksum_holds(data: bytes) -> bool:
-    """Whether ``data`` is as ``with_checksum`` made it, whatever its magic number."""
+    """Return whether the checksum in ``data`` matches its body. The magic number is not checked."""
     stored = int.from_bytes(data[_MAGIC_BYTES:PREFIX_BYTES], "little")
     return len(data) >= PREFIX_BYTES and crc32c(memoryview(data)[PREFIX_BYTES:]) == stored

@@ -1,10 +1,9 @@
-"""The file ``clock`` of a data directory: log time at a moment of the machine's present run.
+"""The ``clock`` file in a data directory, which pairs a log time with a reading of the machine's boot clock.
 
-With it a node that is started again knows how much time has passed, without the wall clock. Owns: that file. Must not know: what
-follows from it (``model/clocks.py``).
+A restarted node uses it to work out how much time has passed without relying on the wall clock (``model/clocks.py``).
 
-Format: one JSON object with ``version`` 1 and the fields of ``ClockReading``. Release 0.2.0 writes only ``boot_id``, ``boot_ns``
-and ``log_time_ms``, and ignores the others.
+Format: one JSON object with ``version`` 1 and the fields of ``ClockReading``. Release 0.2.0 writes only ``boot_id``,
+``boot_ns`` and ``log_time_ms``, and ignores the other fields.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class _Content(msgspec.Struct):
 
 
 def load_clock(directory: str, files: Files = REAL_FILES) -> ClockReading | None:
-    """The last reading; ``None`` without the file. A damaged file gives one that tells nothing. Raises ``OSError``."""
+    """Return the saved reading: ``None`` if the file is missing, or a blank reading if it is corrupt. Raises ``OSError``."""
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{CLOCK_FILE}"), type=_Content)
     except FileNotFoundError:
@@ -41,11 +40,11 @@ def load_clock(directory: str, files: Files = REAL_FILES) -> ClockReading | None
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return ClockReading("", 0, 0)
     if found.version != _VERSION:
-        raise NewerFormat(f"{directory}/{CLOCK_FILE} has version {found.version}, this release reads {_VERSION}")
+        raise NewerFormat(f"{directory}/{CLOCK_FILE} has version {found.version}, but this release reads version {_VERSION}")
     return ClockReading(found.boot_id, found.boot_ns, found.log_time_ms, found.wall_ms, found.resuming, found.explained_until_ms)
 
 
 def save_clock(directory: str, reading: ClockReading, files: Files = REAL_FILES) -> None:
-    """Replace the file, durably. Raises ``OSError``; then the earlier reading stays."""
+    """Durably replace the file. On ``OSError``, the previous reading is kept."""
     content = _Content(**attrs.asdict(reading))
     replace_file(files, directory, CLOCK_FILE, msgspec.json.encode(content))

@@ -1,15 +1,12 @@
-"""Cuts the damaged log of a cluster member back to its longest valid prefix, after it was marked as damaged.
+"""Truncation of a cluster member's damaged log to its longest valid prefix, and the marker files that request it.
 
-Owns: where the valid prefix ends, the order in which the log is cut, the marker files that readers leave when they find damage.
-Must not know: how the node is repaired, and what it may not do until then (``raft/repair.py``).
+The other members hold every entry, so nothing has to be guessed: the longest prefix with a valid checksum chain is kept.
+Segments after it are renamed to ``*.lost`` and deleted once the node has been repaired (``raft/repair.py``). If the log
+cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
+no valid header, the list of removed segments is corrupt, or the prefix would end in a compacted segment.
 
-The other members have all entries, so nothing is guessed: the longest prefix whose chain verifies stays. What follows it is
-renamed to ``*.lost`` and removed when the node was repaired. A log that cannot be cut (its first segment has no valid beginning,
-the list of removed segments is damaged, or it would end in a compacted segment) is put aside as a whole, and the new one is
-empty.
-
-Invariant: the damaged flag and a later incarnation are durable before the first file is changed; repeating the cut after a crash
-changes nothing but the incarnation. Source: guarantee R-16; ADR 0019.
+Invariant: the damaged flag and a higher incarnation are durable before any file is changed. Repeating the truncation after a
+crash changes only the incarnation. See guarantee R-16 and ADR 0019.
 """
 
 from __future__ import annotations
@@ -35,14 +32,14 @@ __all__ = ["cut_back", "forget_lost", "keeps_lost", "leave_mark", "leave_useless
 
 @attrs.define(slots=True)
 class _ValidEnd:
-    """The end of the valid prefix: all of the segment's bytes before ``position``."""
+    """The end of the valid prefix, which includes the segment's bytes before ``position``."""
 
     segment_id: int = 0
     position: int = 0
     chain: int = 0
     last_index: LogIndex = 0
     complete: bool = True
-    """Whether the segment itself is undamaged, so that the next one may continue it."""
+    """Whether the whole segment is intact, so that the prefix may continue into the next one."""
     compacted: bool = False
 
     @property
@@ -50,36 +47,37 @@ class _ValidEnd:
         return Watermark(self.segment_id, self.position, self.last_index, self.chain)
 
 
-# -- marker files of readers ----------------------------------------------------------------------------------------
+# -- marker files -----------------------------------------------------------------------------------------------------
 def leave_mark(files: Files, directory: str, reason: str) -> None:
-    """Have the next start read every byte of the log. Any thread. On a full disk nothing happens."""
+    """Request a full verification of the log at the next start. Thread-safe; does nothing if the disk is full."""
     with suppress(OSError):
         replace_file(files, directory, ROT_FILE, reason.encode())
 
 
 def marked(names: list[str]) -> bool:
-    """Whether a reader has found damage."""
+    """Return whether the directory listing contains the corruption marker."""
     return ROT_FILE in names
 
 
 def leave_useless(files: Files, directory: str, reason: str) -> bool:
-    """Have the next start begin with an empty log; always true. Durable on return. Raises ``OSError``."""
+    """Durably request that the next start begin with an empty log. Always returns true. Raises ``OSError``."""
     replace_file(files, directory, USELESS_FILE, reason.encode())
     return True
 
 
 def useless(names: list[str]) -> bool:
-    """Whether the log must not be used."""
+    """Return whether the directory listing contains the marker of an unusable log."""
     return USELESS_FILE in names
 
 
-# -- cutting ----------------------------------------------------------------------------------------------------------
+# -- truncation -------------------------------------------------------------------------------------------------------
 def cut_back(
     reader: SegmentReader, ids: list[int], dropped: DroppedSegments, meta: MetaFile, incarnation: int, *, thorough: bool
 ) -> bool:  # fmt: skip
-    """Cut the log at the end of its valid prefix. ``False``: it cannot be cut; see ``start_over``.
+    """Truncate the log to its valid prefix. Returns ``False`` if that is impossible; call ``start_over`` then.
 
-    ``thorough``: sealed segments are read completely, not only their trailers. Raises ``OSError``, ``StoragePoisoned``.
+    If ``thorough`` is true, sealed segments are read in full instead of only their trailers. Raises ``OSError`` or
+    ``StoragePoisoned``.
     """
     end = _valid_end(reader, ids, dropped, meta.state.cluster_id, thorough=thorough)
     if not end.segment_id or end.compacted:
@@ -97,7 +95,7 @@ def cut_back(
 
 
 def start_over(files: Files, directory: str, names: list[str], meta: MetaFile, incarnation: int) -> None:
-    """Put every segment aside, so that the log is empty. Raises ``OSError``, ``StoragePoisoned``."""
+    """Move every segment aside, leaving an empty log. Raises ``OSError`` or ``StoragePoisoned``."""
     meta.save(_damaged(meta.state, incarnation, Watermark()), sync=True)
     for name in names:
         if segment_id_of(name) is not None:
@@ -108,7 +106,7 @@ def start_over(files: Files, directory: str, names: list[str], meta: MetaFile, i
 
 
 def forget_lost(files: Files, directory: str) -> None:
-    """What was lost is back and synced: remove what was put aside, durably. Raises ``OSError``."""
+    """Durably delete the ``*.lost`` files. Call this only after the repaired log is synced. Raises ``OSError``."""
     for name in files.listdir(directory):
         if name.endswith(LOST_SUFFIX):
             remove_if_there(files, f"{directory}/{name}")
@@ -116,7 +114,7 @@ def forget_lost(files: Files, directory: str) -> None:
 
 
 def keeps_lost(files: Files, directory: str) -> bool:
-    """Whether segments were put aside: then the disk held a log before, perhaps the last copy. Raises ``OSError``."""
+    """Return whether ``*.lost`` files exist, which may hold the last copy of an earlier log. Raises ``OSError``."""
     return any(name.endswith(LOST_SUFFIX) for name in files.listdir(directory))
 
 
@@ -130,7 +128,7 @@ def _put_aside(files: Files, directory: str, name: str) -> None:
 
 
 def _make_last(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
-    """Of a last segment that need not be cut, write again and sync what the old watermark does not cover: the new one will."""
+    """If the last segment needs no truncation, rewrite and sync the bytes that only the new watermark will cover."""
     fd = reader.files.open(f"{reader.directory}/{segment_name(end.segment_id)}")
     try:
         start = mark.position if mark.segment_id == end.segment_id else 0
@@ -142,7 +140,7 @@ def _make_last(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
 
 
 def _shorten(reader: SegmentReader, end: _ValidEnd) -> None:
-    """Cut the last segment after its valid frames; without a footer it is unsealed."""
+    """Truncate the last segment after its valid frames. This removes any footer, so the segment becomes unsealed."""
     files, directory, name = reader.files, reader.directory, segment_name(end.segment_id)
     fd = files.open(f"{directory}/{name}", write=False)
     try:
@@ -155,9 +153,9 @@ def _shorten(reader: SegmentReader, end: _ValidEnd) -> None:
     replace_file(files, directory, name, kept)
 
 
-# -- the end of the valid prefix ----------------------------------------------------------------------------------------
+# -- finding the end of the valid prefix --------------------------------------------------------------------------------
 def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, cluster_id: str, *, thorough: bool) -> _ValidEnd:
-    """Follow the chain over all segments, oldest first, to its first break."""
+    """Follow the checksum chain through the segments, oldest first, and return where it first breaks."""
     end = _ValidEnd()
     for segment_id in ids:
         gap = not dropped.covers(end.segment_id + 1, segment_id - 1)
@@ -179,11 +177,11 @@ def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, 
 
 
 _Found = tuple[int, _ValidEnd]
-"""The checksum that a segment continues, and the end of its valid part."""
+"""A segment's incoming chain checksum and the end of its valid part."""
 
 
 def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: bool, thorough: bool) -> _Found | None:
-    """A segment with a valid trailer; ``None``: it must be scanned."""
+    """Examine a segment through its trailer. Returns ``None`` if there is no valid trailer and a scan is needed."""
     if newest:
         return None
     name = segment_name(segment_id)
@@ -194,7 +192,7 @@ def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: 
     if not complete and not trailer.compacted:
         found = _scanned(reader, segment_id, cluster_id)
         if found is not None:
-            found[1].complete = False  # even if all its frames are valid: it loses its footer, so it must be the newest one
+            found[1].complete = False  # even if every frame is valid: it loses its footer, so it must become the last segment
         return found
     end = _ValidEnd(
         segment_id, trailer.frames_end, trailer.chain_out, trailer.end_index, complete=complete, compacted=trailer.compacted
@@ -203,7 +201,7 @@ def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: 
 
 
 def _scanned(reader: SegmentReader, segment_id: int, cluster_id: str) -> _Found | None:
-    """The valid frames of a segment; ``None`` when it has no valid beginning."""
+    """Scan a segment for valid frames. Returns ``None`` if its header or first frame is invalid."""
     fd = reader.files.open(f"{reader.directory}/{segment_name(segment_id)}", write=False)
     try:
         header = SegmentHeader.decode(reader.files.pread(fd, SEGMENT_HEADER_BYTES, 0))

@@ -1,8 +1,7 @@
-"""A lock on the data directory, so that only one process works in it.
+"""An exclusive lock that keeps a second process out of a data directory.
 
-Owns: the file ``lock``. Must not know: what else is in the directory. The lock is an ``flock``, which the kernel releases when
-its process ends in any way; a pid file would stay, and its number may belong to another process by then. The pid in the file is
-only for the error message.
+The lock is an ``flock`` on the file ``lock``, which the kernel releases however the process exits. A PID file would be left
+behind, and its PID could be reused. The PID written to the file is used only in the error message.
 """
 
 from __future__ import annotations
@@ -23,14 +22,14 @@ _PID_BYTES = 32
 
 
 class DirectoryInUse(Exception):
-    """Another process works on the data directory."""
+    """Another process holds the lock on the data directory."""
 
 
 class DirectoryLock:
-    """The lock on a data directory, held from construction until ``close`` or the end of the process. A context manager."""
+    """A context manager that locks a data directory from construction until ``close`` or process exit."""
 
     def __init__(self, directory: Path | str) -> None:
-        """Make the directory if it is missing, and take the lock without waiting. Raises ``DirectoryInUse``, ``OSError``."""
+        """Create the directory if necessary and lock it without blocking. Raises ``DirectoryInUse`` or ``OSError``."""
         REAL_FILES.mkdir(str(directory))
         path = Path(directory) / LOCK_FILE
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
@@ -43,13 +42,13 @@ class DirectoryLock:
                 raise
             who = f"process {holder}" if holder.isdigit() else "another process"
             raise DirectoryInUse(
-                f"{directory} is in use by {who}: one node at a time, stop that one first or use another directory"
+                f"{directory} is in use by {who}; stop that node first or use a different data directory"
             ) from error
-        with suppress(OSError):  # on a full disk nobody is told who holds it
+        with suppress(OSError):  # the PID is optional, so a full disk must not prevent locking
             os.pwrite(self._fd, f"{os.getpid()}\n".ljust(_PID_BYTES).encode(), 0)
 
     def close(self) -> None:
-        """Release the lock. The file stays: if it were removed, two processes could lock different files of that name."""
+        """Release the lock. The file is kept, because deleting it would let two processes lock different files."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1

@@ -1,7 +1,7 @@
-"""The file ``erased`` of a data directory: up to which erasure the files in it were written anew.
+"""The ``erased`` file in a data directory, which records the last erasure applied to the directory's files.
 
-Without it a start looks through the whole log again. It is removed before other files take the place of the log, so it never says
-too much. Owns: that file. Must not know: what an erasure is.
+If the file is missing, the node scans the whole log again at startup. It is removed before the log is replaced, so it never
+overstates progress.
 
 Format: one JSON object with ``version`` 1 and ``until``, a log index.
 """
@@ -27,7 +27,7 @@ class _Content(msgspec.Struct):
 
 
 def load_erased(directory: str, files: Files = REAL_FILES) -> LogIndex:
-    """What was saved; 0 where nothing was that can be read. Raises ``OSError``."""
+    """Return the saved log index, or 0 if the file is missing or invalid. Raises ``OSError``."""
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{ERASED_FILE}"), type=_Content)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
@@ -36,12 +36,12 @@ def load_erased(directory: str, files: Files = REAL_FILES) -> LogIndex:
 
 
 def save_erased(directory: str, until: LogIndex, files: Files = REAL_FILES) -> None:
-    """Replace the file, durably. Raises ``OSError``."""
+    """Durably replace the file. Raises ``OSError``."""
     replace_file(files, directory, ERASED_FILE, msgspec.json.encode(_Content(until)))
 
 
 def forget_erased(directory: str, files: Files = REAL_FILES) -> None:
-    """Remove the file, durably. Raises ``OSError``."""
+    """Durably remove the file. Raises ``OSError``."""
     with suppress(FileNotFoundError):
         files.unlink(f"{directory}/{ERASED_FILE}")
         files.fsync_dir(directory)

@@ -1,11 +1,12 @@
-"""File system access: all of ``storage/`` works on files through the protocol ``Files``, which tests replace by failing disks.
+"""File system access for the storage package, through a ``Files`` protocol that tests replace to inject faults.
 
-Owns: the protocol and its real implementation, the flag of a store whose write failed (``Poison``), the errors that mean "no
-room", and reads that bypass the page cache (``FreshReads``). Must not know: what is in the files.
+Callers must follow these rules (ALICE, OSDI'14):
 
-Invariants: positions are explicit (no shared file cursor, so threads may read one descriptor at once); a write may be short, its
-result says how much was written; nothing is durable before ``fsync``/``fdatasync`` returned, no name before ``fsync_dir`` did.
-Source: ALICE (OSDI'14) for what may not be assumed; Rebello et al. (ATC'20) for why a failed fsync ends the process.
+* Positions are always explicit. There is no shared file cursor, so threads can read one descriptor concurrently.
+* A write may be short; it returns the number of bytes written.
+* Data is not durable until ``fsync`` or ``fdatasync`` returns, and a file name is not durable until ``fsync_dir`` returns.
+
+A failed fsync cannot safely be retried (Rebello et al., ATC'20), so it poisons the store and the process exits.
 """
 
 from __future__ import annotations
@@ -26,13 +27,13 @@ __all__ = [
 Buffer = bytes | bytearray | memoryview
 
 TEMPORARY_SUFFIX = ".tmp"
-"""The end of the names of files that are being written; what has it at a start was interrupted."""
+"""The suffix of files that are still being written. Any that exist at startup were left by an interrupted write."""
 
 NO_SPACE = frozenset((errno.ENOSPC, errno.EFBIG, errno.EDQUOT))
-"""The errors after which it is certain that bytes are missing: the caller may undo the write and go on."""
+"""Out-of-space errors. The outcome of such a write is known, so the caller can undo it and continue."""
 
 _NO_LINKS = frozenset((errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK, errno.EXDEV))
-"""The errors of file systems that have no hard links, or none left for a file."""
+"""Errors that mean the file system does not support hard links, or cannot add one to this file."""
 _FILE_MODE, _DIRECTORY_MODE = 0o640, 0o750
 _COPY_BYTES = 1 << 20
 _MAX_READ = 1 << 30  # Linux reads at most 2 GiB - 4 KiB at once
@@ -42,35 +43,35 @@ class Files(Protocol):
     """Blocking file operations on absolute or relative path strings. Each raises ``OSError`` as the system call does."""
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """A descriptor for reading, and writing unless ``write`` is false; ``create`` demands that the file is new."""
+        """Open a file and return its descriptor. It is read-only if ``write`` is false. With ``create``, it must not exist."""
         ...
 
     def close(self, fd: int) -> None:
-        """Give the descriptor back."""
+        """Close the file descriptor."""
         ...
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
-        """Up to ``length`` bytes; fewer only at the end of the file."""
+        """Read ``length`` bytes, or fewer if the end of the file is reached."""
         ...
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
-        """Bytes written; may be fewer than given."""
+        """Write ``data`` and return the number of bytes written, which may be less than its length."""
         ...
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
-        """Bytes written from the buffers end to end; may be fewer than given. At most 1024 buffers."""
+        """Write up to 1024 buffers consecutively and return the number of bytes written, which may be short."""
         ...
 
     def fsync(self, fd: int) -> None:
-        """Contents and metadata of the file are on disk on return."""
+        """Make the file's contents and metadata durable."""
         ...
 
     def fdatasync(self, fd: int) -> None:
-        """Contents and size of the file are on disk on return."""
+        """Make the file's contents and size durable."""
         ...
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
-        """Reserve space, extending the file with zeros."""
+        """Allocate disk space, extending the file with zeros."""
         ...
 
     def ftruncate(self, fd: int, length: int) -> None:
@@ -78,47 +79,47 @@ class Files(Protocol):
         ...
 
     def size(self, fd: int) -> int:
-        """Length of the file in bytes."""
+        """Return the length of the file in bytes."""
         ...
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
-        """Drop these bytes (length 0: up to the end) from the page cache, so that the next read comes from the disk.
+        """Evict a range from the page cache, so that the next read comes from disk. A length of 0 means the rest of the file.
 
-        Dirty pages stay, and those that are only partly in the range. On macOS all pages stay.
+        Dirty pages and pages only partly inside the range are not evicted. On macOS, nothing is evicted.
         """
         ...
 
     def rename(self, old: str, new: str) -> None:
-        """Give a file another name, replacing a file that has it."""
+        """Rename a file, replacing any existing file called ``new``."""
         ...
 
     def link(self, old: str, new: str) -> None:
-        """Give a file a second name, which must be free. Both are the same file until one of them goes."""
+        """Create a hard link called ``new``, which must not exist yet."""
         ...
 
     def unlink(self, path: str) -> None:
-        """Remove a name."""
+        """Remove a directory entry."""
         ...
 
     def fsync_dir(self, path: str) -> None:
-        """Names in the directory are on disk on return."""
+        """Make the directory's entries durable."""
         ...
 
     def listdir(self, path: str) -> list[str]:
-        """Names in the directory, in no order."""
+        """Return the names in the directory, in arbitrary order."""
         ...
 
     def mkdir(self, path: str) -> None:
-        """Make the directory and its parents where they are missing, durably."""
+        """Durably create the directory and any missing parents."""
         ...
 
     def free_bytes(self, path: str) -> int:
-        """The room that is left on the file system of this directory."""
+        """Return the free space, in bytes, of the file system that contains ``path``."""
         ...
 
 
 class RealFiles:
-    """``Files`` by system calls."""
+    """The ``Files`` implementation that makes real system calls."""
 
     close = staticmethod(os.close)
     fsync = staticmethod(platform.fsync)
@@ -133,12 +134,11 @@ class RealFiles:
     listdir = staticmethod(os.listdir)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``."""
         flags = (os.O_RDWR if write else os.O_RDONLY) | os.O_CLOEXEC
         return os.open(path, flags | os.O_CREAT | os.O_EXCL if create else flags, _FILE_MODE)
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
-        """See ``Files.pread``: loops over the limit of one system call."""
+        """Read ``length`` bytes, using several system calls if the range exceeds the limit of one."""
         data = os.pread(fd, min(length, _MAX_READ), position)
         if len(data) == length or not data:
             return data
@@ -153,24 +153,20 @@ class RealFiles:
         return b"".join(parts)
 
     def size(self, fd: int) -> int:
-        """See ``Files.size``."""
         return os.fstat(fd).st_size
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
-        """See ``Files.forget_pages``."""
         platform.drop_cache(fd, position, length)
 
     def fsync_dir(self, path: str) -> None:
-        """See ``Files.fsync_dir``."""
         platform.sync_directory(path)
 
     def free_bytes(self, path: str) -> int:
-        """See ``Files.free_bytes``."""
         facts = os.statvfs(path)
         return facts.f_bavail * facts.f_frsize
 
     def mkdir(self, path: str) -> None:
-        """See ``Files.mkdir``: every parent that gains a name is synced."""
+        """Create the directory and any missing parents, syncing each directory that gains an entry."""
         path = os.path.abspath(path)
         if os.path.isdir(path):
             return
@@ -184,7 +180,7 @@ REAL_FILES = RealFiles()
 
 
 class Poison:
-    """The flag of a store whose write or sync failed. All parts of the store share it, and it is never cleared."""
+    """A flag that is set when a write or sync fails. All parts of a store share it, and it is never cleared."""
 
     __slots__ = ("reason",)
 
@@ -197,22 +193,22 @@ class Poison:
             raise StoragePoisoned(self.reason)
 
     def raise_for(self, what: str, error: BaseException) -> NoReturn:
-        """Set the flag (the first reason stays) and raise ``StoragePoisoned``."""
+        """Set the flag and raise ``StoragePoisoned``. Only the first failure's reason is kept."""
         if self.reason is None:
             self.reason = f"{what}: {error}"
         raise StoragePoisoned(self.reason) from error
 
 
 def pread_exactly(files: Files, fd: int, length: int, position: int) -> bytes:
-    """Read ``length`` bytes; raises ``EOFError`` when the file ends before."""
+    """Read exactly ``length`` bytes. Raises ``EOFError`` if the file is too short."""
     data = files.pread(fd, length, position)
     if len(data) != length:
-        raise EOFError(f"{length} bytes wanted at {position}, the file has {len(data)} of them")
+        raise EOFError(f"unexpected end of file: expected {length} bytes at position {position}, but found {len(data)}")
     return data
 
 
 def pread_readable(files: Files, fd: int, length: int, position: int) -> bytes:
-    """As ``pread``, but empty where the disk cannot read its sectors: the caller's checksum fails, as for wrong bytes."""
+    """Like ``pread``, but return no data on EIO, so that the caller treats bad sectors like a checksum failure."""
     try:
         return files.pread(fd, length, position)
     except OSError as error:
@@ -222,7 +218,7 @@ def pread_readable(files: Files, fd: int, length: int, position: int) -> bytes:
 
 
 def read_file(files: Files, path: str) -> bytes:
-    """All bytes of a file. Raises ``OSError``."""
+    """Return the contents of a file. Raises ``OSError``."""
     fd = files.open(path, write=False)
     try:
         return files.pread(fd, files.size(fd), 0)
@@ -231,13 +227,13 @@ def read_file(files: Files, path: str) -> bytes:
 
 
 def write_exactly(files: Files, fd: int, data: Buffer, position: int) -> None:
-    """Write all of ``data``; a short write raises ``OSError`` (ENOSPC), as the next write would."""
+    """Write all of ``data``. A short write raises ``OSError`` with ENOSPC, as the next write would."""
     if files.pwrite(fd, data, position) != len(data):
         raise OSError(errno.ENOSPC, "short write")
 
 
 def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
-    """Create a file of these pieces, and sync it."""
+    """Create a file from the given chunks and sync it."""
     fd = files.open(path, create=True)
     try:
         at = 0
@@ -250,7 +246,7 @@ def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
 
 
 def remove_if_there(files: Files, path: str) -> None:
-    """Remove a file that may be missing."""
+    """Remove a file if it exists."""
     try:
         files.unlink(path)
     except FileNotFoundError:
@@ -258,9 +254,9 @@ def remove_if_there(files: Files, path: str) -> None:
 
 
 def link_or_copy(files: Files, old: str, new: str) -> None:
-    """Make a hard link, or a copy where the file system has no links. The new name must be free.
+    """Hard-link ``old`` to ``new``, or copy it if the file system has no hard links. ``new`` must not exist.
 
-    The bytes are as durable as before; the name is durable when the directory was synced. Raises ``OSError``.
+    The data is as durable as the original, but the new name is not durable until its directory is synced. Raises ``OSError``.
     """
     try:
         files.link(old, new)
@@ -284,13 +280,13 @@ def link_or_copy(files: Files, old: str, new: str) -> None:
 
 
 def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
-    """Replace the content of a file atomically: write a temporary file, fsync, rename, fsync of the directory.
+    """Atomically replace a file: write a temporary file, fsync it, rename it, and fsync the directory.
 
-    Raises ``OSError``; then the file has its old content.
+    On ``OSError``, the file keeps its old contents.
     """
     path = f"{directory}/{name}"
     aside = path + TEMPORARY_SUFFIX
-    remove_if_there(files, aside)  # of an interrupted attempt
+    remove_if_there(files, aside)  # left by an interrupted attempt
     fd = files.open(aside, create=True)
     try:
         try:
@@ -307,14 +303,14 @@ def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
 
 
 class FreshReads:
-    """Reads one open file from the disk, not from the page cache, and counts the bytes. ``forget`` it at the end.
+    """Reads an open file from disk, bypassing the page cache, and counts the bytes read. Call ``forget`` when done.
 
-    The whole file leaves the cache before the first read: the system keeps dirty pages, and pages that a range only touches, so
-    dropping each range before it is read would compare memory at its edges.
+    The whole file is synced and evicted before the first read. Evicting each range just before reading it would not be
+    enough, because the kernel keeps dirty pages and pages that only partly overlap the range.
     """
 
     def __init__(self, files: Files, path: str, fd: int) -> None:
-        """Raises ``CorruptLog`` where the disk fails, ``OSError``."""
+        """Sync and evict the file. Raises ``CorruptLog`` on a disk I/O error, or ``OSError`` on other failures."""
         self._files = files
         self._path = path
         self._fd = fd
@@ -331,7 +327,7 @@ class FreshReads:
         raise CorruptLog(f"{self._path}, byte {position}: {error}") from error
 
     def read(self, length: int, position: int) -> bytes:
-        """Up to ``length`` bytes. Raises ``CorruptLog`` where the disk cannot read them, ``OSError``."""
+        """Read up to ``length`` bytes. Raises ``CorruptLog`` on a disk I/O error, or ``OSError`` on other failures."""
         try:
             data = self._files.pread(self._fd, length, position)
         except OSError as error:
@@ -342,16 +338,16 @@ class FreshReads:
         return data
 
     def forget(self) -> None:
-        """Drop the file from the page cache: nobody else wants what a scrub has read."""
+        """Evict the file from the page cache, so that scrubbing does not displace useful pages."""
         self._files.forget_pages(self._fd, 0, 0)
 
     def taken(self) -> int:
-        """The number of bytes read since the last call."""
+        """Return the number of bytes read since the previous call."""
         taken, self._read_bytes = self._read_bytes, 0
         return taken
 
     def pieces(self, position: int, end: int) -> Iterator[bytes]:
-        """The bytes ``position..end-1``, a MiB at a time; fewer when the file is shorter."""
+        """Yield the bytes from ``position`` up to ``end`` in 1 MiB chunks, stopping early at the end of the file."""
         while position < end and (data := self.read(min(_COPY_BYTES, end - position), position)):
             yield data
             position += len(data)

@@ -1,27 +1,28 @@
-"""The protocols of log stores and checkpoint stores: everything a node asks of them.
+"""The plug-in protocols for log stores and checkpoint stores.
 
-Owns: the protocols and the values in their signatures. Must not know: files, Trio, what a command means. A log store implements
-as many as it can:
+A log store must implement ``LogStore``, which is enough for a standalone node. The other protocols are optional:
 
-* ``LogStore``: a node alone;
-* ``MemberLogStore``: a member of a cluster, which repairs what a disk lost from the other nodes;
-* ``RevocableLogStore``: a member whose log may turn out to be an older copy while it runs;
-* ``FillingLogStore``: small appends take less time;
-* ``CompactingLogStore``: disk space is freed soon, and many small segments become one; ``ErasingLogStore``: records are erased;
-* ``SnapshotLogStore``: snapshots and backups, which are made of segment files.
+* ``MemberLogStore``: the node can be a cluster member and have lost data repaired by the other nodes.
+* ``RevocableLogStore``: a running member can mark its log as damaged on discovering that it is stale.
+* ``GrowingLogStore``: a running node can join or form a cluster.
+* ``FillingLogStore``: the store prepares disk space between appends to make small appends faster.
+* ``CompactingLogStore``: disk space is reclaimed promptly, and small segments are merged.
+* ``ErasingLogStore``: erased records can be physically removed.
+* ``SnapshotLogStore``: the log consists of segment files, from which snapshots and backups are made.
 
-``LogStoreClass`` is how one is opened; docs/plug-ins.md says how one is written. Everything here is synchronous, and a method
-says which threads call it:
+``LogStoreClass`` describes how a store is opened. All methods are synchronous, and are grouped by the threads that call them:
 
-* *memory*: answers from memory, never blocks; any thread, in practice the event loop;
-* *writer*: blocks on the disk; only the writer thread calls it, one call at a time;
-* *worker*: blocks on the disk; any worker thread, several at once.
+* *memory*: served from memory without blocking. Any thread may call them; in practice, the event loop does.
+* *writer*: block on disk I/O. Only the writer thread calls them, one at a time.
+* *worker*: block on disk I/O. Worker threads may call them concurrently.
 
-Invariants: what ``append`` returned for is on disk for good; after any ``OSError`` from a write or a sync the store is poisoned
-(``StoragePoisoned`` from every later call) except where ``StorageFull`` says that nothing was written; a segment is sealed once
-and never changes after, except that ``rewrite_segment`` and ``join_segments`` replace it atomically by one with the same retained
-runs.
-Source: guarantees S-1 … S-4, S-9; thesis 3.8, 10.2.1.
+Invariants (guarantees S-1 to S-4 and S-9; Raft thesis, sections 3.8 and 10.2.1):
+
+* Once ``append`` returns, its data is durable.
+* Any ``OSError`` from a write or sync poisons the store, and every later call raises ``StoragePoisoned``. The exception is
+  ``StorageFull``, which means that nothing was written.
+* A segment is sealed once and is then immutable, except that ``rewrite_segment`` and ``join_segments`` atomically replace it
+  with a segment that has the same retained runs.
 """
 
 from __future__ import annotations
@@ -42,26 +43,26 @@ __all__ = [
 
 
 class StorageFull(Exception):
-    """The disk has no room, and nothing was written: the operation did not happen."""
+    """The disk is full. Nothing was written, so the operation did not happen."""
 
 
 class RunEntry(NamedTuple):
-    """An entry of the offset index: the place of a run, which is consecutive records of one partition."""
+    """An offset index entry, which locates one run (consecutive records of one partition)."""
 
     base_offset: int
     """Offset of the run's first record, assigned when the run was applied."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     bytes_before: int
-    """Bytes of all values and keys that the partition had taken before this run. A difference is the size of a range."""
+    """Total bytes of keys and values written to the partition before this run. Subtract two to get the size of a range."""
     log_time_ms: int
     position: int
     """Byte position of the run in its segment."""
     length: int
-    """Bytes of the run as stored, from its CRC on (``model/runs.py``)."""
+    """Stored size of the run in bytes, starting at its CRC (``model/runs.py``)."""
 
 
 class RunRead(NamedTuple):
-    """A run that was read: its index entry, and its bytes, which match their checksum."""
+    """A run's index entry and its checksum-verified bytes."""
 
     entry: RunEntry
     data: bytes
@@ -69,51 +70,53 @@ class RunRead(NamedTuple):
 
 @attrs.frozen(slots=True)
 class SegmentInfo:
-    """The facts of a segment that are kept in memory."""
+    """The segment metadata that is kept in memory."""
 
     segment_id: int
     first_index: LogIndex
     last_index: LogIndex
-    """0 for a segment without entries."""
+    """Index of the last entry, or 0 if the segment is empty."""
     size_bytes: int
     sealed: bool
     first_time_ms: int
     last_time_ms: int
-    """No entry in it has a later log time. That of its last entry may be earlier, where entries behind that were replaced."""
+    """Upper bound on the log time of the segment's entries. It can exceed the last entry's time if later ones were replaced."""
 
     @property
     def end_index(self) -> LogIndex:
-        """The index up to which the log is in this segment and those before it, also for a segment without entries."""
+        """The log's last index at the end of this segment. Unlike ``last_index``, it is also valid for an empty segment."""
         return self.last_index or self.first_index - 1
 
 
 class Scrub(NamedTuple):
-    """A file whose checksums can be compared again, to find damage before a reader does."""
+    """A file whose checksums can be verified in the background, to detect corruption before a reader hits it."""
 
     name: str
     steps: Callable[[], Iterator[int]]
-    """Opens the file. Each step reads about a MiB and returns the number of bytes. Worker threads, one step at a time; an
-    iterator that is not read to its end must be closed. A step raises ``CorruptLog`` for damage. The steps end early for a file
-    that is no longer needed."""
+    """Opens the file and returns an iterator. Each step verifies about 1 MiB and yields the number of bytes read.
+
+    Steps run in worker threads, one at a time, and raise ``CorruptLog`` on corruption. The iterator stops early if the file
+    is no longer needed. The caller must close an iterator that it does not exhaust.
+    """
 
 
 class LogStore(Protocol):
-    """The Raft log with the records in it, and the index from (partition, offset) to runs."""
+    """The Raft log, which contains the records, and an index from (partition, offset) to runs."""
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def survives_restart(self) -> bool:
-        """Whether the log outlives the process. Receipts say so (guarantee D-1)."""
+        """Whether the log outlives the process. Write acknowledgements report this (guarantee D-1)."""
         ...
 
     @property
     def first_index(self) -> LogIndex:
-        """The index from which no entry is missing; ``last_index + 1`` for an empty log."""
+        """The first index from which the log is complete, or ``last_index + 1`` if the log is empty."""
         ...
 
     @property
     def last_index(self) -> LogIndex:
-        """The newest index on disk; 0 when there is none."""
+        """The index of the newest entry on disk, or 0 if there is none."""
         ...
 
     @property
@@ -123,66 +126,68 @@ class LogStore(Protocol):
 
     @property
     def cluster_id(self) -> str:
-        """The id that ``open`` was given when the log began, 32 hex digits."""
+        """The cluster ID (32 hex digits) that was passed to ``open`` when the log was created."""
         ...
 
     def term_at(self, index: LogIndex) -> Term:
-        """The term of an entry in ``first_index..last_index`` (0 for index 0). Raises ``LookupError`` outside."""
+        """Return the term of an entry, or 0 for index 0. Raises ``LookupError`` outside ``first_index..last_index``."""
         ...
 
     def placement(self, index: LogIndex) -> Placement:
-        """The place of an entry in a segment that is not sealed. Raises ``LookupError`` for any other entry."""
+        """Return the location of an entry in an unsealed segment. Raises ``LookupError`` for any other entry."""
         ...
 
     def segments(self) -> list[SegmentInfo]:
-        """All segments, oldest first. The last one is open: entries are appended to it."""
+        """Return all segments, oldest first. The last one is the open segment, which receives appends."""
         ...
 
     def end_segment(self) -> None:
-        """Begin a new segment at the next ``append`` or ``idle``, if the open one has entries. Any thread."""
+        """Start a new segment at the next ``append`` or ``idle``, unless the open one is empty. Thread-safe."""
         ...
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
-        """Add an applied run to the offset index. Ignored for a sealed segment, which has its index already. Event loop only."""
+        """Add an applied run to the offset index. Ignored for sealed segments, which are already indexed. Event loop only."""
         ...
 
     def forget_partition(self, uid: int) -> None:
-        """Drop a partition from the offset index of segments that are not sealed: its topic was deleted. Event loop only."""
+        """Remove a deleted topic's partition from the offset index of unsealed segments. Event loop only."""
         ...
 
     @property
     def incarnation(self) -> int:
-        """A number that grows each time the log of this node is lost or cut; see ``MemberLogStore``."""
+        """A number that increases whenever this node's log is lost or truncated because of damage. See ``MemberLogStore``."""
         ...
 
     @property
     def damaged(self) -> bool:
-        """Whether synced bytes were lost, perhaps term and vote, that the other nodes have not replaced yet (guarantee R-16)."""
+        """Whether synced data, possibly including the term and vote, was lost and is not yet repaired (guarantee R-16)."""
         ...
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def mark_repaired(self) -> None:
-        """Durably end ``damaged``: what was lost is back and synced. Raises ``StoragePoisoned``, ``OSError``."""
+        """Durably clear ``damaged`` once the lost data is restored and synced. Raises ``StoragePoisoned`` or ``OSError``."""
         ...
 
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:
-        """Write and sync entries and, if given, the hard state; returns the placement of each entry.
+        """Write and sync the entries and, if given, the hard state. Returns the placement of each entry.
 
-        The entries are contiguous. They follow ``last_index`` or replace the log from their first index on. If the open segment
-        is full, they go to a new one. Raises ``StorageFull`` (nothing was written), ``StoragePoisoned`` (unknown; the node must
-        exit), ``ValueError`` for entries that cannot follow the log.
+        The entries must be contiguous. They either follow ``last_index`` or replace the log from their first index onwards.
+        If the open segment is full, they go into a new one.
+
+        Raises ``StorageFull`` if nothing was written, ``StoragePoisoned`` if the outcome is unknown and the node must exit,
+        or ``ValueError`` if the entries cannot follow the log.
         """
         ...
 
     def release_reserve(self) -> bool:
-        """Let the next ``append`` use the disk space that is reserved for writes that must succeed on a full disk.
+        """Let the next ``append`` use the space reserved for writes that must succeed on a full disk.
 
-        False when there is none.
+        Returns false if no space is reserved.
         """
         ...
 
     def idle(self) -> None:
-        """Do small housekeeping: there is nothing to append for a while."""
+        """Do light housekeeping. Called when there has been nothing to append for a while."""
         ...
 
     def close(self) -> None:
@@ -191,284 +196,297 @@ class LogStore(Protocol):
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
-        """Make the oldest full segment unchangeable, durably, together with its offset index.
+        """Durably make the oldest full segment and its offset index immutable.
 
-        All its entries were applied, and their runs noted. ``end_offsets`` has the next offset of every live partition at its
-        end; runs of other partitions are dropped from the index. Raises ``ValueError`` for any other segment, ``StorageFull``.
+        All of its entries must have been applied, and their runs passed to ``note_run``. ``end_offsets`` maps each live
+        partition to its next offset at the end of the segment; runs of other partitions are dropped from the index. Raises
+        ``ValueError`` for any other segment, or ``StorageFull``.
         """
         ...
 
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
-        """Entries from ``first`` up to ``last``: at least one, and no more than fit into ``max_bytes``.
+        """Return as many entries in ``first..last`` as fit in ``max_bytes``, but at least one.
 
-        Raises ``LookupError`` for entries outside of ``first_index..last_index``, ``CorruptLog``.
+        Raises ``LookupError`` for entries outside ``first_index..last_index``, or ``CorruptLog``.
         """
         ...
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
-        """The run that holds ``offset`` (or the next one after it) and those that follow, in offset order.
+        """Return runs in offset order, starting with the one that contains ``offset`` (or else the next one).
 
-        Stops when the runs hold ``max_records`` records from ``offset`` on or their data exceeds ``max_bytes`` (at least one
-        run is returned if there is any at or after ``offset``). Raises ``CorruptLog`` when a run fails its CRC.
+        Stops once the runs hold ``max_records`` records from ``offset`` onwards, or before their size would exceed
+        ``max_bytes``. At least one run is returned if any exists at or after ``offset``. Raises ``CorruptLog`` if a run fails
+        its CRC check.
         """
         ...
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
-        """The index entry of the run that holds ``offset``, or else of the next run; ``None`` beyond the end."""
+        """Return the index entry of the run that contains ``offset``, or else of the next run, or ``None`` past the end."""
         ...
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
-        """The first run whose log time is >= ``time_ms``; ``None`` when all are older."""
+        """Return the first run whose log time is at least ``time_ms``, or ``None`` if all runs are older."""
         ...
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        """The last run whose ``bytes_before`` is <= the given value. Retention by size finds its limit so."""
+        """Return the last run whose ``bytes_before`` is at most the given value. Size-based retention uses this."""
         ...
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Bytes of the retained runs in a sealed segment. Partitions that are not in ``log_starts`` are deleted."""
+        """Return the size of the retained runs in a sealed segment. Partitions missing from ``log_starts`` count as deleted."""
         ...
 
     def drop_segment(self, segment_id: int) -> int:
-        """Durably remove a sealed segment without retained runs. Returns the bytes freed."""
+        """Durably remove a sealed segment that has no retained runs. Returns the number of bytes freed."""
         ...
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Atomically replace a sealed segment by one with its retained runs only. Returns the bytes freed."""
+        """Atomically replace a sealed segment with one that has only its retained runs. Returns the number of bytes freed."""
         ...
 
     def start_over_next(self, reason: str) -> bool:
-        """Have the next start begin with an empty log, because other files of the node are lost that cannot be rebuilt from it.
+        """Make the next start begin with an empty log, because the node lost files that cannot be rebuilt from the log.
 
-        The other nodes fill it again (guarantee R-16). False, and nothing happens, for a node alone. Raises ``OSError``.
+        The other members then repair the node (guarantee R-16). On a standalone node, this does nothing and returns false.
+        Raises ``OSError``.
         """
         ...
 
     def scrubs(self) -> list[Scrub]:
-        """The files that do not change any more, to be verified now and then."""
+        """Return the immutable files, for periodic background verification."""
         ...
 
     def verify(self) -> list[str]:
-        """Read every byte and compare every checksum. Returns a sentence for each damage."""
+        """Read the whole log and verify every checksum. Returns a description of each problem found."""
         ...
 
 
 class MemberLogStore(LogStore, Protocol):
-    """The log store of a member of a cluster (guarantee R-16).
+    """A log store that a cluster member can use (guarantee R-16).
 
-    ``open`` is given an incarnation above 0 then. A store that begins empty, or that had to cut its log because synced bytes are
-    lost, takes that incarnation and is ``damaged`` until ``mark_repaired``, also after it was opened again.
+    On a member, ``open`` receives an incarnation greater than 0. If the store starts empty, or has to truncate its log
+    because synced data was lost, it adopts that incarnation and is ``damaged`` until ``mark_repaired`` is called, even across
+    restarts.
     """
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def opening_warnings(self) -> Sequence[str]:
-        """Sentences for the operator about what ``open`` found and mended."""
+        """Messages for the operator about the problems that ``open`` found and repaired."""
         ...
 
     @property
     def unsealed_first_index(self) -> LogIndex:
-        """The oldest index in a segment that is not sealed; ``last_index + 1`` when those hold no entry."""
+        """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         ...
 
     @property
     def founders(self) -> str:
-        """The last argument of ``record_founders``; empty for a new log."""
+        """The value last passed to ``record_founders``, or an empty string for a new log."""
         ...
 
     @property
     def had_log(self) -> bool:
-        """Whether this disk lost a log that is not repaired yet. Such a node cannot found a cluster."""
+        """Whether this disk lost an earlier log that is not yet repaired. Such a node must not bootstrap a cluster."""
         ...
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """Call ``tell``, from any thread, when a read, a scrub or ``verify`` finds bytes that do not verify.
+        """Register ``tell`` to be called, from any thread, when a read, a scrub or ``verify`` detects corruption.
 
-        The node ends then, and the next ``open`` cuts the log there.
+        The node then exits, and the next ``open`` truncates the log at the corruption.
         """
         ...
 
     # -- writer, before anything is appended ----------------------------------------------------------------------
     def record_founders(self, founders: str) -> None:
-        """Durably keep the names of the nodes that founded the cluster. Raises ``StoragePoisoned``."""
+        """Durably record the IDs of the cluster's initial voters. Raises ``StoragePoisoned``."""
         ...
 
 
 class RevocableLogStore(MemberLogStore, Protocol):
-    """A member's log store that can be marked as damaged while it is open: its log turned out to be an older copy.
+    """A member's log store that can be marked as damaged while open, when its data directory turns out to be stale.
 
-    Where a store has no such method, the node ends and begins with an empty log (``start_over_next``).
+    If a store lacks this method, the node exits and restarts with an empty log instead (``start_over_next``).
     """
 
     def mark_damaged(self, incarnation: int) -> None:
-        """Durably begin ``damaged``, in an incarnation later than before; the log stays. Writer thread. Raises as
-        ``mark_repaired``."""
+        """Durably set ``damaged`` and adopt a higher ``incarnation``, keeping the log.
+
+        Runs on the writer thread. Raises ``StoragePoisoned`` or ``OSError``.
+        """
         ...
 
 
 class GrowingLogStore(MemberLogStore, Protocol):
-    """A member's log store whose node may join a cluster of which it does not know the id yet, or make one while it runs."""
+    """A member's log store that lets a running node form a cluster, or join one whose ID it does not know yet."""
 
     def join_cluster(self, cluster_id: str) -> None:
-        """Durably take the id of the cluster (32 hex digits) in place of the one that ``open`` is given, now and at later starts.
+        """Durably adopt ``cluster_id`` (32 hex digits). It overrides the ID passed to ``open``, now and at later starts.
 
-        The log is empty. Writer thread. Raises ``StoragePoisoned``.
+        The log must be empty. Runs on the writer thread. Raises ``StoragePoisoned``.
         """
         ...
 
     def serve_member(self, is_member: bool) -> None:
-        """Other nodes can repair this log from now on, or cannot any more; ``open`` learns it by the incarnation. Any thread."""
+        """Set whether other nodes can repair this log, which ``open`` infers from the incarnation. Thread-safe."""
         ...
 
 
 class FillingLogStore(LogStore, Protocol):
-    """A log store that uses the time between two appends."""
+    """A log store that prepares disk space between appends."""
 
     def fill_ahead(self) -> None:
-        """Get the disk ready for the next append. After each one; writer thread. Raises nothing: what fails is raised next."""
+        """Prepare for the next append. The writer thread calls this after each append. Errors are deferred to the next call."""
         ...
 
 
 class CompactingLogStore(LogStore, Protocol):
-    """A log store that says what a deletion frees before it is sealed, and joins what is left of its segments.
+    """A log store that can report reclaimable space, even in unsealed segments, and can merge compacted segments.
 
-    With it a node frees disk space soon, also on a full disk, and the number of segments does not grow with the log's age."""
+    This lets a node reclaim space promptly, even on a full disk, and keeps the number of segments from growing with the age
+    of the log.
+    """
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Bytes of runs in a segment, sealed or not, that are not retained. Raises ``LookupError``, ``CorruptLog``."""
+        """Return the size of the unretained runs in any segment. Raises ``LookupError`` or ``CorruptLog``."""
         ...
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """About how large a segment, sealed or not, would be with its retained runs only; 0 without one. Raises the same."""
+        """Estimate the size of any segment after compaction, or return 0 if it has no retained runs.
+
+        Raises like ``dead_bytes``.
+        """
         ...
 
     def forget_runs(self, segment_id: int, log_starts: Mapping[int, int]) -> None:
-        """Leave runs that are not retained out of the index of a segment that is about to be sealed.
+        """Remove unretained runs from the index of a segment that is about to be sealed.
 
-        On a full disk the index of many small records may need more room than there is. All entries of the segment were applied.
-        ``log_starts`` has the partitions that were trimmed.
+        On a full disk, the index of many small records might not fit otherwise. All of the segment's entries must have been
+        applied. ``log_starts`` lists the partitions that were trimmed.
         """
         ...
 
     def join_segments(self, segment_ids: Sequence[int], log_starts: Mapping[int, int]) -> int:
-        """Replace sealed segments that follow each other by one with their retained runs only. Returns the bytes freed.
+        """Merge adjacent sealed segments into one that has only their retained runs. Returns the number of bytes freed.
 
-        On a full disk the joined segment may be there and some of the old ones not removed yet: nothing is read twice, and
-        ``live_bytes`` of those is 0. Raises as ``rewrite_segment`` does, and ``ValueError`` for segments with others in between.
+        If the disk fills up, the merged segment may exist alongside old segments that are not yet removed. Reads must not
+        return duplicates then, and ``live_bytes`` of those old segments is 0. Raises like ``rewrite_segment``, and
+        ``ValueError`` if the segments are not adjacent.
         """
         ...
 
     def has_room(self) -> bool:
-        """Bring the reserve for deletions up to date, and return whether it is large enough for clients to write."""
+        """Resize the reserve for deletions, and return whether it is large enough to allow client writes."""
         ...
 
     def lend_reserve(self) -> None:
-        """On a full disk, give the reserved room to the work that frees more, until ``take_reserve``.
+        """Make the reserve available for reclaiming space on a full disk, until ``take_reserve`` is called.
 
-        ``append`` takes none of it (``StorageFull``), unless ``release_reserve`` was called before.
+        Meanwhile ``append`` raises ``StorageFull`` instead of using that space, unless ``release_reserve`` was called first.
         """
         ...
 
     # -- memory ---------------------------------------------------------------------------------------------------
     def take_reserve(self) -> None:
-        """That work is over. ``append`` writes again as soon as there is room to reserve."""
+        """End the loan made by ``lend_reserve``. ``append`` succeeds again as soon as the reserve can be refilled."""
         ...
 
 
 class ErasingLogStore(LogStore, Protocol):
-    """A log store that can write sealed segments anew without records that were erased. Worker threads."""
+    """A log store that can rewrite sealed segments without erased records. Called from worker threads."""
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
-        """Whether a sealed segment holds anything that ``mask`` means. Raises ``LookupError``, ``CorruptLog``."""
+        """Return whether a sealed segment contains data that matches ``mask``. Raises ``LookupError`` or ``CorruptLog``."""
 
     def erase_records(self, segment_id: int, log_starts: Mapping[int, int], mask: Mask) -> None:
-        """As ``rewrite_segment``, and what ``mask`` means is replaced by what remains of it."""
+        """Like ``rewrite_segment``, but also replace the records that match ``mask`` with their erased form."""
 
 
 class Pinnable(Protocol):
-    """A log store whose sealed segments are files. Worker threads."""
+    """A log store whose sealed segments are files. Called from worker threads."""
 
     @property
     def cluster_id(self) -> str:
-        """32 hexadecimal digits."""
+        """The cluster ID, as 32 hexadecimal digits."""
         ...
 
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
-        """Call ``link(file name, generation)`` for each file that sealed segments up to ``last_index`` consist of.
+        """Call ``link(file_name, generation)`` for each file of the sealed segments up to ``last_index``.
 
-        No segment is removed or rewritten meanwhile. A file whose name and generation are the same as before is the same file;
-        generation 0 promises nothing. Returns the last index of these segments, 0 when there are none.
+        No segment is removed or rewritten during the call. The same name and nonzero generation always identify the same
+        file; generation 0 makes no such promise. Returns the last index in these segments, or 0 if there are none.
         """
         ...
 
 
 class SnapshotLogStore(Pinnable, LogStore, Protocol):
-    """A log store that can give its log away and take another one, as the segment files of docs/storage-format.md.
+    """A log store that uses ayder's segment file format, so that it can send and install snapshots.
 
-    They lie in the directory that ``open`` was given. A node whose store keeps its log in another form makes no backups, and
-    neither sends snapshots nor takes them in: as a member of a cluster it keeps its whole log.
+    The segment files must be in the directory passed to ``open``. With any other format, the node cannot make backups or send
+    or receive snapshots, and as a cluster member it retains its whole log.
     """
 
     def replace(self, prepare: Callable[[HardState], None], switch: Callable[[], None]) -> None:
-        """Have the directory hold another log from now on, with the hard state it has. Writer thread.
+        """Replace the log in the directory, keeping the hard state. Runs on the writer thread; readers wait until it returns.
 
-        ``prepare(hard_state)`` may fail with ``StorageFull``, and nothing has happened. ``switch`` changes the files; when it
-        fails the store is poisoned, and starting completes the switch. Readers wait meanwhile. Raises ``StorageFull``,
-        ``StoragePoisoned``.
+        If ``prepare(hard_state)`` raises ``StorageFull``, nothing has changed. ``switch`` then replaces the files; if it
+        fails, the store is poisoned and the next start completes the switch. Raises ``StorageFull`` or ``StoragePoisoned``.
         """
         ...
 
 
 class LogStoreClass(Protocol):
-    """The class that an entry point of the group ``ayder.log_stores`` names."""
+    """The class named by an entry point in the ``ayder.log_stores`` group."""
 
     def open(
         self, path: Path, options: Any, /, *, monotonic_ns: Callable[[], int], node_id: NodeId, cluster_id: str, incarnation: int,
         start_over: bool = False,
     ) -> LogStore:  # fmt: skip
-        """Open the log at ``path``, or begin one; ``options`` is what ``backends.LogStoreBackend.make_options`` gave.
+        """Open or create the log at ``path``. ``options`` comes from ``backends.LogStoreBackend.make_options``.
 
-        ``monotonic_ns`` is a clock. ``cluster_id``, 32 hex digits, is kept when a log begins. ``incarnation`` is 0 for a node
-        alone; for a member of a cluster it is above those of all earlier starts (``MemberLogStore``). ``start_over`` is given to
-        a member's store only: whatever is there, the log begins empty. Raises ``CorruptLog`` when the directory belongs to
-        another node or cluster, or bytes are lost that only a backup has; ``StorageFull``, ``StoragePoisoned``, ``OSError``.
+        ``monotonic_ns`` is a clock. ``cluster_id`` (32 hex digits) is stored when a log is created. ``incarnation`` is 0 on a
+        standalone node; on a cluster member it is higher than at any earlier start (see ``MemberLogStore``). ``start_over``,
+        which is passed only to a member's store, discards any existing log.
+
+        Raises ``CorruptLog`` if the directory belongs to another node or cluster, or has lost data that only a backup can
+        restore. May also raise ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
         """
         ...
 
 
 class CheckpointStore(Protocol):
-    """Stores checkpoints: the encoded state at one log index each. Worker threads."""
+    """Stores checkpoints, each of which is the encoded state at one log index. Called from worker threads."""
 
     @property
     def damaged(self) -> Sequence[str]:
-        """A sentence for each damaged checkpoint that was skipped."""
+        """A description of each corrupt checkpoint that was skipped."""
         ...
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
-        """Index and state of the newest checkpoint that verifies. Damaged ones are skipped, and listed in ``damaged``."""
+        """Return the index and state of the newest valid checkpoint. Corrupt ones are skipped and listed in ``damaged``."""
         ...
 
     def newest_until(self, limit: LogIndex | None) -> tuple[LogIndex, bytes] | None:
-        """The same among those at or before ``limit``; ``None``: among all."""
+        """Like ``newest``, but consider only checkpoints at or before ``limit``, unless it is ``None``."""
         ...
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
-        """Remove those that stand beyond ``index``, where the log was cut; returns where they stood. Raises ``OSError``."""
+        """Remove the checkpoints after ``index``, where the log was truncated, and return their indexes. Raises ``OSError``."""
         ...
 
     def scrubs(self) -> list[Scrub]:
-        """All checkpoints, to be verified now and then."""
+        """Return all checkpoints, for periodic background verification."""
         ...
 
     def keys_mark(self, index: LogIndex) -> int:
-        """The ``keys_mark`` that was written with the checkpoint at ``index``."""
+        """Return the ``keys_mark`` that was written with the checkpoint at ``index``."""
         ...
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
         """Durably add a checkpoint, and remove all but the two newest.
 
-        ``keys_mark`` identifies the keys at ``index``, which are stored elsewhere; 0: unknown. Raises ``StorageFull``,
-        ``StoragePoisoned``.
+        ``keys_mark`` is a fingerprint of the KV store at ``index``, which is stored separately, or 0 if unknown. Raises
+        ``StorageFull`` or ``StoragePoisoned``.
         """
         ...

@@ -1,8 +1,7 @@
-"""The file ``member`` of a data directory: what the first member of a cluster needs that its configuration does not say.
+"""The ``member`` file in a data directory: the cluster settings of a node that was converted while running.
 
-A node that ran alone and became a member while it ran (ADR 0035) starts again with its old settings. Its place for the other
-nodes, its certificate files and the id of the cluster are here. Owns: that file. Must not know: when it counts
-(``node/members.py``).
+A standalone node that became a cluster's first member (ADR 0035) restarts with its old configuration, so its peer address,
+certificate paths and cluster ID are stored here. ``node/members.py`` decides when the file applies.
 
 Format: one JSON object with ``version`` 1 and the fields of ``MemberFile``.
 """
@@ -21,7 +20,7 @@ _VERSION = 1
 
 
 class OtherMember(msgspec.Struct, frozen=True):
-    """Another member, where this node calls it and where clients do."""
+    """Another member's ID, peer address and client URL."""
 
     node_id: str
     advertise_addr: str
@@ -29,27 +28,27 @@ class OtherMember(msgspec.Struct, frozen=True):
 
 
 class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The content."""
+    """The contents of the ``member`` file."""
 
     cluster_id: str
-    """That of the log, 32 hexadecimal digits."""
+    """The log's cluster ID, as 32 hexadecimal digits."""
     advertise_addr: str
     """``host:port`` that the other nodes connect to."""
     http_url: str
-    """Where the other nodes send clients."""
+    """The URL to which other nodes redirect clients."""
     tls_ca: str = ""
     tls_certificate: str = ""
     tls_key: str = ""
-    """Paths of the three files; all empty: the nodes are on one machine."""
+    """Paths of the CA, certificate and key files. All three are empty if the nodes run on one machine."""
     others_vote: bool = False
-    """Whether another node had a vote: then others can repair this log, and it may be cut where bytes are lost."""
+    """Whether another node has been a voter. If so, this log can be repaired, so it may be truncated after data loss."""
     others: tuple[OtherMember, ...] = ()
-    """They are also in the log, which they can repair when it is lost."""
+    """The other members. The log lists them too, but they are needed to repair the log if it is lost."""
     version: int = _VERSION
 
 
 def load_member(directory: str, files: Files = REAL_FILES) -> MemberFile | None:
-    """The content, ``None`` without the file. Raises ``CorruptLog`` when it is damaged or newer, ``OSError``."""
+    """Return the file's contents, or ``None`` if it is missing. Raises ``CorruptLog`` (corrupt or too new) or ``OSError``."""
     path = f"{directory}/{MEMBER_FILE}"
     try:
         found = msgspec.json.decode(read_file(files, path), type=MemberFile)
@@ -57,20 +56,20 @@ def load_member(directory: str, files: Files = REAL_FILES) -> MemberFile | None:
         return None
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
         raise CorruptLog(
-            f"{path} does not decode: {error}. It says where this node listens for the other members. Delete it, and say that "
-            "in the configuration (cluster.nodes)"
+            f"{path} does not decode: {error}. The file stores this node's peer address. Delete it and set the address "
+            "in the configuration instead (cluster.nodes)"
         ) from error
     if found.version != _VERSION:
-        raise NewerFormat(f"{path} has version {found.version}, this release reads {_VERSION}")
+        raise NewerFormat(f"{path} has version {found.version}, but this release reads version {_VERSION}")
     return found
 
 
 def save_member(directory: str, content: MemberFile, files: Files = REAL_FILES) -> None:
-    """Replace the file, durably. Raises ``OSError``; then the earlier content stays."""
+    """Durably replace the file. On ``OSError``, the previous contents are kept."""
     replace_file(files, directory, MEMBER_FILE, msgspec.json.encode(content))
 
 
 def remove_member(directory: str, files: Files = REAL_FILES) -> None:
-    """Remove the file, durably. Raises ``OSError``."""
+    """Durably remove the file. Raises ``OSError``."""
     remove_if_there(files, f"{directory}/{MEMBER_FILE}")
     files.fsync_dir(directory)

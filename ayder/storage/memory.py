@@ -1,10 +1,10 @@
-"""The log in memory (``memory``): a ``LogStore`` without files, on a model of a disk that tests can make fail.
+"""The in-memory log (``memory``): a ``LogStore`` on a simulated disk into which tests can inject faults.
 
-Owns: an independent, simple implementation of ``LogStore``, with lists and dictionaries instead of indexes. Must not know: the
-log on disk; with shared code, the conformance suite would compare that code with itself.
+The implementation is deliberately simple and independent of the on-disk store. If they shared code, the conformance suite
+would compare that code with itself.
 
-``MemoryDisk`` models durability: what ``append`` wrote is *unsynced* until its sync step, and ``power_cut`` loses any suffix of
-that. A store that is opened again on the same disk has what was kept. Nothing survives the process.
+``MemoryDisk`` models durability: appended data is unsynced until the sync step, and ``power_cut`` loses any suffix of the
+unsynced data. A store reopened on the same disk sees the data that survived. Nothing outlives the process.
 """
 
 from __future__ import annotations
@@ -22,14 +22,14 @@ from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo, Stora
 __all__ = ["MemoryDisk", "MemoryLogStore", "MemoryOptions"]
 
 _FRAME_OVERHEAD = 48
-"""The bytes of an entry besides its payload, as on disk, so that segments fill up alike."""
+"""Bytes added to each entry's payload. It matches the on-disk format, so that segments fill at the same rate."""
 _FIRST_POSITION = 64
 _CLOSED = "the store is closed"
 
 
 @attrs.frozen(kw_only=True)
 class MemoryOptions:
-    """The limits of a segment."""
+    """Segment size limits."""
 
     segment_bytes: int = 64 << 20
     segment_blocks: int = 32_768
@@ -40,7 +40,7 @@ class _Segment:
     segment_id: int
     next_index: LogIndex
     frames: list[LogEntry | HardState] = attrs.field(factory=list)
-    """What is on the disk, in the order it was written."""
+    """The frames on the simulated disk, in write order."""
     data: bytearray = attrs.field(factory=lambda: bytearray(_FIRST_POSITION))
     placed: dict[LogIndex, tuple[LogEntry, int]] = attrs.field(factory=dict)
     """The entries that were not replaced, with the position of their payload."""
@@ -50,7 +50,7 @@ class _Segment:
     compacted: bool = False
 
     def info(self) -> SegmentInfo:
-        placed = list(self.placed.values())  # at once: the writer thread may add one
+        placed = list(self.placed.values())  # copy in one step, because the writer thread may add an entry
         times = [entry.log_time_ms for entry, _ in placed] or [0]
         first = min(self.placed, default=self.next_index)
         return SegmentInfo(
@@ -72,19 +72,19 @@ class _Segment:
 
 
 class MemoryDisk:
-    """The contents of a disk, and the failures that tests have asked for."""
+    """The contents of a simulated disk, and the faults that a test has injected."""
 
     def __init__(self) -> None:
         self.segments: list[_Segment] = []
         self.unsynced = 0
-        """How many frames at the end of the newest segment were not synced."""
+        """Number of unsynced frames at the end of the newest segment."""
         self.fail_sync = False
-        """The next sync fails; the store is poisoned."""
+        """If true, the next sync fails and poisons the store."""
         self.full = False
-        """Appends raise ``StorageFull``."""
+        """If true, appends raise ``StorageFull``."""
 
     def power_cut(self, keep: int = 0) -> None:
-        """Lose the unsynced frames but the first ``keep``. The store on this disk must not be used any more."""
+        """Discard all but the first ``keep`` unsynced frames. The store using this disk must not be used afterwards."""
         lost = max(0, self.unsynced - keep)
         if lost:
             del self.segments[-1].frames[-lost:]
@@ -92,7 +92,7 @@ class MemoryDisk:
 
 
 class MemoryLogStore:
-    """The log store in memory. See ``LogStore``."""
+    """The in-memory log store. The protocols in ``interface`` document its methods."""
 
     def __init__(
         self,
@@ -103,13 +103,13 @@ class MemoryLogStore:
         cluster_id: str = "0" * 32,
         incarnation: int = 0,
     ) -> None:
-        """Read the disk. ``incarnation`` is 0 for a node alone, as for ``open``."""
+        """Load the log from ``disk``. ``incarnation`` is 0 on a standalone node."""
         self._disk = disk
         self._options = options
         self.node_id = node_id
         self.cluster_id = cluster_id
         self.incarnation = max(1, incarnation)
-        self.damaged = incarnation > 0  # memory loses everything at each restart
+        self.damaged = incarnation > 0  # an in-memory log is lost at every restart
         self.founders = ""
         self.had_log = False
         self.opening_warnings: tuple[str, ...] = ()
@@ -130,39 +130,35 @@ class MemoryLogStore:
         monotonic_ns: Callable[[], int] | None = None, node_id: NodeId = "node-1", cluster_id: str = "0" * 32,
         disk: MemoryDisk | None = None, incarnation: int = 0, start_over: bool = False,
     ) -> MemoryLogStore:  # fmt: skip
-        """A store on ``disk``, or on a new one. The other arguments are there so that all backends open alike."""
+        """Open a store on ``disk`` or on a new disk. Unused arguments are accepted to match ``LogStoreClass.open``."""
         del path, monotonic_ns, start_over
         return cls(
             disk or MemoryDisk(), options or MemoryOptions(), node_id=node_id, cluster_id=cluster_id, incarnation=incarnation
         )
 
     def record_founders(self, founders: str) -> None:
-        """See ``MemberLogStore.record_founders``."""
         self.founders = founders
 
     def join_cluster(self, cluster_id: str) -> None:
-        """See ``GrowingLogStore.join_cluster``."""
         self._check()
         self.cluster_id = cluster_id
 
     def serve_member(self, is_member: bool) -> None:
-        """See ``GrowingLogStore.serve_member``. Nothing depends on it: memory loses everything at each restart."""
+        """Do nothing: an in-memory log is lost at every restart, whether or not the node is a member."""
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """See ``MemberLogStore.on_rot``. Does nothing: this log has no files that could be damaged."""
+        """Do nothing: this log has no files that could be corrupted."""
 
     def mark_damaged(self, incarnation: int) -> None:
-        """See ``RevocableLogStore.mark_damaged``."""
         self._check()
         self.incarnation, self.damaged = incarnation, True
 
     def mark_repaired(self) -> None:
-        """See ``LogStore.mark_repaired``."""
         self._check()
         self.damaged = False
 
     def _replay(self, segment: _Segment) -> None:
-        """Rebuild the index of a segment from its frames; the runs come with ``note_run``."""
+        """Rebuild a segment's entry index from its frames. Runs are added later through ``note_run``."""
         segment.data = bytearray(_FIRST_POSITION)
         segment.placed.clear()
         segment.runs.clear()
@@ -178,12 +174,10 @@ class MemoryLogStore:
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
     def survives_restart(self) -> bool:
-        """See ``LogStore.survives_restart``."""
         return False
 
     @property
     def first_index(self) -> LogIndex:
-        """See ``LogStore.first_index``."""
         first = self.last_index + 1
         expected = self._disk.segments[-1].segment_id
         for segment in reversed(self._disk.segments):
@@ -195,7 +189,7 @@ class MemoryLogStore:
 
     @property
     def unsealed_first_index(self) -> LogIndex:
-        """The oldest index in a segment that is not sealed; ``last_index + 1`` when those hold no entry."""
+        """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         unsealed = (segment for segment in self._disk.segments if not segment.sealed)
         return min((index for segment in unsealed for index in segment.placed), default=self.last_index + 1)
 
@@ -206,33 +200,28 @@ class MemoryLogStore:
         raise LookupError(f"entry {index} is not in the log")
 
     def term_at(self, index: LogIndex) -> Term:
-        """See ``LogStore.term_at``."""
         if index and not self.first_index <= index <= self.last_index:
             raise LookupError(f"entry {index} is not in {self.first_index}..{self.last_index}")
         return self._find(index)[1].term if index else 0
 
     def placement(self, index: LogIndex) -> Placement:
-        """Where the payload of an entry in an unsealed segment lies. Raises ``LookupError`` for any other index."""
         segment, _, position = self._find(index)
         if segment.sealed:
             raise LookupError(f"entry {index} is not in an unsealed segment")
         return Placement(segment.segment_id, position)
 
     def segments(self) -> list[SegmentInfo]:
-        """See ``LogStore.segments``."""
         return [segment.info() for segment in self._disk.segments]
 
     def end_segment(self) -> None:
-        """See ``LogStore.end_segment``. Does nothing: a log in memory has no use for sealing a segment early."""
+        """Do nothing: an in-memory log gains nothing from sealing a segment early."""
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
-        """See ``LogStore.note_run``."""
         for segment in self._disk.segments:
             if segment.segment_id == segment_id and not segment.sealed:
                 segment.runs.setdefault(uid, []).append(entry)
 
     def forget_partition(self, uid: int) -> None:
-        """See ``LogStore.forget_partition``."""
         for segment in self._disk.segments:
             if not segment.sealed:
                 segment.runs.pop(uid, None)
@@ -243,11 +232,10 @@ class MemoryLogStore:
             raise StoragePoisoned(self._poisoned)
 
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:
-        """See ``LogStore.append``. Raises ``ValueError`` for entries that cannot follow the log."""
         self._check()
         self._check_follows(entries)
         if self._disk.full:
-            raise StorageFull("the memory disk was told to be full")
+            raise StorageFull("the simulated disk is full")
         segment = self._disk.segments[-1]
         if len(segment.data) >= self._options.segment_bytes or segment.blocks >= self._options.segment_blocks:
             segment = _Segment(segment.segment_id + 1, self.last_index + 1, [self.hard_state])
@@ -256,7 +244,7 @@ class MemoryLogStore:
         segment.frames += frames
         self._disk.unsynced = len(frames)
         if self._disk.fail_sync:
-            self._poisoned = "syncing the memory disk: told to fail"
+            self._poisoned = "syncing the simulated disk: injected failure"
             self._check()
         self._disk.unsynced = 0
         if hard_state is not None:
@@ -278,18 +266,16 @@ class MemoryLogStore:
         if [entry.index for entry in entries] != list(range(first, first + len(entries))):
             raise ValueError("the entries of one append must be contiguous")
         if first <= self.last_index and first < self.unsealed_first_index:
-            raise ValueError(f"entry {first} is in a sealed segment, so it was applied: it cannot be replaced")
+            raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
     def release_reserve(self) -> bool:
-        """See ``LogStore.release_reserve``: there is none."""
+        """Return false: this store has no reserve."""
         return False
 
     def idle(self) -> None:
-        """See ``LogStore.idle``."""
         self._check()
 
     def close(self) -> None:
-        """See ``LogStore.close``."""
         try:
             if self._poisoned != _CLOSED:
                 self._check()
@@ -305,17 +291,15 @@ class MemoryLogStore:
         raise LookupError(f"there is no sealed segment {segment_id}")
 
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
-        """See ``LogStore.seal``. Oldest first; raises ``ValueError`` otherwise."""
         self._check()
         unsealed = [segment for segment in self._disk.segments if not segment.sealed]
         if len(unsealed) < 2 or unsealed[0].segment_id != segment_id:
-            raise ValueError(f"segment {segment_id} is not the oldest full one that is not sealed")
+            raise ValueError(f"cannot seal segment {segment_id}: it is not the oldest full, unsealed segment")
         segment = unsealed[0]
         segment.runs = {uid: runs for uid, runs in segment.runs.items() if uid in end_offsets}
         segment.sealed = True
 
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
-        """See ``LogStore.read_entries``. Raises ``LookupError`` for entries that are not in ``first_index..last_index``."""
         self._check()
         if not self.first_index <= first <= last <= self.last_index:
             raise LookupError(f"entries {first}..{last} are not within {self.first_index}..{self.last_index}")
@@ -336,7 +320,6 @@ class MemoryLogStore:
                 yield segment, entry
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
-        """See ``LogStore.read_runs``."""
         found: list[RunRead] = []
         records = size = 0
         for segment, entry in self._runs(uid):
@@ -349,7 +332,9 @@ class MemoryLogStore:
             run = Run(data)
             run.verify()
             if run.uid != uid or run.count != entry.count:
-                raise CorruptLog(f"found {run.count} records of partition {run.uid}, not {entry.count} of {uid}")
+                raise CorruptLog(
+                    f"expected {entry.count} records of partition {uid}, but found {run.count} of partition {run.uid}"
+                )
             found.append(RunRead(entry, data))
             records += entry.base_offset + entry.count - max(offset, entry.base_offset)
             if records >= max_records:
@@ -357,15 +342,12 @@ class MemoryLogStore:
         return found
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
-        """See ``LogStore.find_run``."""
         return next((entry for _, entry in self._runs(uid) if entry.base_offset + entry.count > offset), None)
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
-        """See ``LogStore.find_time``."""
         return next((entry for _, entry in self._runs(uid) if entry.log_time_ms >= time_ms), None)
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        """See ``LogStore.find_bytes``."""
         found = None
         for _, entry in self._runs(uid):
             if entry.bytes_before > bytes_before:
@@ -374,18 +356,16 @@ class MemoryLogStore:
         return found
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``LogStore.live_bytes``."""
         runs = _live(self._sealed(segment_id), log_starts)
         return sum(entry.length for entries in runs.values() for entry in entries)
 
     def drop_segment(self, segment_id: int) -> int:
-        """See ``LogStore.drop_segment``."""
         segment = self._sealed(segment_id)
         self._disk.segments.remove(segment)
         return len(segment.data)
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """See ``LogStore.rewrite_segment``. The live runs keep their positions."""
+        """Drop the unretained runs from the index. Retained runs keep their positions."""
         segment = self._sealed(segment_id)
         before = sum(entry.length for entries in segment.runs.values() for entry in entries)
         segment.runs = _live(segment, log_starts)
@@ -393,15 +373,14 @@ class MemoryLogStore:
         return before - self.live_bytes(segment_id, log_starts)
 
     def start_over_next(self, reason: str) -> bool:
-        """See ``LogStore.start_over_next``. False: this log is empty after every restart anyway."""
+        """Return false: this log is empty after every restart anyway."""
         return False
 
     def scrubs(self) -> list[Scrub]:
-        """See ``LogStore.scrubs``: there are no files."""
+        """Return an empty list: there are no files to scrub."""
         return []
 
     def verify(self) -> list[str]:
-        """See ``LogStore.verify``."""
         self._check()
         found = []
         for uid in {uid for segment in self._disk.segments for uid in segment.runs}:

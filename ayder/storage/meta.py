@@ -1,18 +1,22 @@
-"""The metadata of a log directory: identity of the node, synced watermark, and the list of removed segments.
+"""The metadata files of a log directory: node identity, synced watermark and list of removed segments.
 
-Owns: the file ``meta`` (two slots) and the file ``dropped``. Must not know: what is in the segments.
+The ``meta`` file holds the *synced watermark*, which distinguishes data loss from a torn write. Everything before the
+watermark was synced, so a checksum failure there means that the disk lost data. The watermark may lag behind the synced data
+but is never ahead of it. The file has two 512-byte slots, at positions 0 and 4096 (``slot_file.py``). Slot layout,
+little-endian::
 
-``meta``: the *synced watermark* tells lost bytes from a torn tail: everything before it had been synced, so if it does not
-verify, the disk has lost it. The watermark may lag, but is never ahead. There are two slots of 512 bytes, at 0 and 4096
-(``slot_file.py``). Layout of a slot, little-endian::
+    u32 magic "AYMT" | u16 version | u16 flags (1 = damaged, 2 = joined) | u64 sequence | u64 incarnation
+    u64 segment_id | u64 position | u64 index | u32 chain | u8 node id length | 3 zero bytes
+    16 bytes cluster id | 128 bytes node id | u16 length, comma-separated initial voters | zeros
+    u32 crc32c at position 508
 
-    u32 magic "AYMT" | u16 version | u16 flags (1 = damaged, 2 = joined) | u64 sequence | u64 incarnation | u64 segment_id
-    u64 position | u64 index | u32 chain | u8 node id length | 3 zero bytes | 16 bytes cluster id | 128 bytes node id | u16 length
-    and names of the founders, with commas | zeros | u32 crc32c at 508
+The ``dropped`` file lists the IDs of removed segments as ranges. It is written before a segment is removed, so any other gap
+in the sequence of IDs is data loss. Layout::
 
-``dropped``: the ids of removed segments as ranges, written before a file is removed, so that any other gap in the sequence is
-damage: u32 magic "AYDR" | u32 crc32c of all that follows | u16 version | u16 0 | u32 count | per range u64 first, u64 last.
-Source: guarantees S-1, R-16.
+    u32 magic "AYDR" | u32 crc32c of all that follows | u16 version | u16 0 | u32 count
+    per range: u64 first, u64 last
+
+See guarantees S-1 and R-16.
 """
 
 from __future__ import annotations
@@ -42,11 +46,11 @@ __all__ = [
 META_FILE = "meta"
 DROPPED_FILE = "dropped"
 ROT_FILE = "rot"
-"""Exists when a reader has found bytes that do not verify, until the next start has read the whole log."""
+"""Marker file created when a reader detects corruption, and removed once a restart has verified the whole log."""
 USELESS_FILE = "useless"
-"""Exists when the log cannot be used, because the state before it is lost: the next start begins with an empty log."""
+"""Marker file created when the state that precedes the log is lost. The next start begins with an empty log."""
 LOST_SUFFIX = ".lost"
-"""The end of the names of segments that were put aside when a damaged log was cut, until the node is repaired."""
+"""Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
 FORMAT_VERSION = 1
 
 _META_MAGIC = int.from_bytes(b"AYMT", "little")
@@ -64,31 +68,31 @@ _DROPPED_RANGE = struct.Struct("<QQ")
 
 @attrs.frozen(slots=True)
 class Watermark:
-    """The position up to which the log was synced: all frames before it, and all older segments."""
+    """The position up to which the log is known to be synced, including all older segments."""
 
     segment_id: int = 0
-    """0: nothing was synced yet."""
+    """The segment that contains the position, or 0 if nothing has been synced yet."""
     position: int = 0
     index: int = 0
-    """The log's last index there."""
+    """The log's last index at the position."""
     chain: int = 0
-    """The checksum of the frame that ends there."""
+    """The checksum of the frame that ends at the position."""
 
 
 @attrs.frozen(slots=True)
 class MetaState:
-    """The content of the file ``meta``."""
+    """The contents of the ``meta`` file."""
 
     node_id: str
     cluster_id: str
-    """32 hexadecimal digits."""
+    """The cluster ID, as 32 hexadecimal digits."""
     incarnation: int = 1
     damaged: bool = False
     watermark: Watermark = Watermark()
     founders: str = ""
-    """The voters when the directory was made, separated by commas; empty: not known, or too long for the slot."""
+    """The comma-separated IDs of the initial voters. Empty if they are unknown or do not fit in the slot."""
     joined: bool = False
-    """Whether the cluster id was learnt from a member, and is not the one that ``cluster.name`` gives."""
+    """Whether the cluster ID was received from a member instead of being derived from ``cluster.name``."""
 
 
 def _encode_slot(state: MetaState, sequence: int) -> bytes:
@@ -107,14 +111,14 @@ def _encode_slot(state: MetaState, sequence: int) -> bytes:
 
 
 def _decode_slot(data: bytes) -> tuple[int, MetaState] | None:
-    """(sequence, state), or ``None`` when the slot does not verify. Raises ``CorruptLog`` for a newer format."""
+    """Return ``(sequence, state)``, or ``None`` if the slot is invalid. Raises ``CorruptLog`` for a newer format."""
     if len(data) < _SLOT_BYTES or crc32c(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
         return None
     magic, version, flags, sequence, incarnation, *place, chain, length, cluster, node = _SLOT.unpack_from(data)
     if magic != _META_MAGIC:
         return None
     if version != FORMAT_VERSION:
-        raise CorruptLog(f"the log directory has format version {version}, this release reads {FORMAT_VERSION}")
+        raise CorruptLog(f"the log directory has format version {version}, but this release reads version {FORMAT_VERSION}")
     segment_id, position, index = place
     mark = Watermark(segment_id, position, index, chain)
     start = _SLOT.size + _LENGTH_BYTES
@@ -130,23 +134,21 @@ class MetaFile(SlotFile[MetaState]):
     slot_bytes = _SLOT_BYTES
     slot_step = _SLOT_STEP
     lost = (
-        "neither copy of the node's identity and synced watermark verifies, so what this disk once promised is unknown. Keep the "
-        "directory as it is and restore a backup, or join the cluster again under a new node id"
+        "both copies of the node's identity and synced watermark are corrupt, so it is unknown which writes were "
+        "acknowledged. Leave the directory unchanged and restore a backup, or rejoin the cluster under a new node ID"
     )
 
     @classmethod
     def encode(cls, state: MetaState, sequence: int) -> bytes:
-        """See ``SlotFile.encode``."""
         return _encode_slot(state, sequence)
 
     @classmethod
     def decode(cls, data: bytes) -> tuple[int, MetaState] | None:
-        """See ``SlotFile.decode``."""
         return _decode_slot(data)
 
 
 class DroppedSegments:
-    """The ids of removed segments, as the file ``dropped`` lists them."""
+    """The IDs of removed segments, as listed in the ``dropped`` file."""
 
     def __init__(self, files: Files, directory: str, ranges: list[tuple[int, int]]) -> None:
         self._files = files
@@ -155,7 +157,7 @@ class DroppedSegments:
 
     @classmethod
     def load(cls, files: Files, directory: str, names: list[str]) -> DroppedSegments:
-        """Read the file if it is among ``names``. Raises ``LostBytes`` when it does not verify."""
+        """Load the file if it is in the directory listing ``names``. Raises ``LostBytes`` if it is corrupt."""
         if DROPPED_FILE not in names:
             return cls(files, directory, [])
         path = f"{directory}/{DROPPED_FILE}"
@@ -167,12 +169,12 @@ class DroppedSegments:
         start = PREFIX_BYTES + _DROPPED_HEADER.size
         if len(data) < start or not data.startswith(_DROPPED_MAGIC) or not checksum_holds(data):
             raise LostBytes(
-                f"{path} fails its checksum: it lists the segments that retention removed, and without it a missing segment "
-                "cannot be told from a removed one. Keep the directory as it is and restore a backup"
+                f"{path} fails its checksum. It lists the segments that retention removed; without it, a lost segment "
+                "cannot be distinguished from a removed one. Leave the directory unchanged and restore a backup"
             )
         version, _, count = _DROPPED_HEADER.unpack_from(data, PREFIX_BYTES)
         if version != FORMAT_VERSION or len(data) != start + _DROPPED_RANGE.size * count:
-            raise CorruptLog(f"{path} has format version {version}, this release reads {FORMAT_VERSION}")
+            raise CorruptLog(f"{path} has format version {version}, but this release reads version {FORMAT_VERSION}")
         return cls(files, directory, list(_DROPPED_RANGE.iter_unpack(data[start:])))
 
     def __len__(self) -> int:
@@ -182,11 +184,11 @@ class DroppedSegments:
         return any(first <= segment_id <= last for first, last in self._ranges)
 
     def covers(self, first: int, last: int) -> bool:
-        """Whether every segment in ``first..last`` was removed; true for an empty range."""
+        """Return whether every segment in ``first..last`` was removed. True for an empty range."""
         return first > last or any(low <= first and last <= high for low, high in self._ranges)
 
     def add(self, segment_id: int) -> None:
-        """Record that the segment is about to be removed; durable on return. Raises ``OSError``."""
+        """Durably record that a segment is about to be removed. Raises ``OSError``."""
         if segment_id in self:
             return
         ranges: list[tuple[int, int]] = []

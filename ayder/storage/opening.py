@@ -1,12 +1,8 @@
-"""Opens a log directory: checks that it belongs to this node, recovers the log, and decides what happens when synced bytes are
-lost.
+"""Opening a log directory: checking its identity, recovering the log, and handling the loss of synced data.
 
-Owns: the check of the identity, the choice between refusing to start and cutting the log back. Must not know: how a segment is
-read (``recovery.py``) or cut (``damage.py``), appending.
-
-A node alone that lost synced bytes refuses to start: there is no other copy. A member of a cluster cuts its log back and is
-damaged from then on, in a later incarnation. A member's directory without a meta file, new or replaced, begins as damaged too:
-term and vote may have been on the disk that is gone. Source: guarantees S-1, R-16; ADR 0019.
+A standalone node that lost synced data refuses to start, because there is no other copy. A cluster member truncates its log,
+moves to a higher incarnation and is marked as damaged. A member whose directory has no ``meta`` file also starts as damaged,
+because the disk may be a replacement for one that held its term and vote. See guarantees S-1 and R-16, and ADR 0019.
 """
 
 from __future__ import annotations
@@ -34,12 +30,10 @@ class Opened:
 
 
 def open_directory(reader: SegmentReader, poison: Poison, identity: MetaState, *, start_over: bool = False) -> Opened:
-    """Open a log directory, which is made if it is new. ``identity.damaged`` is set for a member of a cluster, whose log may be
-    cut.
+    """Open a log directory, initialising it if it is new.
 
-    ``start_over``: put the log aside and begin with an empty one.
-
-    Raises ``CorruptLog``, ``StorageFull``, ``StoragePoisoned``, ``OSError``.
+    ``identity.damaged`` is true for a cluster member, whose log may be truncated. If ``start_over`` is true, the existing log
+    is moved aside and replaced by an empty one. Raises ``CorruptLog``, ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
     """
     files, directory = reader.files, reader.directory
     names = files.listdir(directory)
@@ -61,18 +55,20 @@ def _recover(
 ) -> tuple[DroppedSegments, Recovered]:
     files, directory, member = reader.files, reader.directory, identity.damaged
     if member and damage.useless(names):
-        warnings.append(f"{directory}: what goes with the log is lost, it starts empty and is repaired from the other nodes")
+        warnings.append(
+            f"{directory}: state that the log depends on is lost, so the log starts empty and is repaired from the other nodes"
+        )
         return _start_over(reader, meta, identity)
     try:
         dropped = DroppedSegments.load(files, directory, names)
         listing = Listing.of(names, dropped)
         if member and damage.marked(names):
-            raise LostBytes(f"{directory}: a reader found bytes that do not verify")
+            raise LostBytes(f"{directory}: corruption was detected before the last shutdown")
         return dropped, recover_log(reader, listing, dropped, meta.state)
     except LostBytes as lost:
         if not member:
             raise
-        warnings.append(f"{lost}. The log is cut there and repaired from the other nodes")
+        warnings.append(f"{lost}. The log is truncated at that point and repaired from the other nodes")
     try:
         dropped = DroppedSegments.load(files, directory, names)
         ids = Listing.of(names, dropped).segments
@@ -80,7 +76,7 @@ def _recover(
             return dropped, recover_log(reader, Listing.of(files.listdir(directory), dropped), dropped, meta.state)
     except LostBytes as lost:
         warnings.append(str(lost))
-    warnings.append(f"{directory}: nothing of the log can be used, it starts empty")
+    warnings.append(f"{directory}: no part of the log is usable, so it starts empty")
     return _start_over(reader, meta, identity)
 
 
@@ -94,40 +90,41 @@ def _start_over(reader: SegmentReader, meta: MetaFile, identity: MetaState) -> t
 def _open_meta(
     files: Files, directory: str, poison: Poison, names: list[str], identity: MetaState
 ) -> tuple[MetaFile, list[str]]:  # fmt: skip
-    """The meta file, which is made where there is none, and warnings."""
+    """Open the ``meta`` file, creating it if necessary. Returns the file and any warnings."""
     warnings = []
     try:
         if META_FILE in names:
             return _demand_own(MetaFile.open(files, directory, poison), directory, identity), []
         if Listing.of(names, DroppedSegments(files, directory, [])).segments:
             raise LostBytes(
-                f"{directory}/{META_FILE} is missing and there are segments: what this disk once promised is unknown. "
-                "Keep the directory as it is and restore a backup"
+                f"{directory}/{META_FILE} is missing although segments exist, so it is unknown which writes were "
+                "acknowledged. Leave the directory unchanged and restore a backup"
             )
     except LostBytes as lost:
         if not identity.damaged:
             raise
-        warnings.append(f"{lost}. This node takes what the log holds, and is repaired from the other nodes")
+        warnings.append(f"{lost}. This node keeps the valid part of its log and is repaired from the other nodes")
     try:
         return MetaFile.create(files, directory, poison, identity), warnings
     except OSError as error:
         if error.errno in NO_SPACE:
-            raise StorageFull(f"no room to begin a log in {directory}: {error}") from error
+            raise StorageFull(f"no space to create a log in {directory}: {error}") from error
         raise
 
 
 def _demand_own(meta: MetaFile, directory: str, identity: MetaState) -> MetaFile:
-    """The meta file, if it belongs to this node; raises ``CorruptLog`` otherwise."""
+    """Return ``meta`` if it belongs to this node and cluster. Otherwise close it and raise ``CorruptLog``."""
     state = meta.state
     objection = ""
     if state.node_id != identity.node_id:
-        objection = f"{directory} belongs to node {state.node_id!r}, this node is {identity.node_id!r}"
+        objection = f"{directory} belongs to node {state.node_id!r}, but this node is {identity.node_id!r}"
     elif identity.damaged and state.cluster_id != identity.cluster_id and not state.joined:
         objection = (
-            f"{directory} belongs to another cluster ({state.cluster_id}) than the one that cluster.name gives "
-            f"({identity.cluster_id}): to a node alone, or to a cluster of another name. Start this node on an empty directory; "
-            "what a node alone holds comes into a cluster when others are added to it (POST /ha/membership/add), or by a backup "
-            "of it, restored on every founder with `ayder restore --new-cluster`"
+            f"{directory} belongs to another cluster ({state.cluster_id}), not the one named by cluster.name "
+            f"({identity.cluster_id}). It was created by a standalone node or by a cluster with a different name. "
+            "Start this node on an empty directory. To bring a standalone node's data into a cluster, add members to "
+            "that node (POST /ha/membership/add), or restore its backup on every initial member with `ayder restore "
+            "--new-cluster`"
         )
     if objection:
         meta.close()

@@ -22,7 +22,7 @@ class _Content(msgspec.Struct):
 
 
 def load_peer_versions(directory: str, files: Files = REAL_FILES) -> dict[str, int]:
-    """The saved versions by node id; empty if the file is missing or unreadable."""
+    """Return the saved versions by node ID, or an empty dict if the file is missing or unreadable."""
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{_NAME}"), type=_Content)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):

@@ -1,12 +1,13 @@
-"""Crash recovery: reads the segments of a log directory, finds the end of the log, and repairs what a crash left unfinished.
+"""Crash recovery: reads a log directory's segments, finds the end of the log, and repairs interrupted operations.
 
-Owns: the recovery rules (docs/storage-format.md lists them). Must not know: threads, appending.
+For a sealed segment, only the trailer is read, and it is trusted. An unsealed segment is scanned, and its longest valid
+checksum chain is kept. Bytes after that chain in the *newest* segment are a torn tail and are truncated, unless the synced
+watermark or a newer segment proves that more data had been synced. In that case the disk has lost data, and ``LostBytes`` is
+raised before anything is changed. A standalone node then refuses to start, while a cluster member truncates its log
+(``damage.py``).
 
-The rules in short. Of a sealed segment the trailer is read and trusted. An unsealed one is scanned: the longest valid chain
-counts. Bytes after it in the *newest* segment are a torn tail, which is cut, unless the synced watermark or a newer segment
-proves that more had been synced there. Then the disk has lost synced bytes: ``LostBytes`` is raised, and nothing was changed. A
-node alone refuses to start then; a member of a cluster cuts its log back (``damage.py``). Everything that a crash can leave half
-done is completed or undone here, and repeating that changes nothing. Source: guarantees S-1, R-16; PAR (FAST'18).
+Every operation that a crash can interrupt is completed or undone here, and recovery is idempotent. See guarantees S-1 and
+R-16, and "Protocol-Aware Recovery" (FAST'18).
 """
 
 from __future__ import annotations
@@ -30,31 +31,30 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, 
 
 __all__ = ["Listing", "Recovered", "RecoveryReport", "TermStarts", "recover_log"]
 
-"""A file without content whose disk space is freed when the disk is full (``segment_changes.py``)."""
 
 _READ_BYTES = 1 << 20
 _ADVICE = (
-    "Nothing was changed. Bytes that had been synced are lost, so the log is not cut there: keep this directory as it is and "
-    "start on a restored backup, or on a copy of it whose loss you accept"
+    "Nothing was changed. Synced data has been lost, so the log is not truncated automatically. Leave this directory "
+    "unchanged, and start from a restored backup or from another copy whose data loss you accept"
 )
 
 
 @attrs.define(slots=True)
 class RecoveryReport:
-    """The result of a recovery, for the log of the node."""
+    """A summary of the recovery, for the node's log messages."""
 
     torn_bytes: int = 0
-    """The bytes after the last valid frame that were cut."""
+    """Number of bytes truncated after the last valid frame."""
     rewritten_bytes: int = 0
-    """The bytes after the synced watermark that were written again (``segments/rewrite_unsynced.py``)."""
+    """Number of bytes after the synced watermark that were rewritten in place (``segments/rewrite_unsynced.py``)."""
     scanned_frames: int = 0
     warnings: list[str] = attrs.field(factory=list)
 
 
 class TermStarts:
-    """The first index of each term in the log. The writer thread changes it; any thread reads.
+    """The first index of each term in the log. The writer thread updates it, and any thread may read it.
 
-    Readers bisect ``_starts`` and then read ``_terms``. So the term is added before its start, and removed after it.
+    Readers bisect ``_starts`` and then index ``_terms``, so a term must be added before its start and removed after it.
     """
 
     __slots__ = ("_starts", "_terms")
@@ -64,33 +64,33 @@ class TermStarts:
         self._terms: list[Term] = []
 
     def add(self, index: LogIndex, term: Term) -> None:
-        """An entry of this term was appended."""
+        """Record an appended entry."""
         if not self._terms or self._terms[-1] != term:
             self._terms.append(term)
             self._starts.append(index)
 
     def cut(self, index: LogIndex) -> None:
-        """Entries from ``index`` on were replaced."""
+        """Forget the entries from ``index`` onwards, which have been replaced."""
         while self._starts and self._starts[-1] >= index:
             self._starts.pop()
             self._terms.pop()
 
     def at(self, index: LogIndex) -> Term:
-        """The term of an entry that exists. Raises ``LookupError`` before the first."""
+        """Return the term of an existing entry. Raises ``LookupError`` if ``index`` precedes the log."""
         i = bisect_right(self._starts, index) - 1
         if i < 0:
             raise LookupError(f"entry {index} is not in the log")
         return self._terms[i]
 
     def within(self, first: LogIndex, last: LogIndex) -> list[tuple[LogIndex, Term]]:
-        """(first index, term) of each term in ``first..last``."""
+        """Return ``(first index, term)`` for each term in ``first..last``."""
         found = [(start, term) for start, term in zip(self._starts, self._terms, strict=False) if first < start <= last]
         return [(first, self.at(first)), *found] if first <= last else []
 
 
 @attrs.define(slots=True)
 class Recovered:
-    """The log that was found in the directory."""
+    """The log as recovered from the directory."""
 
     sealed: list[SealedSegment] = attrs.field(factory=list)
     unsealed: list[UnsealedSegment] = attrs.field(factory=list)
@@ -105,9 +105,9 @@ class Listing:
     """The file names in a log directory, by kind."""
 
     segments: list[int] = attrs.field(factory=list)
-    """The ids of the segments, ascending."""
+    """Segment IDs in ascending order."""
     leftovers: list[str] = attrs.field(factory=list)
-    """Files of interrupted work, which are removed after the recovery."""
+    """Files left by interrupted operations, which recovery removes."""
     strangers: list[str] = attrs.field(factory=list)
     """Files that do not belong to a log."""
 
@@ -127,7 +127,7 @@ class Listing:
 
 
 def recover_log(reader: SegmentReader, listing: Listing, dropped: DroppedSegments, meta: MetaState) -> Recovered:
-    """Read all segments, then complete what was interrupted. Raises ``LostBytes`` (nothing was changed)."""
+    """Read all segments, then complete interrupted operations. If it raises ``LostBytes``, nothing was changed."""
     return _Recovery(reader, dropped, meta).run(listing)
 
 
@@ -143,13 +143,13 @@ class _Recovery:
         self._watermark = meta.watermark
         self._log = Recovered()
         self._chain = 0
-        """The checksum of the last frame so far."""
+        """The checksum of the last frame read so far."""
         self._floor = 1
         """The lowest index that a frame of an unsealed segment may replace."""
         self._missing_from = 0
-        """The first index whose replacement must still be found in an unsealed segment; 0: none is missing.
+        """The first index whose replacement has yet to be found in an unsealed segment, or 0 if none is missing.
 
-        A sealed segment may lack entries at its end that a later segment has replaced.
+        A sealed segment may omit trailing entries that a later segment replaced.
         """
 
     def run(self, listing: Listing) -> Recovered:
@@ -166,54 +166,61 @@ class _Recovery:
                     raise
                 raise self._lost(segment_id, f"it cannot be read ({error})") from error
             if segment_id != newest or self._watermark.segment_id >= segment_id:
-                raise self._lost(segment_id, "the segment's beginning fails its checksum")
+                raise self._lost(segment_id, "the segment's header or first frame fails its checksum")
             leftovers.append(segment_name(segment_id))  # it was created, but never used
         if not self._log.unsealed and (self._watermark.segment_id or self._log.sealed):
             raise self._lost(newest, "the open segment is missing")
         if self._missing_from:
-            raise self._lost(newest, f"entries from {self._missing_from} on were replaced, and the new ones are missing")
+            raise self._lost(
+                newest, f"the entries from {self._missing_from} onwards were replaced, but their replacements are missing"
+            )
         self._finish(leftovers)
-        self._log.report.warnings += [f"{self._directory}/{name} is not part of the log: ignored" for name in listing.strangers]
+        self._log.report.warnings += [
+            f"{self._directory}/{name} is not part of the log and was ignored" for name in listing.strangers
+        ]
         return self._log
 
     def _finish(self, leftovers: list[str]) -> None:
-        """The log is complete: repair it, and sync what an earlier process may have left in the page cache only.
+        """Repair the validated log, and sync data that an earlier process may have left only in the page cache.
 
-        Nothing is changed before this call.
+        Recovery changes nothing before this call.
         """
-        # Names first: a segment may be removed only when the list of removed segments is durable.
+        # Sync the directory first: a segment may be removed only once the list of removed segments is durable.
         self._files.fsync_dir(self._directory)
         if self._log.sealed:
-            # The process that wrote this trailer may have been killed before the sync, or its sync failed, and the next seal
-            # relies on it. Older trailers were synced before this segment was begun.
+            # The process that wrote this trailer may have been killed before syncing it, or the sync may have failed, and the
+            # next seal relies on it. Older trailers were synced before this segment was started.
             self._sync_trailer(self._log.sealed[-1])
         if self._log.unsealed:
             self._cut_tail(self._log.unsealed[-1])
         for name in leftovers:
-            remove_if_there(self._files, f"{self._directory}/{name}")  # the leftover of a meta file may be gone already
-            self._log.report.warnings.append(f"{self._directory}/{name} was left by interrupted work: removed")
+            remove_if_there(self._files, f"{self._directory}/{name}")  # a temporary meta file may already be gone
+            self._log.report.warnings.append(
+                f"{self._directory}/{name} was left by an interrupted operation and has been removed"
+            )
         if leftovers:
             self._files.fsync_dir(self._directory)
 
     def _lost(self, segment_id: int, what: str) -> LostBytes:
         mark = self._watermark
         return LostBytes(
-            f"{self._directory}/{segment_name(segment_id)}: {what}. Synced up to entry {mark.index} at least (segment "
-            f"{mark.segment_id}, byte {mark.position}); entries after {self._log.last_index} cannot be read. {_ADVICE}"
+            f"{self._directory}/{segment_name(segment_id)}: {what}. The log was synced up to at least entry "
+            f"{mark.index} (segment {mark.segment_id}, byte {mark.position}), but entries after {self._log.last_index} "
+            f"cannot be read. {_ADVICE}"
         )
 
     def _check_sequence(self, ids: list[int]) -> None:
         previous = 0
         for segment_id in ids:
             if not self._dropped.covers(previous + 1, segment_id - 1):
-                raise self._lost(previous + 1, "a segment is missing that was not removed by retention")
+                raise self._lost(previous + 1, "the segment is missing, and retention did not remove it")
             previous = segment_id
         if previous < self._watermark.segment_id:
             raise self._lost(self._watermark.segment_id, "the newest segment is missing")
 
     # -- sealed ---------------------------------------------------------------------------------------------------
     def _read_sealed(self, segment_id: int, newest: int) -> bool:
-        """Whether the segment is sealed; then it is part of the log now."""
+        """If the segment is sealed, add it to the log and return true."""
         if segment_id == newest:
             return False
         name = segment_name(segment_id)
@@ -222,7 +229,7 @@ class _Recovery:
             return False
         if self._log.unsealed:
             damaged = self._log.unsealed[-1].segment_id
-            raise self._lost(damaged, "a newer segment is sealed, so this one was, and its trailer is damaged")
+            raise self._lost(damaged, "its trailer is damaged (it must have been sealed, because a newer segment is)")
         if trailer.segment_id != segment_id or trailer.cluster_id != self._meta.cluster_id:
             raise self._lost(segment_id, f"the file is segment {trailer.segment_id} of cluster {trailer.cluster_id}")
         self._follow(segment_id, trailer.chain_in)
@@ -243,13 +250,13 @@ class _Recovery:
         return segment_id - 1 in self._dropped
 
     def _follow(self, segment_id: int, chain_in: int) -> None:
-        """Raise ``LostBytes`` unless the segment continues the chain of the one before it."""
+        """Raise ``LostBytes`` unless the segment continues the previous segment's checksum chain."""
         if not self._follows_removed(segment_id) and self._chain != chain_in:
-            raise self._lost(segment_id - 1, "its last valid frame is not the one that the next segment continues")
+            raise self._lost(segment_id - 1, "the next segment does not continue from its last valid frame")
 
     # -- unsealed -------------------------------------------------------------------------------------------------
     def _read_unsealed(self, segment_id: int) -> bool:
-        """Whether the segment has a valid beginning; then it is part of the log now."""
+        """If the segment's header and first frame are valid, add it to the log and return true."""
         fd = self._files.open(f"{self._directory}/{segment_name(segment_id)}", write=False)
         try:
             segment = self._scan(fd, segment_id)
@@ -261,7 +268,7 @@ class _Recovery:
         return True
 
     def _scan(self, fd: int, segment_id: int) -> UnsealedSegment | None:
-        """Replay the frames of a segment; ``None`` when it has no valid beginning (header and hard state)."""
+        """Replay a segment's frames. Returns ``None`` if its header or initial hard state frame is invalid."""
         header = SegmentHeader.decode(self._files.pread(fd, SEGMENT_HEADER_BYTES, 0))
         if header is None:
             return None
@@ -295,21 +302,22 @@ class _Recovery:
         return segment
 
     def _begin_at(self, segment_id: int, last_index: LogIndex) -> None:
-        """The log ended with ``last_index`` when this segment was begun.
+        """Check that the log so far is consistent with a segment that was started after ``last_index``.
 
-        The sealed segment before it may end earlier: entries that a *later* segment had replaced were left out when it was
-        sealed.
+        The preceding sealed segment may end earlier, because sealing omits entries that a later segment has replaced.
         """
         log = self._log
         if not log.unsealed and not self._follows_removed(segment_id):
             self._floor = log.last_index + 1
             self._missing_from = self._floor if last_index > log.last_index else 0
         elif log.unsealed and last_index != log.last_index:
-            raise self._lost(segment_id, f"it begins after entry {last_index}, the one before it ends with {log.last_index}")
+            raise self._lost(
+                segment_id, f"it begins after entry {last_index}, but the previous segment ends at entry {log.last_index}"
+            )
         log.last_index = last_index
 
     def _replay(self, segment: UnsealedSegment, index: int, term: int, position: int, log_time_ms: int) -> None:
-        """Append an entry to the log in memory, or replace a suffix by it."""
+        """Add an entry to the in-memory log, replacing any entries at or after its index."""
         log = self._log
         if index <= log.last_index:
             if index < self._floor:
@@ -326,7 +334,7 @@ class _Recovery:
         log.last_index = index
 
     def _sync_trailer(self, segment: SealedSegment) -> None:
-        """Write the trailer again and sync it. Everything before it was synced before it was written."""
+        """Rewrite and sync the trailer. The rest of the file was synced before the trailer was first written."""
         fd = self._files.open(f"{self._directory}/{segment.name}")
         try:
             write_again(self._files, fd, segment.size_bytes - TRAILER_BYTES, segment.size_bytes)
@@ -335,14 +343,14 @@ class _Recovery:
             self._files.close(fd)
 
     def _cut_tail(self, segment: UnsealedSegment) -> None:
-        """Cut everything after the last valid frame but the zeros of preallocation, and sync the rest."""
+        """Truncate any data after the last valid frame, other than preallocated zeros, and sync the segment."""
         fd = self._files.open(f"{self._directory}/{segment.name}")
         try:
             torn = self._torn_bytes(fd, segment.tail)
             if torn:
                 self._files.ftruncate(fd, segment.tail)
                 self._log.report.torn_bytes += torn
-            # A valid frame may be in the page cache only. It counts from now on, so it must be on disk.
+            # A valid frame may exist only in the page cache. It is part of the log from now on, so it must be durable.
             self._log.report.rewritten_bytes += write_tail_again(
                 self._files, fd, segment.header, segment.tail, segment.tail_chain, self._watermark
             )
@@ -351,7 +359,7 @@ class _Recovery:
             self._files.close(fd)
 
     def _torn_bytes(self, fd: int, position: int) -> int:
-        """The number of bytes after ``position``, without the zeros at the end."""
+        """Return the number of bytes after ``position``, excluding trailing zeros."""
         size = self._files.size(fd)
         last = position
         at = position

@@ -29,7 +29,7 @@ RESERVE_FILE: Final = "reserve"
 
 _Result = TypeVar("_Result")
 _DISK_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
-"""Unlike ``NO_SPACE``, without the file size limit, which freeing space does not lift."""
+"""Like ``NO_SPACE``, but without EFBIG: freeing space does not help with a file size limit."""
 _BLOCK_BYTES: Final = 4096
 _MIN_STEP_BYTES: Final = 16 << 10
 """Several blocks, so that one is still free when the write is retried, however fast another program takes them."""
@@ -37,7 +37,7 @@ _MAX_STEP_BYTES: Final = 1 << 20
 _PIECE_BYTES: Final = 128 << 10
 """Space is allocated in pieces, because a failed allocation keeps nothing."""
 _SMALL_RESERVE_BYTES: Final = 1 << 20
-"""A configured size beyond this one is limited to half of the free disk space."""
+"""A configured size above this is capped at half of the free disk space."""
 _MIN_SEGMENT_BYTES: Final = 512 << 10
 _SEGMENTS_THAT_FIT: Final = 8
 _PROBE_S: Final = 0.03
@@ -48,7 +48,7 @@ _LOW_SPACE_SEGMENTS: Final = 64
 
 
 def segment_limit(configured_bytes: int, free_bytes: int) -> int:
-    """The maximum size of a new or joined segment. It is lower on a small disk, because compaction needs space for a copy."""
+    """Return the maximum size of a new or merged segment. It is lower on a small disk, because compaction makes a copy."""
     return min(configured_bytes, max(_MIN_SEGMENT_BYTES, free_bytes // _SEGMENTS_THAT_FIT))
 
 
@@ -75,17 +75,17 @@ class Reserve:
         self.reclaiming = False
         """Whether the log cleaner is freeing space on a full disk. Client writes are refused meanwhile."""
         self.is_short = False
-        """Whether the reserve is smaller than it should be."""
+        """Whether the reserve is below its target size."""
         self.free_bytes = files.free_bytes(directory)
         """The free space outside the reserve at the last ``resize``."""
         self.without = files
-        """For writes that must not draw on the reserve."""
+        """File access for writes that must not draw on the reserve."""
         self.for_metadata = ReserveFiles(files, self, 0)
-        """For small writes without which nothing can be freed. They may use up the reserve."""
+        """File access for the small writes that are needed to free any space. They may exhaust the reserve."""
         self.for_commands = ReserveFiles(files, self, configured_bytes // 8)
-        """For log entries with deletions. They leave enough for the metadata writes that make the deletions take effect."""
+        """File access for log entries that delete data. It leaves enough for the metadata writes that complete the deletion."""
         self.for_copies = ReserveFiles(files, self, configured_bytes // 4)
-        """For compaction and the KV store."""
+        """File access for compaction and the KV store."""
 
     def load(self) -> None:
         """Adopt the reserve that an earlier process left."""
@@ -103,12 +103,12 @@ class Reserve:
 
     @property
     def allows_clients(self) -> bool:
-        """Whether client writes may use free space: a quarter of the configured size is reserved, and nothing is reclaimed."""
+        """Whether clients may write: at least a quarter of the configured size is reserved, and no reclaim is in progress."""
         return not self.reclaiming and self.held_bytes >= self._configured_bytes // 4
 
     @property
     def disk_is_full(self) -> bool:
-        """Whether next to no space was free at the last ``resize``."""
+        """Whether almost no space was free at the last ``resize``."""
         return self.free_bytes < min(_FULL_BYTES, self._configured_bytes // 16)
 
     def resize(self, largest_segment_bytes: int) -> None:
@@ -127,7 +127,7 @@ class Reserve:
             self.free_bytes = self._files.free_bytes(self._directory)
 
     def refill(self) -> None:
-        """Bring the reserve to its size, as far as there is space."""
+        """Grow or shrink the reserve to its target size, as far as free space allows."""
         with self._lock:
             size = self._reclaiming_bytes if self.reclaiming else self._normal_bytes
             if self.held_bytes > size:
@@ -154,7 +154,7 @@ class Reserve:
                     self.held_bytes += length
 
     def release(self, length: int) -> None:
-        """Give up to ``length`` bytes back to the file system."""
+        """Return up to ``length`` bytes to the file system."""
         with self._lock, suppress(FileNotFoundError), self._opened() as fd:
             self._shrink(fd, max(0, self.held_bytes - length))
 
@@ -175,9 +175,10 @@ class Reserve:
         raise StorageFull("another program takes all disk space as soon as it is freed; compaction waits until it pauses")
 
     def draw(self, write: Callable[[], _Result], length: int, floor: int) -> _Result:
-        """Call ``write``, which needs ``length`` bytes. While it finds the disk full, release a step and call it again.
+        """Call ``write``, which needs ``length`` bytes. While the disk is full, release part of the reserve and retry.
 
-        Raises the error of ``write`` when only ``floor`` bytes are left, or at once if the reserve is too small for it.
+        Re-raises the write's error once only ``floor`` bytes are left, or immediately if the reserve is too small for the
+        write.
         """
         try:
             return write()
@@ -209,7 +210,7 @@ class Reserve:
 
     @contextmanager
     def _opened(self, *, create: bool = False) -> Iterator[int]:
-        """The reserve file, which is removed afterwards if it is empty. Raises ``FileNotFoundError`` unless ``create``."""
+        """Open the reserve file, and remove it afterwards if it is empty. Raises ``FileNotFoundError`` unless ``create``."""
         try:
             fd = self._files.open(self._path)
         except FileNotFoundError:
@@ -226,7 +227,7 @@ class Reserve:
 
 
 def reserve_of(store: object) -> Reserve | None:
-    """The reserve of a log store, if it shares one with the node's other files. Plug-ins need not."""
+    """Return the log store's reserve, or ``None`` if it has none to share. Plug-in stores need not provide one."""
     reserve = getattr(store, "reserve", None)
     return reserve if isinstance(reserve, Reserve) else None
 
@@ -243,25 +244,24 @@ class ReserveFiles:
         return getattr(self._files, name)
 
     def free_bytes(self, path: str) -> int:
-        """The free space, including the part of the reserve that these files may use."""
+        """Return the free space, including the part of the reserve that these files may use."""
         return self._files.free_bytes(path) + max(0, self._reserve.held_bytes - self._floor)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``. A new name may need a block for the directory."""
+        """Open a file. Creating one may need a new directory block."""
         return self._reserve.draw(partial(self._files.open, path, create=create, write=write), 0, self._floor)
 
     def rename(self, old: str, new: str) -> None:
-        """See ``Files.rename``."""
         self._reserve.draw(partial(self._files.rename, old, new), 0, self._floor)
 
     def unlink(self, path: str) -> None:
-        """Remove a name, and refill the reserve before another program takes the space."""
+        """Remove a file, and refill the reserve before another program takes the space."""
         self._files.unlink(path)
         if self._reserve.is_short:
             self._reserve.refill()
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
-        """Write all of ``data``, or raise ``OSError``; then a part of it may have been written."""
+        """Write all of ``data``. On ``OSError``, part of it may have been written."""
         rest = memoryview(data).cast("B")
         length = len(rest)
         while rest:
@@ -273,11 +273,10 @@ class ReserveFiles:
         return length
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
-        """As ``pwrite``."""
         return self.pwrite(fd, b"".join(buffers), position)
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
-        """See ``Files.fallocate``. After a failure a part of the range may be allocated."""
+        """Allocate space in pieces. After a failure, part of the range may be allocated."""
         end = position + length
         for start in range(position, end, _PIECE_BYTES):
             allocate = partial(self._files.fallocate, fd, start, min(_PIECE_BYTES, end - start))

@@ -1,14 +1,11 @@
-"""Changes of whole segments while the log is open: sealing, removal, compaction and joining.
+"""Operations on whole segments while the log is open: sealing, removal, compaction and merging.
 
-Owns: the order of these changes, one at a time, and undoing them on a full disk. Must not know: appending, the content of
-segments (``segments/sealing.py``, ``segments/compaction.py``).
+Worker threads call these methods. A lock serialises them, because concurrent operations would each publish a view that lacks
+the other's result. An operation that runs out of disk space is undone.
 
-Worker threads call these methods. A lock lets one change run at a time: two at once would each put a view in place that lacks the
-other's result.
-
-Joined segments take the name of the oldest in one step. The others are removed after that, oldest first, and until then the log
-has their runs twice, which no look-up notices (``segments/lookup.py``). What a crash or a full disk leaves is removed like any
-segment without retained runs.
+A merged segment atomically replaces the oldest of its sources, and the others are then removed, oldest first. Until then the
+log contains their runs twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
+are later removed like any segment without retained runs.
 """
 
 from __future__ import annotations
@@ -43,7 +40,7 @@ _CHEAP_COPY_RATIO = 8
 
 
 class SegmentChanges:
-    """Seals, removes and compacts the segments of one log store. Worker threads."""
+    """Seals, removes and compacts the segments of one log store. Called from worker threads."""
 
     def __init__(
         self,
@@ -66,16 +63,16 @@ class SegmentChanges:
         self._lock = Lock()
 
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> str:
-        """See ``LogStore.seal``. Raises ``StorageFull`` (the segment stays as it is), ``ValueError``, ``StoragePoisoned``.
+        """Seal the oldest full segment. Raises ``StorageFull`` (nothing changed), ``ValueError`` or ``StoragePoisoned``.
 
-        Returns a sentence about damage that was found in the footer of the segment before, empty when there is none: such damage
-        does not keep the node from sealing.
+        Returns a description of any corruption found in the previous segment's footer, or an empty string. Such corruption
+        does not prevent sealing.
         """
         with self._lock:
             self._poison.check()
             view = self._views.current
             if len(view.unsealed) < 2 or view.unsealed[0].segment_id != segment_id:
-                raise ValueError(f"segment {segment_id} is not the oldest full one that is not sealed")
+                raise ValueError(f"cannot seal segment {segment_id}: it is not the oldest full, unsealed segment")
             segment = view.unsealed[0]
             path = f"{self._directory}/{segment.name}"
             older, damage = view.sealed[-1].readable_directory() if view.sealed else ([], "")
@@ -102,7 +99,7 @@ class SegmentChanges:
             self._files.close(fd)
 
     def drop(self, segment_id: int) -> int:
-        """See ``LogStore.drop_segment``."""
+        """Remove a sealed segment and return its size in bytes."""
         with self._lock:
             self._poison.check()
             segment = self._views.current.sealed_segment(segment_id)
@@ -123,9 +120,9 @@ class SegmentChanges:
         self._files.fsync_dir(self._directory)
 
     def rewrite(self, segment_ids: Sequence[int], log_starts: Mapping[int, int], mask: Mask = _NO_MASK) -> int:
-        """See ``LogStore.rewrite_segment``, ``CompactingLogStore.join_segments`` and ``ErasingLogStore.erase_records``.
+        """Rewrite adjacent sealed segments as one, without unretained runs or erased data. Returns the bytes freed.
 
-        Raises ``ValueError`` for segments that are no neighbours, ``StorageFull``, ``CorruptLog`` (the old files stay),
+        Raises ``ValueError`` if the segments are not adjacent, ``StorageFull``, ``CorruptLog`` (the old files are kept) or
         ``StoragePoisoned``.
         """
         with self._lock:
@@ -134,10 +131,10 @@ class SegmentChanges:
             first, *others = group = [view.sealed_segment(segment_id) for segment_id in segment_ids]
             at = view.sealed.index(first)
             if list(view.sealed[at : at + len(group)]) != group or (others and segment_ids[0] in view.copied):
-                raise ValueError(f"segments {list(segment_ids)} do not follow each other, or are to be removed")
+                raise ValueError(f"cannot merge segments {list(segment_ids)}: they are not adjacent, or are awaiting removal")
             sources = [one for one in group if one is first or one.segment_id not in view.copied]
             path = f"{self._directory}/{first.name}"
-            files = self._reserve.without if others else self._reserve.for_copies  # joining is not urgent
+            files = self._reserve.without if others else self._reserve.for_copies  # merging is not urgent
             # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
             needed = sum(compaction.compacted_bytes(one, log_starts) for one in sources)
             if needed > files.free_bytes(self._directory):
@@ -169,14 +166,13 @@ class SegmentChanges:
     ) -> tuple[Trailer, int]:
         aside = path + TEMPORARY_SUFFIX
         self._reader.handles.pin(segments[0].name, segments[0].generation)
-        remove_if_there(self._files, aside)  # of an attempt that met a damaged run
+        remove_if_there(self._files, aside)  # left by an attempt that hit a corrupt run
         result = compaction.rewrite_into(files, aside, segments, log_starts, mask, preallocate)
         self._files.rename(aside, path)
         self._files.fsync_dir(self._directory)
         return result
 
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
-        """See ``Pinnable.pin``."""
         with self._lock:
             self._poison.check()
             last = 0
@@ -190,16 +186,15 @@ class SegmentChanges:
 
     @contextmanager
     def replacing(self) -> Iterator[None]:
-        """Inside the block, no segment is sealed, removed, compacted, pinned or read."""
+        """Block all sealing, removal, compaction, pinning and reading of segments for the duration of the context."""
         with self._lock, self._views.closed():
             yield
 
     def begin_again(self, dropped: DroppedSegments, terms: TermStarts) -> None:
-        """The directory has another log now."""
+        """Switch to the metadata of a log that has replaced the previous one."""
         self._dropped, self._terms = dropped, terms
 
     def verify(self) -> list[str]:
-        """See ``LogStore.verify``."""
         with self._lock:
             self._poison.check()
             view = self._views.current
@@ -209,7 +204,7 @@ class SegmentChanges:
             return found
 
     def _change(self, what: str, change: Callable[[], _Result], undo: Callable[[], None] = lambda: None) -> _Result:
-        """Call ``change``, and ``undo`` if the disk is full. Raises ``StorageFull`` (nothing changed), ``StoragePoisoned``."""
+        """Call ``change``, then ``undo`` if the disk is full. Raises ``StorageFull`` (nothing changed) or ``StoragePoisoned``."""
         try:
             try:
                 return change()

@@ -1,7 +1,7 @@
-"""A small record that is overwritten in place: a file with two slots, of which one is valid even if a write is torn.
+"""A small record that is updated in place, in a file with two slots so that a torn write leaves one valid copy.
 
-Owns: which slot is written next, what is synced, what a full disk means. Must not know: the record. A save without a sync goes to
-the slot that was not synced last. Some file systems take another block for each write, so a full disk may refuse a save.
+Saves always go to the slot that was not synced last. Copy-on-write file systems allocate a block for every write, so a save
+can fail on a full disk.
 """
 
 from __future__ import annotations
@@ -19,20 +19,20 @@ _State = TypeVar("_State")
 
 
 class SlotFile(abc.ABC, Generic[_State]):
-    """The open file. Writer thread only."""
+    """Base class for an open two-slot file. Only the writer thread may use it."""
 
     file_name: ClassVar[str]
     slot_bytes: ClassVar[int]
-    """The longest record."""
+    """Maximum record size in bytes."""
     slot_step: ClassVar[int]
-    """From one slot to the next."""
+    """Distance in bytes between the starts of the two slots."""
     lost: ClassVar[str]
-    """What it means that neither slot verifies, behind the path of the file."""
+    """The error message to use, after the file's path, when both slots are invalid."""
 
     def __init__(
         self, files: Files, directory: str, poison: Poison, fd: int, state: _State, *, sequence: int, stable: int
     ) -> None:
-        """``sequence`` is the number of the newest save, ``stable`` the slot that was synced last."""
+        """``sequence`` is the number of the latest save, and ``stable`` is the slot that was synced last."""
         self._files = files
         self._directory = directory
         self._poison = poison
@@ -44,22 +44,22 @@ class SlotFile(abc.ABC, Generic[_State]):
     @classmethod
     @abc.abstractmethod
     def encode(cls, state: _State, sequence: int) -> bytes:
-        """The bytes of a slot, with a checksum."""
+        """Return the contents of a slot, including a checksum."""
 
     @classmethod
     @abc.abstractmethod
     def decode(cls, data: bytes) -> tuple[int, _State] | None:
-        """(sequence, state), or ``None`` when the slot does not verify. Raises ``CorruptLog`` for a newer format."""
+        """Return ``(sequence, state)``, or ``None`` if the slot is invalid. Raises ``CorruptLog`` for a newer format."""
 
     @classmethod
     def create(cls, files: Files, directory: str, poison: Poison, state: _State) -> Self:
-        """Write the first slot, durably, and open the file. Raises ``OSError``."""
+        """Durably create the file with ``state`` in its first slot, and open it. Raises ``OSError``."""
         replace_file(files, directory, cls.file_name, cls.encode(state, 1).ljust(cls.slot_step + cls.slot_bytes, b"\0"))
         return cls(files, directory, poison, files.open(f"{directory}/{cls.file_name}"), state, sequence=1, stable=0)
 
     @classmethod
     def open(cls, files: Files, directory: str, poison: Poison) -> Self:
-        """Open what ``create`` made. Raises ``LostBytes`` when no slot verifies, ``FileNotFoundError`` when there is no file."""
+        """Open an existing file. Raises ``LostBytes`` if both slots are invalid, or ``FileNotFoundError``."""
         path = f"{directory}/{cls.file_name}"
         fd = files.open(path)
         try:
@@ -68,8 +68,8 @@ class SlotFile(abc.ABC, Generic[_State]):
             if not found:
                 raise LostBytes(f"{path}: {cls.lost}")
             sequence, stable, state = max(found, key=lambda slot: slot[0])
-            # The slot may be in the page cache only: its process was killed before a sync, or a sync failed and the page counts
-            # as clean since. Written again, it is synced. The same bytes cannot tear what is on the disk.
+            # The slot may exist only in the page cache: the previous process was killed before syncing it, or a failed sync left
+            # the page marked clean. Rewriting makes the sync effective, and identical bytes cannot tear the copy on disk.
             write_exactly(files, fd, data[stable], stable * cls.slot_step)
             files.fsync(fd)
         except BaseException:
@@ -78,9 +78,9 @@ class SlotFile(abc.ABC, Generic[_State]):
         return cls(files, directory, poison, fd, state, sequence=sequence, stable=stable)
 
     def save(self, state: _State, *, sync: bool) -> None:
-        """Write ``state`` to the slot that was not synced last, and sync it if ``sync``.
+        """Write ``state`` to the slot that was not synced last, and sync it if ``sync`` is true.
 
-        Raises ``StoragePoisoned``, and ``StorageFull`` where a state that must be synced finds no room.
+        Raises ``StoragePoisoned``. If the disk is full, a synced save raises ``StorageFull`` and an unsynced one is skipped.
         """
         slot = 1 - self._stable
         try:
@@ -89,8 +89,8 @@ class SlotFile(abc.ABC, Generic[_State]):
             if error.errno not in NO_SPACE:
                 self._poison.raise_for(f"writing {self._directory}/{self.file_name}", error)
             if sync:
-                raise StorageFull(f"no room in {self._directory}/{self.file_name}: {error}") from error
-            return  # the older record is still true
+                raise StorageFull(f"no space to update {self._directory}/{self.file_name}: {error}") from error
+            return  # the previous record is still valid
         if sync:
             try:
                 self._files.fsync(self._fd)
@@ -102,5 +102,5 @@ class SlotFile(abc.ABC, Generic[_State]):
             self._stable = slot
 
     def close(self) -> None:
-        """Close the file; nothing is written."""
+        """Close the file without writing anything."""
         self._files.close(self._fd)

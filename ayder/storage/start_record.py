@@ -1,14 +1,15 @@
-"""What a member remembers of its own starts and of its peers: by that an older copy of a data directory is recognised.
+"""The ``starts`` file, in which a member records its own and its peers' starts in order to detect stale data directories.
 
-Owns: the record and the file ``starts`` with two slots of it (``slot_file.py``). Must not know: who compares the values
-(``raft/rollback.py``). Layout of a slot, little-endian::
+``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). The file has two slots (``slot_file.py``), each with this
+little-endian layout::
 
-    "AYST" | u32 crc32c of all that follows | u16 version | u16 peers | u32 length of all that follows | u64 sequence
-    u64 incarnation | u64 starts | u64 run id | u64 committed index | u64 its term | u64 incarnation that began as an older copy
-    per peer: u16 length, name | u64 run id | twice: u64 incarnation | u64 starts | u64 term | u64 confirmed index
+    "AYST" | u32 crc32c of all that follows | u16 version | u16 peers | u32 length of all that follows
+    u64 sequence | u64 incarnation | u64 starts | u64 run id | u64 committed index | u64 committed term
+    u64 incarnation that began with a stale data directory
+    per peer: u16 length, name | u64 run id | twice: u64 incarnation, u64 starts, u64 term, u64 confirmed index
 
-A record is synced when a start is new in it; indexes alone are not worth a sync. The file lies beside the directory ``log``, so
-that each log store has it. Releases that do not know it leave it alone. Source: guarantee R-16; ADR 0030.
+A record is synced only when it contains a new start; index updates alone are not worth a sync. The file is outside the
+``log`` directory so that it works with every log store. Older releases ignore it.
 """
 
 from __future__ import annotations
@@ -34,23 +35,23 @@ _NAME = struct.Struct("<H")
 _PEER = struct.Struct("<QQQQQQQQQ")
 _SLOT_BYTES = 16 << 10
 MAX_PEERS = 64
-"""More are not remembered: with names of 128 bytes so many fit a slot."""
+"""Maximum number of peers recorded. This many fit in a slot, even with 128-byte names."""
 
 
 @attrs.frozen(slots=True)
 class HighWater:
-    """The highest values that were seen of one member, all in the incarnation named here."""
+    """The highest values observed for one member within one incarnation."""
 
     incarnation: int = 0
     starts: int = 0
-    """How often the member was started on its data directory; 0: not known."""
+    """Number of times that the member has started on its data directory, or 0 if unknown."""
     term: int = 0
-    """The highest term in which it spoke."""
+    """The highest term in any message from the member."""
     confirmed_index: int = 0
-    """The last entry that it had synced and that was committed."""
+    """The index of the last committed entry that the member had synced."""
 
     def raised(self, other: HighWater) -> HighWater:
-        """Both together: of two incarnations only the later one counts."""
+        """Return the field-wise maximum. If the incarnations differ, return the values of the later one."""
         if self.incarnation != other.incarnation:
             return max(self, other, key=lambda one: one.incarnation)
         return HighWater(
@@ -63,35 +64,35 @@ class HighWater:
 
 @attrs.frozen(slots=True)
 class PeerRecord:
-    """What is remembered of one peer."""
+    """The recorded state of one peer."""
 
     run_id: int = 0
-    """The process of the peer that reported last; 0: none did."""
+    """The run ID of the peer process that reported most recently, or 0 if none has."""
     seen: HighWater = HighWater()
     before: HighWater = HighWater()
-    """What was seen before that process."""
+    """The values observed before that process started."""
 
 
 @attrs.frozen(slots=True)
 class StartRecord:
-    """What a node remembers of itself and of its peers."""
+    """A node's record of its own starts and those of its peers."""
 
     incarnation: int
     starts: int
-    """The number of this start; 0: it could not be written down."""
+    """The sequence number of this start, or 0 if it could not be recorded."""
     run_id: int
-    """A random number of this process."""
+    """A random number that identifies this process."""
     committed_index: int = 0
     """The last entry that this node has synced and knows to be committed."""
     committed_term: int = 0
     """The term of that entry."""
     copied_incarnation: int = 0
-    """The incarnation that began because the log turned out to be an older copy; 0: none did."""
+    """The incarnation that began when the data directory was found to be stale, or 0 if that never happened."""
     peers: tuple[tuple[str, PeerRecord], ...] = ()
 
     @property
     def runs(self) -> tuple[object, ...]:
-        """What must be durable before it counts: the starts, not the indexes."""
+        """The fields that must be synced when they change: the start counts and run IDs, but not the indexes."""
         return (
             self.incarnation, self.starts, self.run_id, self.copied_incarnation,
             [(name, one.run_id, one.seen.incarnation, one.seen.starts) for name, one in self.peers],
@@ -116,7 +117,7 @@ def _decode(data: bytes) -> tuple[int, StartRecord] | None:
     if not checksum_holds(data[: at + length]):
         return None
     if version != FORMAT_VERSION:
-        raise CorruptLog(f"the record of starts has format version {version}, this release reads {FORMAT_VERSION}")
+        raise CorruptLog(f"the starts file has format version {version}, but this release reads version {FORMAT_VERSION}")
     sequence, *own = _OWN.unpack_from(data, at)
     at += _OWN.size
     peers = []
@@ -129,34 +130,33 @@ def _decode(data: bytes) -> tuple[int, StartRecord] | None:
 
 
 class StartFile(SlotFile[StartRecord]):
-    """The open file ``starts``. Writer thread only."""
+    """The open ``starts`` file. Only the writer thread may use it."""
 
     file_name = "starts"
     slot_bytes = slot_step = _SLOT_BYTES
-    lost = "neither copy of the record of starts verifies"
+    lost = "both copies of the start record are corrupt"
 
     @classmethod
     def encode(cls, state: StartRecord, sequence: int) -> bytes:
-        """See ``SlotFile.encode``."""
         return _encode(state, sequence)
 
     @classmethod
     def decode(cls, data: bytes) -> tuple[int, StartRecord] | None:
-        """See ``SlotFile.decode``."""
         return _decode(data)
 
     def remember(self, record: StartRecord) -> None:
-        """Replace the record; on return its starts are durable. Raises ``StoragePoisoned``."""
+        """Replace the record, syncing it if it contains a new start. Raises ``StoragePoisoned``."""
         self.save(record, sync=record.runs != self.state.runs)
 
 
 def begin_start(
     directory: str, *, incarnation: int, run_id: int, files: Files = REAL_FILES
 ) -> tuple[StartRecord, StartFile | None]:
-    """Count a start of the member whose data lie in ``directory``: durably, before it speaks to any peer.
+    """Durably count a start of the member in ``directory``. Call this before contacting any peer.
 
-    Without a file there was no start yet, or only of a release that does not count them. ``None`` for the file: the disk is full,
-    and nothing is remembered. Raises ``CorruptLog`` for a newer format, ``OSError``.
+    A missing file means that this is the first start, or that only older releases have run here. Returns the record and the
+    open file; the file is ``None`` if the disk is full and nothing was recorded. Raises ``CorruptLog`` for a newer format, or
+    ``OSError``.
     """
     fresh = StartRecord(incarnation, 1, run_id)
     try:
@@ -171,12 +171,12 @@ def begin_start(
             raise
         return attrs.evolve(fresh, starts=0), None
     known = opened.state
-    if known.incarnation != incarnation:  # the log was lost since: what was committed in it is no fact about this one
+    if known.incarnation != incarnation:  # the log was lost since then, so the recorded commit index no longer applies
         known = attrs.evolve(known, incarnation=incarnation, committed_index=0, committed_term=0)
     record = attrs.evolve(known, starts=known.starts + 1, run_id=run_id)
     try:
         opened.remember(record)
-    except StorageFull:  # where a file that is written over takes new room
+    except StorageFull:  # possible on a copy-on-write file system
         opened.close()
         return attrs.evolve(record, starts=0), None
     return record, opened

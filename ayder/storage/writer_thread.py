@@ -1,12 +1,11 @@
-"""Threads for blocking writes, which run one call at a time: ``WriterThread`` has its results awaited on the event loop,
-``LogWriter`` reports by a descriptor.
+"""Dedicated threads that run blocking writes one at a time.
 
-Owns: the thread, its queue, the way back to the event loop. Must not know: what a call does. Under load a thread of its own
-answers a third faster than one that is borrowed for each call (``trio.to_thread``), and it makes sure without a lock that there
-is one writer. A descriptor is cheaper still, where somebody watches descriptors anyway.
+``WriterThread`` returns results to a Trio task, while ``LogWriter`` signals completion through a file descriptor. Under load,
+a dedicated thread responds about a third faster than ``trio.to_thread``, and it guarantees a single writer without a lock. A
+descriptor is cheaper still when the caller already polls descriptors.
 
-Invariants: calls run in the order they were queued; waiting for one that may have begun cannot be cancelled, so that no caller
-takes a write for undone because it stopped waiting; an exception of a call is raised where its result is awaited.
+Calls run in the order in which they were queued, and a call's exception is raised where its result is collected. Waiting for
+a call that may have started cannot be cancelled, so a caller never mistakes an abandoned write for one that did not happen.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ T = TypeVar("T")
 
 
 def and_then(first: Callable[[], T], second: Callable[[], None]) -> Callable[[], T]:
-    """One call that makes both, the second one only when the first returned; its result is that of the first."""
+    """Return a function that calls ``first``, then ``second`` unless ``first`` raised, and returns the first result."""
 
     def both() -> T:
         result = first()
@@ -38,7 +37,7 @@ def and_then(first: Callable[[], T], second: Callable[[], None]) -> Callable[[],
 
 
 class Job(Generic[T]):
-    """A call that runs, or ran, on the writer thread."""
+    """A call submitted to the writer thread."""
 
     __slots__ = ("_call", "_outcome", "_waiter")
 
@@ -48,18 +47,21 @@ class Job(Generic[T]):
         self._waiter: trio.lowlevel.Task | None = None
 
     def run(self) -> outcome.Outcome[T]:
-        """Make the call. On the writer thread."""
+        """Run the call. Called on the writer thread."""
         return outcome.capture(self._call)
 
     def finished(self, result: outcome.Outcome[T]) -> None:
-        """Keep the result and wake the task that waits for it. On the event loop."""
+        """Store the result and wake the waiting task. Called on the event loop."""
         self._outcome = result
         if self._waiter is not None:
             trio.lowlevel.reschedule(self._waiter)
 
     async def wait(self, withdraw: Callable[[], bool] = lambda: False) -> T:
-        """The result of the call; raises what it raised. Cancellable only while ``withdraw`` can keep the call from being made,
-        and returns whether it did."""
+        """Return the call's result or raise its exception.
+
+        On cancellation, ``withdraw`` is called. The wait is cancelled only if it returns true, meaning that the call will
+        never run.
+        """
         if self._outcome is None:
             self._waiter, abort = trio.lowlevel.current_task(), trio.lowlevel.Abort
             await trio.lowlevel.wait_task_rescheduled(lambda _: abort.SUCCEEDED if withdraw() else abort.FAILED)
@@ -68,7 +70,7 @@ class Job(Generic[T]):
 
 
 class WriterThread:
-    """A daemon thread that makes the calls it is given."""
+    """A daemon thread that runs queued calls in order."""
 
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Job[Any] | None] = queue.SimpleQueue()
@@ -77,18 +79,18 @@ class WriterThread:
         self._thread.start()
 
     def start(self, call: Callable[[], T]) -> Job[T]:
-        """Queue a call; ``await job.wait()`` for its result."""
+        """Queue a call. Use ``await job.wait()`` to get its result."""
         job: Job[T] = Job(call)
         self._jobs.put(job)
         return job
 
     async def run(self, call: Callable[[], T]) -> T:
-        """Queue a call and wait for it. A cancelled task queues none: the thread may have been stopped."""
+        """Queue a call and wait for its result. An already cancelled task queues nothing, since the thread may have stopped."""
         await trio.lowlevel.checkpoint_if_cancelled()
         return await self.start(call).wait()
 
     def stop(self) -> None:
-        """End the thread after the calls that are queued; returns at once."""
+        """Ask the thread to exit after the queued calls, without waiting for it."""
         self._jobs.put(None)
 
     def _work(self) -> None:
@@ -101,10 +103,10 @@ class WriterThread:
 
 
 class LogWriter:
-    """A daemon thread that makes one call after the other. ``descriptor`` is readable when the call has ended.
+    """A daemon thread that runs one call at a time. ``descriptor`` becomes readable when a call has finished.
 
-    ``afterwards`` is called between two calls. Nobody waits for it: what it raises is the result of all later calls, which are
-    not made.
+    ``afterwards`` runs after each call, and the caller does not wait for it. If it raises, later calls are not run and report
+    that exception as their result.
     """
 
     def __init__(self, name: str, afterwards: Callable[[], None]) -> None:
@@ -117,18 +119,18 @@ class LogWriter:
         self._thread.start()
 
     def begin(self, call: Callable[[], Any]) -> None:
-        """Start a call. The one before has ended and its result was taken."""
+        """Start a call. The previous call must have finished and its result must have been collected."""
         self._calls.put(call)
 
     def result(self) -> Any:
-        """What the call that has ended returned; raises what it raised."""
+        """Return the finished call's result or raise its exception."""
         self._wakeup.clear()
         result, self._result = self._result, None
-        assert result is not None, "no call has ended"
+        assert result is not None, "no call has finished"
         return result.unwrap()
 
     def close(self) -> None:
-        """End the thread after the call that runs. Blocks until then."""
+        """Stop the thread, blocking until the current call has finished."""
         self._calls.put(None)
         self._thread.join()
         self._wakeup.close()

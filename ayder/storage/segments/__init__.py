@@ -1,1 +1,6 @@
-"""Segments, the files of the log: their formats, sealing, compaction, look-ups and verification."""
+"""Segment files, which make up the on-disk log.
+
+A segment starts with a header (``segment``), followed by checksum-chained frames (``frame``). When it is full, ``sealing``
+appends its indexes (``footer``), after which ``sealed`` reads it and ``compaction`` may rewrite it. ``lookup`` searches
+across all segments, and ``verification`` checks them for corruption.
+"""

@@ -1,10 +1,8 @@
-"""Compaction: sealed segments are written again as one, without the runs that retention has removed.
+"""Compaction: rewrites one or more sealed segments as a single segment, without the runs that retention has removed.
 
-Owns: which runs are live, the new frames and indexes. Must not know: when it is worth it (``broker/log_cleaner.py``), which
-segments readers see (``segment_changes.py`` swaps the view).
-
-The new file is written aside, complete with footer and trailer, and synced. The caller renames it over the oldest of the old
-ones: a crash before that leaves them as they are.
+The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
+the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
+compaction is worthwhile.
 """
 
 from __future__ import annotations
@@ -50,19 +48,19 @@ assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAN
 
 
 def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
-    """See ``LogStore.live_bytes``."""
+    """Return the size of the segment's retained runs."""
     return _live_runs(segment, log_starts)[1]
 
 
 def dead_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
-    """See ``CompactingLogStore.dead_bytes``."""
+    """Return the size of the segment's unretained runs."""
     if isinstance(segment, SealedSegment):
         return segment.run_bytes - live_bytes(segment, log_starts)
     return segment.run_bytes - segment.live_runs(log_starts)[1]
 
 
 def compacted_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
-    """See ``CompactingLogStore.compacted_bytes``: what ``rewrite_into`` would write, give or take a hundredth."""
+    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write."""
     if isinstance(segment, SealedSegment):
         (runs, run_bytes), blocks = _live_runs(segment, log_starts), segment.trailer.parts[BLOCKS].count
     else:
@@ -73,10 +71,10 @@ def compacted_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mappin
 
 
 def _live_runs(segment: SealedSegment, log_starts: Mapping[int, int]) -> tuple[int, int]:
-    """The number and the bytes of the retained runs.
+    """Return the number and total size of the retained runs.
 
-    This is called for every segment whenever log starts have moved, and most segments lie beyond all of them: there it reads only
-    the directory and one page for each partition. The bytes of all runs are added up once.
+    This runs for every segment whenever a log start offset moves, and most segments are fully retained. For those, it reads
+    only the directory and one page per partition; the total size of all runs is cached.
     """
     dead = dead_bytes = 0
     for number, end in enumerate(segment.directory(), 1):
@@ -95,15 +93,15 @@ def _live_runs(segment: SealedSegment, log_starts: Mapping[int, int]) -> tuple[i
 
 
 def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:
-    """The number of the first of the entries ``first..stop-1`` that ends above ``log_start``; ``stop`` when there is none."""
+    """Return the first index entry in ``range(first, stop)`` that ends after ``log_start``, or ``stop`` if there is none."""
     return bisect_right(range(stop), log_start, lo=first, key=lambda i: words[_STEP * i + BASE_OFFSET] + words[_STEP * i + COUNT])
 
 
 class _IndexedRuns:
-    """Finds the base offsets of runs that are asked for in the order of the file.
+    """Looks up the base offsets of runs, which must be requested in file order.
 
-    The runs of a partition have this order in the index too, so one place for each is enough. A table of all runs would be made
-    in a quarter of a second, in which the event loop does not get the interpreter lock.
+    The index lists a partition's runs in the same order, so one cursor per partition is enough. Building a table of all runs
+    would hold the GIL, and block the event loop, for a quarter of a second.
     """
 
     def __init__(self, segment: SealedSegment) -> None:
@@ -112,7 +110,7 @@ class _IndexedRuns:
         self._stop = {end.uid: end.first_run + end.runs for end in segment.directory()}
 
     def base_offset(self, uid: int, position: int) -> int | None:
-        """``None`` for a run that is not in the index any more."""
+        """Return the run's base offset, or ``None`` if the run is no longer indexed."""
         number = self._next.get(uid, 0)
         if number >= self._stop.get(uid, 0) or self._words[_STEP * number + POSITION] != position:
             return None
@@ -121,15 +119,15 @@ class _IndexedRuns:
 
 
 def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
-    """See ``ErasingLogStore.holds_erased``. Runs that are in no index any more count too: they leave by a rewriting.
+    """Return whether the segment contains data that matches ``mask``, including runs that are no longer indexed.
 
-    So do the commands of the key-value store, whichever keys they name.
+    If the erasure deletes KV keys, any KV command counts as a match, whichever key it names.
     """
     indexed = _IndexedRuns(segment)
     since_pause = 0
     for frame in segment.frames():
         since_pause += frame.length
-        if since_pause >= _PAUSE_BYTES:  # hashing keys holds the interpreter lock, which the event loop needs
+        if since_pause >= _PAUSE_BYTES:  # hashing keys holds the GIL, which the event loop needs
             since_pause = 0
             time.sleep(PAUSE_S)
         if frame.kind != EntryKind.BLOCK:
@@ -149,17 +147,17 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
 
 @attrs.define(slots=True)
 class _NewFrames:
-    """The frames of the new file, as far as they were written, and their indexes."""
+    """The frames written to the new file so far, and their indexes."""
 
     seed: int
     """The checksum of the last frame."""
     position: int = SEGMENT_HEADER_BYTES
-    """Where the next frame goes."""
+    """The file position of the next frame."""
     blocks: array[int] = attrs.field(factory=lambda: array("q"))
     terms: array[int] = attrs.field(factory=lambda: array("q"))
 
     def add(self, frame: Frame, commands: Sequence[bytes]) -> bytes:
-        """The old frame with only these commands in it, each with its header."""
+        """Return a copy of ``frame`` that contains only ``commands``, each of which includes its header."""
         payload = b"".join((_BLOCK_HEADER.pack(BLOCK_VERSION, len(commands)), *commands))
         header, crc = encode_header(self.seed, frame.index, frame.term, frame.log_time_ms, frame.kind, payload)
         self.blocks.extend((frame.index, self.position))
@@ -172,15 +170,15 @@ class _NewFrames:
 
 @attrs.define(slots=True)
 class _LiveRuns:
-    """The live runs of one old segment, and where they are in the new file."""
+    """The retained runs of one source segment, and their positions in the new file."""
 
     segment: SealedSegment
     runs: memoryview
-    """The old RUNS part."""
+    """The source segment's RUNS part."""
     live: dict[int, range]
-    """By partition, the numbers of its live runs in that part."""
+    """For each partition, the range of its retained entries in ``runs``."""
     moved: array[int]
-    """The new position of each run of the old part; 0 where it is dropped."""
+    """The new position of each run in ``runs``, or 0 if the run is dropped."""
     lengths: array[int]
     """The new length of each run."""
     mask: Mask
@@ -198,9 +196,9 @@ class _LiveRuns:
         return cls(segment, words, live, array("q", [0]) * len(lengths), lengths, mask)
 
     def copy_frames(self, new: _NewFrames) -> Iterator[tuple[bytes, int]]:
-        """The new frames with their positions, one in memory at a time. Raises ``CorruptLog`` for a run that does not verify."""
+        """Yield each new frame with its position, holding one in memory at a time. Raises ``CorruptLog`` for a corrupt run."""
         runs = self.runs
-        # Merged and not sorted: sorting many would keep the interpreter lock from the event loop until it is done.
+        # Merge instead of sorting: a large sort would hold the GIL and block the event loop.
         wanted = list(merge(*self.live.values(), key=lambda i: runs[_STEP * i + POSITION]))
         nth = 0
         for frame in self.segment.frames() if wanted else ():
@@ -218,12 +216,14 @@ class _LiveRuns:
                 yield new.add(frame, commands), start
 
     def _command(self, data: bytes, frame_position: int, number: int) -> bytes:
-        """The command, with its header, whose body is the run of that number. The run is verified."""
+        """Verify run ``number`` and return the command that contains it, including the command header."""
         position, length = self.runs[_STEP * number + POSITION], self.runs[_STEP * number + LENGTH]
         at = position - frame_position
         start = at - _COMMAND_HEADER.size
         if start < FRAME_HEADER_BYTES or _COMMAND_HEADER.unpack_from(data, start)[::3] != (RUN, length):
-            raise CorruptLog(f"{self.segment.name}: no run command of {length} bytes ends in a run at byte {position}")
+            raise CorruptLog(
+                f"{self.segment.name}: the index lists a run of {length} bytes at byte {position}, but no such run is there"
+            )
         run = data[at : at + length]
         Run(run).verify()
         if self.mask:
@@ -235,7 +235,7 @@ class _LiveRuns:
         return data[start:at] + run
 
     def entries(self, uid: int) -> array[int]:
-        """The live runs of a partition, as the new RUNS part has them."""
+        """Return a partition's index entries for the new RUNS part."""
         numbers = self.live.get(uid, range(0))
         found = array("q", self.runs[_STEP * numbers.start : _STEP * numbers.stop].tobytes())
         found[POSITION::_STEP] = self.moved[numbers.start : numbers.stop]
@@ -247,10 +247,11 @@ def rewrite_into(
     files: Files, path: str, segments: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask = _NO_MASK,
     preallocate: int = 0,
 ) -> tuple[Trailer, int]:  # fmt: skip
-    """Write neighbouring segments, oldest first, to the new file ``path``, without dead runs and what ``mask`` means; sync it.
+    """Write adjacent segments, oldest first, to the new file ``path`` and sync it. Returns its trailer and size.
 
-    ``preallocate`` bytes are allocated first: on a full disk that loses less space to other programs than many small writes.
-    Returns its trailer and size. Raises ``OSError``, and ``CorruptLog`` when a live run does not verify.
+    Unretained runs are dropped, and records that match ``mask`` are erased. ``preallocate`` bytes are allocated up front,
+    because on a full disk that loses less space to other programs than many small writes do. Raises ``OSError``, or
+    ``CorruptLog`` if a retained run is corrupt.
     """
     old = segments[0].trailer
     header = SegmentHeader(old.segment_id, old.first_index, old.chain_in, old.cluster_id, old.first_time_ms, COMPACTED)
@@ -284,7 +285,7 @@ def rewrite_into(
 
 
 def _directory(ends: Sequence[PartitionEnd], sources: Sequence[_LiveRuns]) -> bytes:
-    """The new DIRECTORY part: every partition that still exists, as it was at the end of the newest segment."""
+    """Build the new DIRECTORY part: the state of each remaining partition at the end of the newest segment."""
     directory = array("q")
     first = 0
     for end in ends:
@@ -295,9 +296,10 @@ def _directory(ends: Sequence[PartitionEnd], sources: Sequence[_LiveRuns]) -> by
 
 
 def _span(trailers: Sequence[Trailer]) -> Trailer:
-    """The trailer of the oldest segment with the indexes, terms and times of all.
+    """Return the oldest segment's trailer, extended to cover the indexes, terms and times of all the segments.
 
-    ``chain_out`` stays: the next segment continues it as long as it exists, and once it is listed as removed nobody compares.
+    ``chain_out`` is unchanged. The next segment continues that chain for as long as it exists, and once it is listed as
+    removed the value is no longer checked.
     """
     first, filled = trailers[0], [trailer for trailer in trailers if trailer.last_index]
     if not filled:

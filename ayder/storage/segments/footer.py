@@ -1,20 +1,18 @@
-"""The footer of a sealed segment: four indexes in checksummed pages, and a trailer of fixed size that locates them.
+"""The footer of a sealed segment: four indexes in checksummed pages, and a fixed-size trailer that locates them.
 
-Owns: encoding and decoding of the footer. Must not know: how look-ups use it (``sealed.py``), when a segment is sealed.
+Each index, or *part*, is an array of fixed-size elements made of little-endian signed 64-bit words:
 
-Parts, each an array of fixed-size elements of little-endian signed 64-bit words:
+* ``BLOCKS``: the log index and position of each frame that is still part of the log, in ascending order.
+* ``TERMS``: the first log index and the term, for each change of term.
+* ``RUNS``: the offset index entries (``run_index.py``), grouped by partition in directory order.
+* ``DIRECTORY``: one element per partition that existed when the segment was sealed, in ascending uid order: uid, end_offset,
+  number of its first entry in RUNS, entry count, last_bytes_before, last_time_ms. If the partition has no run in this
+  segment, the last two are carried over from older segments (-1 if it never had a run). As a result, every column except the
+  two that refer to RUNS is non-decreasing from segment to segment.
 
-* ``BLOCKS``: index, position of each frame that is still part of the log, ascending;
-* ``TERMS``: first index, term, one element for each change of term;
-* ``RUNS``: the entries of the offset index (``run_index.py``), grouped by partition in the directory's order;
-* ``DIRECTORY``: one element for every partition alive when the segment was sealed, ascending by uid: uid, end_offset, number of
-  the first entry in RUNS, number of entries, last_bytes_before, last_time_ms. The last two are taken over from older segments
-  where the partition has no run here (-1: it never had one), so that every column but the two in the middle grows from segment to
-  segment.
-
-A part is cut into pages of 4096 bytes: up to 4092 bytes of whole elements, zeros, and the CRC-32C of all that, started with a
-*salt* (the segment's last frame checksum plus part and page number) so that a page is valid only where it was written. The last
-page of a part ends with its elements and their checksum. A look-up reads and verifies pages, never whole parts.
+A part is split into 4096-byte pages: up to 4092 bytes of whole elements, zero padding, and a CRC-32C of both. The CRC is
+seeded with a *salt* (the segment's last frame checksum plus the part and page numbers), so a page is valid only where it was
+written. The last page of a part has no padding. Lookups read and verify single pages, never whole parts.
 """
 
 from __future__ import annotations
@@ -36,31 +34,31 @@ __all__ = [
 
 FORMAT_VERSION = 1
 COMPACTED = 1
-"""The flag of a segment that was rewritten without its dead runs: its entries can no longer be read as part of the log."""
+"""Flag of a segment that was rewritten without its unretained runs. Its frames can no longer be read as log entries."""
 
 BLOCKS, TERMS, RUNS, DIRECTORY = range(4)
 ELEMENT_BYTES = (16, 16, 48, 48)
-"""The size of an element of each part."""
+"""The element size of each part, in bytes."""
 
 _MAGIC = int.from_bytes(b"AYTR", "little")
 _PAGE_BYTES = 4096
 _CRC_BYTES = 4
 _PAGE_ROOM = _PAGE_BYTES - _CRC_BYTES
 _PIECE_PAGES = 64
-"""Pages that are written at once."""
+"""Number of pages per write."""
 _TRAILER = struct.Struct("<IHHQQQQQqqQ" + "QQII" * 4 + "III16sQ")
 TRAILER_BYTES = _TRAILER.size + 4
 assert TRAILER_BYTES == 208
 
 
 class Part(NamedTuple):
-    """The place of a part in the file."""
+    """The location of one footer part in the segment file."""
 
     position: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     """The number of elements."""
     crc: int
-    """The checksum of all its bytes, the checksums of the pages included."""
+    """The checksum of the whole part, including its page checksums."""
     length: int
     """The number of bytes."""
 
@@ -72,9 +70,9 @@ class Trailer:
     segment_id: int
     flags: int
     first_index: int
-    """In a segment without entries: the index after the log's last one."""
+    """Index of the first entry. For an empty segment, the log's last index plus one."""
     last_index: int
-    """0 in a segment without entries."""
+    """Index of the last entry, or 0 if the segment is empty."""
     first_term: int
     last_term: int
     first_time_ms: int
@@ -96,11 +94,11 @@ class Trailer:
 
     @property
     def end_index(self) -> int:
-        """The log's last index at the end of this segment, also of one without entries."""
+        """The log's last index at the end of this segment. Unlike ``last_index``, it is also valid for an empty segment."""
         return self.last_index or self.first_index - 1
 
     def encode(self) -> bytes:
-        """The bytes at the end of the file."""
+        """Return the encoded trailer, including its checksum."""
         body = _TRAILER.pack(
             _MAGIC, FORMAT_VERSION, self.flags, self.segment_id, self.first_index, self.last_index,
             self.first_term, self.last_term, self.first_time_ms, self.last_time_ms, self.frames_end,
@@ -111,7 +109,7 @@ class Trailer:
 
     @classmethod
     def decode(cls, data: bytes) -> Trailer | None:
-        """The trailer, or ``None`` when the bytes are none. Raises ``CorruptLog`` for a newer format."""
+        """Decode a trailer, or return ``None`` if ``data`` is not a valid one. Raises ``CorruptLog`` for a newer format."""
         if len(data) != TRAILER_BYTES or crc32c(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
             return None
         (
@@ -121,7 +119,9 @@ class Trailer:
         if magic != _MAGIC:
             return None
         if version != FORMAT_VERSION:
-            raise CorruptLog(f"segment {segment_id} has footer version {version}, this release reads {FORMAT_VERSION}")
+            raise CorruptLog(
+                f"segment {segment_id} has footer version {version}, but this release reads version {FORMAT_VERSION}"
+            )
         return cls(
             segment_id=segment_id, flags=flags, first_index=first_index, last_index=last_index, first_term=first_term,
             last_term=last_term, first_time_ms=first_time_ms, last_time_ms=last_time_ms, frames_end=frames_end,
@@ -131,9 +131,9 @@ class Trailer:
 
 
 def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
-    """The trailer of a segment's file, ``None`` when it has none that verifies, and the size of the file.
+    """Return a segment file's trailer (``None`` if it has no valid one) and the file's size.
 
-    Raises ``OSError``, ``CorruptLog`` for a newer format.
+    Raises ``OSError``, or ``CorruptLog`` for a newer format.
     """
     fd = files.open(path, write=False)
     try:
@@ -145,23 +145,23 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
 
 
 def _salt(own_chain: int, part: int, page: int) -> int:
-    """What the checksum of a page starts with: so a page is valid only in its place."""
+    """Return the seed of a page's checksum, which makes the page valid only at its own position."""
     return (own_chain + (part << 28) + page) & 0xFFFFFFFF
 
 
 class FooterWriter:
-    """Writes the four parts one after the other, in pieces, so that an index of many megabytes is never in memory twice."""
+    """Writes the four parts in order, in chunks, so that a large index is never held in memory twice."""
 
     def __init__(self, write: Callable[[bytes, int], None], position: int, own_chain: int) -> None:
-        """``write(data, position)`` puts bytes into the file; the parts begin at ``position``."""
+        """Start the footer at ``position``. ``write(data, position)`` must write to the segment file."""
         self._write = write
         self._own_chain = own_chain
         self.position = position
-        """Where the next part begins."""
+        """The file position of the next part."""
         self.parts: tuple[Part, ...] = ()
 
     def add(self, chunks: Iterable[bytes | bytearray]) -> None:
-        """Write the next part. Each chunk holds whole elements of it."""
+        """Write the next part. Each chunk must contain whole elements."""
         part = len(self.parts)
         start = self.position
         size = crc = page = 0
@@ -171,7 +171,7 @@ class FooterWriter:
             waiting += chunk
             size += len(chunk)
             if len(waiting) > _PIECE_PAGES * step:
-                # One page stays behind: the last one of a part has another layout.
+                # Hold one page back, because the last page of a part is not padded.
                 pages = (len(waiting) - 1) // step
                 crc = self._put(_paged(waiting, pages, step, part, page, self._own_chain), crc)
                 del waiting[: pages * step]
@@ -189,7 +189,7 @@ class FooterWriter:
 
 
 def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, own_chain: int) -> bytes:
-    """The first ``pages`` pages of ``data``, with their checksums; the last page of a part may be short."""
+    """Encode the first ``pages`` pages of ``data`` with their checksums. The last page of a part may be short."""
     found = []
     for number in range(pages):
         body = bytes(data[number * step : (number + 1) * step])
@@ -200,12 +200,12 @@ def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, o
 
 
 def page_of(part: int, element: int) -> int:
-    """The number of the page that holds an element."""
+    """Return the number of the page that contains an element."""
     return element // (_PAGE_ROOM // ELEMENT_BYTES[part])
 
 
 def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
-    """The position and the length of a page, and the number of its first element."""
+    """Return a page's position, its length and the number of its first element."""
     per_page = _PAGE_ROOM // ELEMENT_BYTES[part]
     first = page * per_page
     left = where.count - first
@@ -214,7 +214,7 @@ def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
 
 
 def decode_page(data: bytes, part: int, page: int, own_chain: int) -> memoryview:
-    """The words of a page. Raises ``CorruptLog`` when it does not verify."""
+    """Return a page's contents as 64-bit words. Raises ``CorruptLog`` if its checksum does not match."""
     room = len(data) - _CRC_BYTES
     if room < 0 or crc32c(memoryview(data)[:room], _salt(own_chain, part, page)) != int.from_bytes(data[room:], "little"):
         raise CorruptLog(f"page {page} of footer part {part} fails its checksum")

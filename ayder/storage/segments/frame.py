@@ -1,14 +1,11 @@
-"""The frame of one log entry (or of term and vote) in a segment, and the scan that finds the end of the valid chain.
+"""The frame format for log entries and the hard state, and the scan that finds the end of the valid checksum chain.
 
-Owns: the frame layout, the checksum chain. Must not know: files, segments, what a payload means.
-
-A frame contains the checksum of the frame before it (``seed``), and its own checksum covers that. So a frame is valid only after
-the frame it was written after, and a stale suffix never continues a new log. Layout, little-endian, 48 bytes and the payload::
+Each frame contains the previous frame's checksum (``seed``), which its own checksum covers. A frame is therefore valid only
+after the frame that it originally followed, and stale data can never extend a newer log (guarantee S-1). Layout,
+little-endian, with a 48-byte header::
 
     u32 magic "AYFR" | u32 crc32c of all that follows | u32 seed | u32 payload length | u64 index | u64 term
     i64 log_time_ms | u8 kind | u8 version | u16 0 | u32 0 | payload
-
-Source: guarantee S-1.
 """
 
 from __future__ import annotations
@@ -28,7 +25,7 @@ __all__ = ["FRAME_HEADER_BYTES", "HARD_STATE", "Frame", "decode_entry", "decode_
 FRAME_MAGIC = int.from_bytes(b"AYFR", "little")
 FRAME_VERSION = 1
 HARD_STATE = 128
-"""The kind of a frame that holds term and vote; the other kinds are those of ``EntryKind``."""
+"""The kind of a frame that holds the term and vote. All other kinds are ``EntryKind`` values."""
 
 _HEADER = struct.Struct("<IIIIQQqBBHI")
 _BEFORE = struct.Struct("<II")
@@ -43,7 +40,7 @@ _pack_covered = _COVERED.pack
 
 
 class Frame(NamedTuple):
-    """A valid frame that a scan has found."""
+    """A valid frame found by a scan."""
 
     position: int
     kind: int
@@ -51,43 +48,43 @@ class Frame(NamedTuple):
     term: int
     log_time_ms: int
     length: int
-    """Bytes of the payload."""
+    """Payload size in bytes."""
     crc: int
 
     @property
     def end(self) -> int:
-        """The position after its last byte."""
+        """The position just after the frame's last byte."""
         return self.position + FRAME_HEADER_BYTES + self.length
 
 
 def encode_header(seed: int, index: int, term: int, log_time_ms: int, kind: int, payload: bytes) -> tuple[bytes, int]:
-    """The 48 bytes that precede ``payload``, and the checksum of the frame, which is the seed of the next one."""
+    """Return the 48-byte header for ``payload`` and the frame's checksum, which seeds the next frame."""
     covered = _pack_covered(seed, len(payload), index, term, log_time_ms, kind, FRAME_VERSION, 0, 0)
     crc: int = crc32c(payload, crc32c(covered))
     return _pack_before(FRAME_MAGIC, crc) + covered, crc
 
 
 def encode_hard_state(seed: int, last_index: int, state: HardState) -> tuple[bytes, int]:
-    """A whole frame with term and vote, and its checksum, which is the seed of the next one."""
+    """Return a complete frame with the term and vote, and its checksum, which seeds the next frame."""
     payload = b"" if state.voted_for is None else state.voted_for.encode()
     header, crc = encode_header(seed, last_index, state.term, 0, HARD_STATE, payload)
     return header + payload, crc
 
 
 def decode_hard_state(term: int, payload: bytes) -> HardState:
-    """The hard state in a frame of this term and payload."""
+    """Return the hard state stored in a frame with this term and payload."""
     return HardState(term, payload.decode() or None)
 
 
 def frame_fields(data: bytes | memoryview, at: int) -> tuple[int, ...]:
-    """The header's fields as stored: magic, crc, seed, length, index, term, log time, kind, version, 0, 0. Not verified."""
+    """Return the unverified header fields: magic, crc, seed, length, index, term, log time, kind, version, 0, 0."""
     return _HEADER.unpack_from(data, at)
 
 
 def decode_entry(data: bytes, at: int) -> LogEntry:
-    """The entry whose frame starts at ``at`` of ``data``. Raises ``CorruptLog`` when it fails its checksum."""
+    """Decode the entry whose frame starts at position ``at`` in ``data``. Raises ``CorruptLog`` if the frame is corrupt."""
     if at + FRAME_HEADER_BYTES > len(data):
-        raise CorruptLog("a frame's header is cut off")
+        raise CorruptLog("a frame header is truncated")
     magic, crc, _, length, index, term, time_ms, kind, version, _, _ = _HEADER.unpack_from(data, at)
     stop = at + FRAME_HEADER_BYTES + length
     if magic != FRAME_MAGIC or stop > len(data) or crc32c(memoryview(data)[at + _BEFORE.size : stop]) != crc:
@@ -97,18 +94,19 @@ def decode_entry(data: bytes, at: int) -> LogEntry:
 
 
 def _check_known(kind: int, version: int, position: int) -> None:
-    """Raise ``CorruptLog`` for a valid frame that this release does not know: to skip it would lose its entry silently."""
+    """Raise ``CorruptLog`` for a valid frame of an unknown kind or version. Skipping it would silently lose an entry."""
     if version != FRAME_VERSION or kind not in _KINDS:
         raise CorruptLog(
-            f"the frame at byte {position} has kind {kind}, version {version}: a newer release of ayder wrote it, start that one"
+            f"the frame at byte {position} has kind {kind}, version {version}. A newer release of ayder wrote it; "
+            "start that release instead"
         )
 
 
 def scan_frames(pread: Callable[[int, int], bytes], position: int, end: int, seed: int) -> Iterator[tuple[Frame, bytes]]:
-    """The frames of the longest valid chain from ``position`` on, each with its payload if it holds term and vote, else empty.
+    """Yield ``(frame, payload)`` for each valid frame from ``position`` onwards, stopping at the first invalid one.
 
-    ``pread(length, position)`` reads; ``end`` is the length of the file; ``seed`` must be that of the first frame. Stops at the
-    first frame that is not valid. Raises ``CorruptLog`` for a valid frame of an unknown kind or version.
+    The payload is empty except for hard state frames. ``pread(length, position)`` reads the file, ``end`` is its length, and
+    ``seed`` is the expected seed of the first frame. Raises ``CorruptLog`` for a valid frame of an unknown kind or version.
     """
     chunk = b""
     view = memoryview(chunk)

@@ -1,9 +1,7 @@
-"""Two bounded caches that all reading threads share: open file descriptors, and pages of footers.
+"""Two bounded caches shared by all reader threads: open file descriptors and footer pages.
 
-Owns: which read-only descriptors are open and which footer pages are in memory. Must not know: what the bytes mean.
-
-Invariants: a descriptor is closed only when no thread reads through it, also when its file was replaced or removed meanwhile; at
-most ``limit`` idle descriptors and ``limit_bytes`` of pages are kept. Each cache has a lock, which is never held during a read.
+A descriptor is closed only when no thread is reading from it, even if its file has been replaced or removed. At most
+``limit`` idle descriptors and ``limit_bytes`` of pages are kept. Each cache has a lock, which is never held during a read.
 """
 
 from __future__ import annotations
@@ -29,10 +27,10 @@ class _Handle:
 
 
 class FileHandles:
-    """A cache of read-only descriptors of the files in one directory, by name and generation.
+    """A cache of read-only descriptors for the files in one directory, keyed by name and generation.
 
-    A rewritten file has the same name and another generation. ``pin`` the old one before it is replaced, so that its readers can
-    go on; ``forget`` it when no reader can ask for it any more.
+    A rewritten file keeps its name but gets a new generation. Call ``pin`` on the old file before replacing it, so that its
+    readers can continue, and ``forget`` once no reader can request it any more.
     """
 
     def __init__(self, files: Files, directory: str, limit: int = 64) -> None:
@@ -44,7 +42,7 @@ class FileHandles:
 
     @contextmanager
     def borrow(self, name: str, generation: int = 0) -> Iterator[int]:
-        """A descriptor of the file, valid inside the ``with`` whatever happens to the name. Raises ``FileNotFoundError``."""
+        """Yield a descriptor that stays valid even if the file is replaced or removed. Raises ``FileNotFoundError``."""
         with self._lock:
             handle = self._get(name, generation)
             handle.readers += 1
@@ -66,19 +64,19 @@ class FileHandles:
         return handle
 
     def pin(self, name: str, generation: int) -> None:
-        """Open the file that has this name now, and keep it open until ``forget``."""
+        """Open the file that currently has this name, and keep it open until ``forget`` is called."""
         with self._lock:
             self._get(name, generation).pinned = True
 
     def forget(self, name: str, generation: int) -> None:
-        """No reader will ask for this file any more: close it after the last one."""
+        """Remove a file from the cache, and close it once its last reader has finished."""
         with self._lock:
             handle = self._handles.pop((name, generation), None)
             if handle is not None:
                 self._retire(handle)
 
     def close(self) -> None:
-        """Close all files; one that is being read is closed by its last reader."""
+        """Close all files. A file that is being read is closed by its last reader."""
         with self._lock:
             while self._handles:
                 self._retire(self._handles.popitem()[1])
@@ -96,7 +94,7 @@ class FileHandles:
 
 
 class PageCache:
-    """A cache of verified footer pages, as words; the least recently used are dropped first."""
+    """An LRU cache of verified footer pages."""
 
     def __init__(self, limit_bytes: int = 4 << 20) -> None:
         self._limit_bytes = limit_bytes
@@ -105,7 +103,7 @@ class PageCache:
         self._pages: OrderedDict[tuple[int, int], memoryview] = OrderedDict()
 
     def get(self, key: tuple[int, int]) -> memoryview | None:
-        """The page, if it is cached. ``key`` is (generation of the segment, position of the page)."""
+        """Return a cached page or ``None``. ``key`` is (segment generation, page position)."""
         with self._lock:
             page = self._pages.get(key)
             if page is not None:
@@ -113,7 +111,7 @@ class PageCache:
             return page
 
     def put(self, key: tuple[int, int], page: memoryview) -> None:
-        """Cache a page, and drop others to stay within the limit."""
+        """Cache a page, evicting others to stay within the size limit."""
         with self._lock:
             if key in self._pages:
                 return

@@ -1,14 +1,11 @@
-"""Look-ups across all segments: runs by partition and offset, time or size, and entries by index.
+"""Lookups across all segments: runs by partition and offset, time or size, and entries by log index.
 
-Owns: the immutable view of the segments, the search over segments, the reading of runs and entries. Must not know: appending,
-sealing, removal.
+The searched directory columns never decrease from one sealed segment to the next, so bisection finds the segment that
+contains an offset, a time or a byte count. It also skips segments without runs of the partition.
 
-Every column of the directories grows from sealed segment to sealed segment, so the segment that holds an offset, a time or a byte
-count is found by bisection. Segments without runs of the partition are skipped in the same way.
-
-Where joining segments was interrupted, the joined one stands before some whose runs it has too. There a column falls once, then
-grows again up to the value of the joined one. A bisection ends at a segment above the wanted value whose predecessor is not, and
-each such segment has what is looked for. So look-ups need not know.
+After an interrupted merge, the merged segment precedes some segments whose runs it duplicates. A column then drops once and
+rises again to the merged segment's value. Bisection ends at a segment whose value is above the target while its predecessor's
+is not, and every such segment contains the target, so lookups need no special case for this.
 """
 
 from __future__ import annotations
@@ -37,22 +34,22 @@ _Result = TypeVar("_Result")
 Segment = SealedSegment | UnsealedSegment
 
 _GAP_BYTES = 16 << 10
-"""Runs that are closer than this are read together: cheaper than another system call."""
+"""Runs separated by no more than this many bytes are read together, which is cheaper than another system call."""
 _TOGETHER_BYTES = 1 << 20
-"""The most that is read together."""
+"""Maximum size of a combined read."""
 _READ_AHEAD_BYTES = 64 << 10
-"""Entries are read in pieces of at least this size."""
+"""Minimum read size for log entries."""
 
 
 @attrs.frozen(slots=True)
 class View:
-    """An immutable list of the segments, oldest first. The last unsealed one is open."""
+    """An immutable list of the segments, oldest first. The last unsealed segment is the open one."""
 
     sealed: tuple[SealedSegment, ...] = ()
     unsealed: tuple[UnsealedSegment, ...] = ()
 
     _sealed_whole_from: LogIndex = attrs.field(init=False, repr=False, eq=False)
-    """The first index of the sealed segments that reach to the unsealed ones without a gap; 0 when there are none."""
+    """The first index of the gap-free series of sealed segments that ends at the unsealed ones, or 0 if there is none."""
 
     @_sealed_whole_from.default
     def _find_sealed_whole_from(self) -> LogIndex:
@@ -66,7 +63,7 @@ class View:
         return first
 
     copied: frozenset[int] = attrs.field(init=False, repr=False, eq=False)
-    """The ids of sealed segments whose runs are in a joined one before them too: their removal is all that is left to do."""
+    """IDs of sealed segments whose runs have been copied into an earlier, merged segment, and which only await removal."""
 
     @copied.default
     def _find_copied(self) -> frozenset[int]:
@@ -79,21 +76,21 @@ class View:
 
     @property
     def whole_from(self) -> LogIndex:
-        """The first index from which the log is complete: no segment after it is missing or compacted.
+        """The first index from which the log is complete, with no missing or compacted segments.
 
-        It is called for each append to a follower, so it was computed with the view.
+        This is read for every append to a follower, so it is precomputed with the view.
         """
         return self._sealed_whole_from or self.unsealed[0].start
 
     def sealed_segment(self, segment_id: int) -> SealedSegment:
-        """That segment. Raises ``LookupError`` when there is none or it is not sealed."""
+        """Return the sealed segment with this ID. Raises ``LookupError`` if it is missing or unsealed."""
         for segment in self.sealed:
             if segment.segment_id == segment_id:
                 return segment
         raise LookupError(f"there is no sealed segment {segment_id}")
 
     def segment(self, segment_id: int) -> Segment:
-        """That segment, sealed or not. Raises ``LookupError``."""
+        """Return the segment with this ID, sealed or not. Raises ``LookupError`` if it is missing."""
         for segment in self.unsealed:
             if segment.segment_id == segment_id:
                 return segment
@@ -101,13 +98,13 @@ class View:
 
 
 class Views:
-    """The current view, shared by all threads.
+    """Holds the current view, which all threads share.
 
-    The writer thread and a worker may each build the next view from the current one; the lock keeps the slower one from undoing
-    the change of the other. Readers take the current view in one step, without it.
+    Both the writer thread and workers derive new views from the current one, and the lock prevents lost updates. Readers
+    fetch the current view atomically, without that lock.
 
-    When the whole log is replaced, new files get names that readers know. So ``closed`` waits for the look-ups under way and
-    holds back new ones.
+    When the whole log is replaced, new files reuse names that readers know. ``closed`` therefore waits for lookups in
+    progress and blocks new ones.
     """
 
     __slots__ = ("_closed", "_lock", "_readers", "_readers_changed", "current")
@@ -121,7 +118,7 @@ class Views:
 
     @contextmanager
     def closed(self) -> Iterator[None]:
-        """Wait until no look-up is under way; none begins inside the block."""
+        """Wait for lookups in progress to finish, and block new ones for the duration of the context."""
         with self._readers_changed:
             self._closed = True
             while self._readers:
@@ -134,14 +131,14 @@ class Views:
                 self._readers_changed.notify_all()
 
     def swap(self, change: Callable[[View], View]) -> None:
-        """Replace the current view by a changed one."""
+        """Atomically replace the current view with ``change(current)``."""
         with self._lock:
             self.current = change(self.current)
 
     def look(self, look: Callable[[View], _Result]) -> _Result:
-        """The result of ``look`` for the current view. It is repeated when a compaction or removal of a segment made it fail.
+        """Call ``look`` on the current view, retrying if it failed because a segment was compacted or removed meanwhile.
 
-        Those changes come one at a time, and each repetition means that one more is over, so this ends.
+        Those operations run one at a time, and each retry means that another has completed, so the loop terminates.
         """
         with self._readers_changed:
             while self._closed:
@@ -162,7 +159,7 @@ class Views:
 
 
 def _sealed_table(segment: SealedSegment, uid: int) -> PagedRuns | None:
-    """The index of a partition in a sealed segment; ``None`` when it has no runs there."""
+    """Return a partition's offset index in a sealed segment, or ``None`` if it has no runs there."""
     end = segment.partition(uid)
     return PagedRuns(segment, end.first_run, end.runs) if end and end.runs else None
 
@@ -187,7 +184,7 @@ def _open_tables(view: View, uid: int) -> list[tuple[UnsealedSegment, RunTable]]
 
 
 def _runs_from(view: View, uid: int, offset: int) -> Iterator[tuple[Segment, RunEntry]]:
-    """The runs of a partition from the one that holds ``offset`` on, each with its segment."""
+    """Yield ``(segment, run)`` for a partition's runs, starting with the one that contains ``offset``."""
     tables = _open_tables(view, uid)
     if not tables or tables[0][1].word(0, BASE_OFFSET) > offset:
         yield from _sealed_runs_from(view.sealed, uid, offset)
@@ -208,12 +205,10 @@ def _sealed_runs_from(sealed: tuple[SealedSegment, ...], uid: int, offset: int) 
 
 
 def find_run(view: View, uid: int, offset: int) -> RunEntry | None:
-    """See ``LogStore.find_run``."""
     return next((entry for _, entry in _runs_from(view, uid, offset)), None)
 
 
 def find_time(view: View, uid: int, time_ms: int) -> RunEntry | None:
-    """See ``LogStore.find_time``."""
     sealed = view.sealed
     k = bisect_left(sealed, time_ms, key=lambda segment: _last_time(segment, uid))
     while k < len(sealed):
@@ -229,7 +224,6 @@ def find_time(view: View, uid: int, time_ms: int) -> RunEntry | None:
 
 
 def find_bytes(view: View, uid: int, bytes_before: int) -> RunEntry | None:
-    """See ``LogStore.find_bytes``."""
     for _, open_table in reversed(_open_tables(view, uid)):
         if (i := last_at_bytes(open_table, bytes_before)) >= 0:
             return open_table.entry(i)
@@ -241,13 +235,12 @@ def find_bytes(view: View, uid: int, bytes_before: int) -> RunEntry | None:
             return table.entry(i)
         if k == 0 or not (end := _end_offset(sealed[k - 1], uid)):
             return None
-        # Go on in the last older segment that has runs of the partition.
+        # Continue in the newest older segment that has runs of the partition.
         k = bisect_left(sealed, end, hi=k, key=lambda segment: _end_offset(segment, uid))
     return None
 
 
 def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_records: int, max_bytes: int) -> list[RunRead]:
-    """See ``LogStore.read_runs``."""
     chosen: list[tuple[Segment, RunEntry]] = []
     records = size = 0
     for segment, entry in _runs_from(view, uid, offset):
@@ -268,7 +261,7 @@ def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_reco
 
 
 def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
-    """The end of the group of runs, from ``at`` on, that are read together."""
+    """Return the end of the group of runs, starting at ``at``, that can be fetched with one read."""
     segment, first = chosen[at]
     end = first.position + first.length
     for stop in range(at + 1, len(chosen)):
@@ -292,7 +285,7 @@ def _verified(reader: SegmentReader, segment: Segment, uid: int, entry: RunEntry
         run = Run(data)
         run.verify()
         if run.uid != uid or run.count != entry.count:
-            raise CorruptLog(f"found {run.count} records of partition {run.uid}, not {entry.count} of {uid}")
+            raise CorruptLog(f"expected {entry.count} records of partition {uid}, but found {run.count} of partition {run.uid}")
     except CorruptLog as error:
         raise CorruptLog(f"{reader.directory}/{segment.name}, byte {entry.position}: {error}") from error
     return data
@@ -300,7 +293,7 @@ def _verified(reader: SegmentReader, segment: Segment, uid: int, entry: RunEntry
 
 # -- entries --------------------------------------------------------------------------------------------------------
 def read_from(reader: SegmentReader, first: LogIndex, last: LogIndex, max_bytes: int, view: View) -> list[LogEntry]:
-    """Entries ``first..last`` of the segment that holds ``first``, as many as fit into one read of about ``max_bytes``."""
+    """Return the entries in ``first..last`` that one read of about ``max_bytes`` fetches from the segment of ``first``."""
     segment, positions, end = _positions(view, first, last)
     start = positions[0]
     fits = len(positions)
@@ -320,7 +313,7 @@ def read_from(reader: SegmentReader, first: LogIndex, last: LogIndex, max_bytes:
 
 
 def _positions(view: View, first: LogIndex, last: LogIndex) -> tuple[Segment, list[int], int]:
-    """The segment that holds ``first``, the positions of the frames of ``first..last`` in it, and the end of the last one."""
+    """Return the segment that contains ``first``, its frame positions for ``first..last``, and the last frame's end."""
     for unsealed in reversed(view.unsealed):
         if unsealed.start <= first <= unsealed.last_index:
             at = first - unsealed.start
@@ -332,4 +325,4 @@ def _positions(view: View, first: LogIndex, last: LogIndex) -> tuple[Segment, li
         if trailer.last_index and trailer.first_index <= first <= trailer.last_index:
             stop = min(last, trailer.last_index)
             return segment, [segment.position_of(i) for i in range(first, stop + 1)], segment.position_of(stop + 1)
-    raise LookupError(f"entry {first} is in no segment")
+    raise LookupError(f"no segment contains entry {first}")

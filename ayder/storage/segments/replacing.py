@@ -1,10 +1,10 @@
-"""Writes a sealed segment anew with other payloads: all its entries stay, and can still be read as part of the log.
+"""Rewrites a sealed segment with modified payloads, keeping every entry readable as part of the log.
 
-Compaction keeps retained runs alone. A copy of a node's files may need the commands too: those of the key-value store, behind its
-export, and the entries that a follower lacks.
+Compaction keeps only retained runs, but an archived copy of a node's files may also need the commands: KV commands after the
+KV export, and entries that a follower lacks.
 
-Owns: the new frames, and indexes that fit them. Must not know: what is changed in a payload, and why. The header stays, and so
-does the checksum with which the next segment continues the log (``chain_out``): no other segment has to change.
+The header and the checksum that the next segment continues from (``chain_out``) are preserved, so no other segment has to
+change.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 __all__ = ["Change", "is_changed", "replace_payloads"]
 
 Change = Callable[[Frame, bytes], bytes]
-"""The new payload of the entry in a frame: the same commands, in this order, with other bodies."""
+"""Returns a frame's new payload, which must have the same commands in the same order. Only their bodies may differ."""
 _BLOCK_WORDS = ELEMENT_BYTES[BLOCKS] // 8
 
 
 def is_changed(segment: SealedSegment, change: Change) -> bool:
-    """Whether any entry gets another payload. Raises ``CorruptLog``."""
+    """Return whether ``change`` modifies any payload in the segment. Raises ``CorruptLog``."""
     return any(change(frame, payload) != payload for frame, payload in _blocks(segment))
 
 
@@ -43,7 +43,7 @@ def _blocks(segment: SealedSegment) -> Iterator[tuple[Frame, bytes]]:
 
 
 def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Change) -> None:
-    """Write the segment to the new file ``path``, front to back, and sync it. Raises ``CorruptLog``, ``OSError``."""
+    """Write the modified segment sequentially to the new file ``path`` and sync it. Raises ``CorruptLog`` or ``OSError``."""
     header = segment.read(SEGMENT_HEADER_BYTES, 0)
     decoded = SegmentHeader.decode(header)
     assert decoded is not None, "frames() verifies it"
@@ -67,12 +67,12 @@ def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Ch
 
 
 class _Moved:
-    """The frames that were written so far, and the indexes with their new positions."""
+    """Tracks the frames written so far and updates the indexes with their new positions."""
 
     def __init__(self, segment: SealedSegment, seed: int) -> None:
         self.seed = seed
         self.position = SEGMENT_HEADER_BYTES
-        """Where the next frame goes."""
+        """The file position of the next frame."""
         self.blocks = array("q", segment.part(BLOCKS))
         self.runs = array("q", segment.part(RUNS))
         positions = self.runs[POSITION::RUN_ENTRY_WORDS]
@@ -81,11 +81,11 @@ class _Moved:
         self._next_run = self._next_block = 0
 
     def add(self, frame: Frame, old: bytes, new: bytes) -> bytes:
-        """The new frame, for ``position``."""
+        """Return the new frame, to be written at the current ``position``, and advance past it."""
         header, self.seed = encode_header(self.seed, frame.index, frame.term, frame.log_time_ms, frame.kind, new)
         start, self.position = self.position, self.position + len(header) + len(new)
         at = _BLOCK_WORDS * self._next_block + 1
-        if at < len(self.blocks) and self.blocks[at] == frame.position:  # else another entry has replaced this one
+        if at < len(self.blocks) and self.blocks[at] == frame.position:  # otherwise a later frame replaced this entry
             self.blocks[at] = start
             self._next_block += 1
         self._move_runs(frame, start - frame.position, {} if new is old or new == old else _runs(old, new))
@@ -108,6 +108,6 @@ class _Moved:
 
 
 def _runs(old: bytes, new: bytes) -> dict[int, tuple[int, int]]:
-    """By the position of each run in the old payload, its position and length in the new one."""
+    """Map each run's position in the old payload to its position and length in the new one."""
     pairs = zip(decode_block(old), decode_block(new), strict=True)
     return {before: (after, length) for (tag, before, _, _), (_, after, length, _) in pairs if tag == RUN}

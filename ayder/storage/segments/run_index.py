@@ -1,8 +1,6 @@
-"""The offset index of one partition in one segment: packed entries that say where each run lies, and the searches in them.
+"""The offset index of one partition in one segment: packed 48-byte entries, searchable by offset, time and size.
 
-Owns: the 48-byte entry, and the searches by offset, time and bytes. Must not know: files, segments.
-
-Packed entries are read with ``unpack_from``, not through a memoryview that is kept: the event loop appends to the same bytearray
+Entries are read with ``unpack_from`` instead of through a long-lived memoryview. The event loop appends to the bytearray
 while worker threads search it, and an exported buffer would make the append fail.
 """
 
@@ -23,16 +21,16 @@ RUN_ENTRY_WORDS = RUN_ENTRY_BYTES // _WORD.size
 _pack = _ENTRY.pack
 
 BASE_OFFSET, COUNT, BYTES_BEFORE, LOG_TIME_MS, POSITION, LENGTH = range(RUN_ENTRY_WORDS)
-"""The words of an entry, in the order of the fields of ``RunEntry``."""
+"""Word positions within an entry, in the order of ``RunEntry``'s fields."""
 
 
 def pack_entry(entry: RunEntry) -> bytes:
-    """The 48 bytes of an entry, in memory and in a footer."""
+    """Return the 48-byte encoding of an entry, which is used both in memory and in footers."""
     return _pack(*entry)
 
 
 class RunTable(Protocol):
-    """The index entries of one partition in one segment, in the order of offsets."""
+    """The index entries of one partition in one segment, in offset order."""
 
     @property
     def count(self) -> int:
@@ -40,16 +38,16 @@ class RunTable(Protocol):
         ...
 
     def word(self, i: int, field: int) -> int:
-        """One word of entry ``i``."""
+        """Return one field of entry ``i``."""
         ...
 
     def entry(self, i: int) -> RunEntry:
-        """Entry ``i``."""
+        """Return entry ``i``."""
         ...
 
 
 class PackedRuns:
-    """A ``RunTable`` over packed entries in memory. Entries that are appended later are not in it."""
+    """A ``RunTable`` over packed entries in memory. It does not include entries appended after its creation."""
 
     __slots__ = ("_packed", "count")
 
@@ -58,26 +56,24 @@ class PackedRuns:
         self.count = len(packed) // RUN_ENTRY_BYTES
 
     def word(self, i: int, field: int) -> int:
-        """See ``RunTable.word``."""
         value: int = _WORD.unpack_from(self._packed, RUN_ENTRY_BYTES * i + _WORD.size * field)[0]
         return value
 
     def entry(self, i: int) -> RunEntry:
-        """See ``RunTable.entry``."""
         return RunEntry(*_ENTRY.unpack_from(self._packed, RUN_ENTRY_BYTES * i))
 
 
 def first_after(table: RunTable, offset: int) -> int:
-    """The number of the run that holds ``offset``, or of the next one; ``count`` when there is none."""
+    """Return the number of the run that contains ``offset``, or else of the next run, or ``count`` if there is none."""
     word = table.word
     return bisect_right(range(table.count), offset, key=lambda i: word(i, BASE_OFFSET) + word(i, COUNT))
 
 
 def first_at_time(table: RunTable, time_ms: int) -> int:
-    """The number of the first run with a log time >= ``time_ms``; ``count`` when all are older."""
+    """Return the number of the first run whose log time is at least ``time_ms``, or ``count`` if all are older."""
     return bisect_left(range(table.count), time_ms, key=lambda i: table.word(i, LOG_TIME_MS))
 
 
 def last_at_bytes(table: RunTable, bytes_before: int) -> int:
-    """The number of the last run whose ``bytes_before`` is <= the given one; -1 when there is none."""
+    """Return the number of the last run whose ``bytes_before`` is at most the given value, or -1 if there is none."""
     return bisect_right(range(table.count), bytes_before, key=lambda i: table.word(i, BYTES_BEFORE)) - 1

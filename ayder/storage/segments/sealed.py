@@ -1,7 +1,6 @@
-"""Reading a sealed segment: its trailer is in memory, index pages and frames are read from the file when they are needed.
+"""Reads a sealed segment, fetching index pages and frames from the file on demand.
 
-Owns: look-ups in one sealed file. Must not know: other segments, how the file was written.
-A segment takes the memory of its trailer only; pages are in a shared cache of limited size, so memory does not grow with the log.
+Only the trailer stays in memory. Index pages go into a shared, bounded cache, so memory use does not grow with the log.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _WORD_BYTES = 8
 
 
 class StoredSegment(Protocol):
-    """A segment, sealed or not, as ``SegmentReader`` needs it."""
+    """The attributes that ``SegmentReader`` needs from a sealed or unsealed segment."""
 
     @property
     def name(self) -> str:
@@ -42,7 +41,7 @@ class StoredSegment(Protocol):
 
     @property
     def generation(self) -> int:
-        """A number that differs for each file that had this name (``handles.py``)."""
+        """A number that distinguishes successive files with the same name (``handles.py``)."""
         ...
 
 
@@ -56,7 +55,7 @@ class SegmentReader:
     pages: PageCache
 
     def read(self, segment: StoredSegment, length: int, position: int) -> bytes:
-        """Bytes of a segment's file. Raises ``CorruptLog`` when it has fewer, ``FileNotFoundError`` when it is gone."""
+        """Read from a segment file. Raises ``CorruptLog`` if it is too short, or ``FileNotFoundError`` if it is gone."""
         with self.handles.borrow(segment.name, segment.generation) as fd:
             try:
                 return pread_exactly(self.files, fd, length, position)
@@ -74,29 +73,29 @@ class PartitionEnd(NamedTuple):
     uid: int
     end_offset: int
     first_run: int
-    """The number of its first entry in the RUNS part."""
+    """The number of the partition's first entry in the RUNS part."""
     runs: int
-    """How many entries it has there."""
+    """The number of entries that the partition has in the RUNS part."""
     last_bytes_before: int
     last_time_ms: int
 
 
 def _partition_ends(words: memoryview) -> list[PartitionEnd]:
-    """The elements of the directory in these words."""
+    """Decode directory elements from their words."""
     size = ELEMENT_BYTES[DIRECTORY] // _WORD_BYTES
     values = words.tolist()
     return [PartitionEnd(*values[at : at + size]) for at in range(0, len(values), size)]
 
 
 class SealedSegment:
-    """One sealed segment. Worker threads, several at once."""
+    """A sealed segment. Worker threads may use it concurrently."""
 
     __slots__ = ("_reader", "_run_bytes", "generation", "name", "segment_id", "size_bytes", "trailer")
 
     def __init__(self, reader: SegmentReader, name: str, trailer: Trailer, size_bytes: int) -> None:
         self._reader = reader
         self._run_bytes = -1
-        """The bytes of all runs, -1 until they were added up."""
+        """Cached total size of all runs, or -1 if it has not been computed."""
         self.generation = next(_generations)
         self.name = name
         self.trailer = trailer
@@ -104,16 +103,15 @@ class SealedSegment:
         self.size_bytes = size_bytes
 
     def info(self) -> SegmentInfo:
-        """See ``LogStore.segments``."""
         t = self.trailer
         return SegmentInfo(t.segment_id, t.first_index, t.last_index, self.size_bytes, True, t.first_time_ms, t.last_time_ms)
 
     def read(self, length: int, position: int) -> bytes:
-        """Bytes of the file."""
+        """Read bytes from the segment file."""
         return self._reader.read(self, length, position)
 
     def page(self, part: int, element: int) -> tuple[memoryview, int]:
-        """The page that holds an element, verified, as words, and the number of the page's first element."""
+        """Return the verified page that contains an element, and the number of the page's first element."""
         where = self.trailer.parts[part]
         number = footer.page_of(part, element)
         position, length, first = footer.page_span(where, part, number)
@@ -125,18 +123,18 @@ class SealedSegment:
         return page, first
 
     def element(self, part: int, i: int) -> list[int]:
-        """The words of element ``i`` of a part."""
+        """Return the words of element ``i`` of a part."""
         page, first = self.page(part, i)
         words = ELEMENT_BYTES[part] // _WORD_BYTES
         return page[words * (i - first) : words * (i - first + 1)].tolist()
 
     def word(self, part: int, i: int, field: int) -> int:
-        """One word of element ``i``."""
+        """Return one word of element ``i`` of a part."""
         page, first = self.page(part, i)
         return page[ELEMENT_BYTES[part] // _WORD_BYTES * (i - first) + field]
 
     def slices(self, part: int, first: int, count: int) -> Iterator[memoryview]:
-        """The words of ``count`` elements from ``first`` on, page by page, each verified. The page cache is not used."""
+        """Yield the words of ``count`` elements starting at ``first``, one verified page at a time, bypassing the cache."""
         where = self.trailer.parts[part]
         words = ELEMENT_BYTES[part] // _WORD_BYTES
         stop = first + count
@@ -160,7 +158,7 @@ class SealedSegment:
             raise CorruptLog(f"{self._reader.directory}/{self.name}, byte {position}: {error}") from error
 
     def part(self, part: int) -> memoryview:
-        """All words of a part."""
+        """Return all words of a part."""
         words = bytearray()
         for found in self.slices(part, 0, self.trailer.parts[part].count):
             words += found.cast("B")
@@ -168,7 +166,7 @@ class SealedSegment:
 
     @property
     def run_bytes(self) -> int:
-        """The bytes of all runs in the segment; added up at the first call."""
+        """The total size of the segment's runs in bytes, computed on first use."""
         if self._run_bytes < 0:
             pages = self.slices(RUNS, 0, self.trailer.parts[RUNS].count)
             self._run_bytes = sum(sum(words[LENGTH::RUN_ENTRY_WORDS]) for words in pages)
@@ -176,7 +174,7 @@ class SealedSegment:
 
     # -- partitions -----------------------------------------------------------------------------------------------
     def partition(self, uid: int) -> PartitionEnd | None:
-        """The directory element of a partition; ``None`` when the partition did not exist."""
+        """Return a partition's directory element, or ``None`` if the partition did not exist."""
         total = self.trailer.parts[DIRECTORY].count
         i = bisect_left(range(total), uid, key=lambda i: self.word(DIRECTORY, i, 0))
         if i == total:
@@ -185,11 +183,11 @@ class SealedSegment:
         return end if end.uid == uid else None
 
     def directory(self) -> list[PartitionEnd]:
-        """The whole directory."""
+        """Return all directory elements."""
         return _partition_ends(self.part(DIRECTORY))
 
     def readable_directory(self) -> tuple[list[PartitionEnd], str]:
-        """The elements of the directory that can be read, and a sentence about a damaged page; empty when there is none."""
+        """Return the readable directory elements and a description of the first corrupt page (empty if there is none)."""
         try:
             return self.directory(), ""
         except CorruptLog as error:
@@ -202,7 +200,7 @@ class SealedSegment:
 
     # -- entries --------------------------------------------------------------------------------------------------
     def frames(self) -> Iterator[Frame]:
-        """All frames, each verified. Raises ``CorruptLog`` when their chain breaks before its end."""
+        """Yield all frames, verifying each. Raises ``CorruptLog`` if the checksum chain ends early."""
         end = SEGMENT_HEADER_BYTES
         header = SegmentHeader.decode(self.read(end, 0))
         if header is None:
@@ -214,16 +212,16 @@ class SealedSegment:
             raise CorruptLog(f"{self.name}: the frame at byte {end} fails its checksum")
 
     def position_of(self, index: int) -> int:
-        """The position of the frame of an entry; ``frames_end`` for the index after the last. Raises ``LookupError``."""
+        """Return the position of an entry's frame, or ``frames_end`` for the index after the last. Raises ``LookupError``."""
         t = self.trailer
         if t.compacted or not t.last_index or not t.first_index <= index <= t.last_index + 1:
             raise LookupError(f"entry {index} is not in segment {self.segment_id}")
         return t.frames_end if index > t.last_index else self.word(BLOCKS, index - t.first_index, 1)
 
     def terms(self) -> list[tuple[int, int]]:
-        """(first index, term) of each term in the segment."""
+        """Return ``(first index, term)`` for each term in the segment."""
         t = self.trailer
-        if t.first_term == t.last_term:  # nearly always: nothing is read from the file
+        if t.first_term == t.last_term:  # the common case, which needs no file read
             return [(t.first_index, t.first_term)] if t.last_index else []
         words = self.part(TERMS).tolist()
         return list(zip(words[::2], words[1::2], strict=True))
@@ -240,9 +238,7 @@ class PagedRuns:
         self.count = count
 
     def word(self, i: int, field: int) -> int:
-        """See ``RunTable.word``."""
         return self._segment.word(RUNS, self._first + i, field)
 
     def entry(self, i: int) -> RunEntry:
-        """See ``RunTable.entry``."""
         return RunEntry(*self._segment.element(RUNS, self._first + i))

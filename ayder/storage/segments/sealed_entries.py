@@ -1,6 +1,6 @@
-"""Reads the entries of sealed segments that belong to no open log store: those of a received snapshot set.
+"""Reads log entries from sealed segments outside an open log store, such as those of a received snapshot set.
 
-Must not know: what an entry means. Compacted segments are skipped: the state in the snapshot covers the entries that they lack.
+Compacted segments are skipped, because the snapshot's state already covers their entries.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["sealed_entries"]
 
 
 def sealed_entries(directory: str, names: Sequence[str], after: LogIndex, files: Files = REAL_FILES) -> Iterator[LogEntry]:
-    """Entries after ``after`` of the segments ``names`` (oldest first), each verified. Raises ``CorruptLog``, ``OSError``."""
+    """Yield the verified entries after ``after`` from ``names`` (oldest first). Raises ``CorruptLog`` or ``OSError``."""
     reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
     try:
         for name in names:

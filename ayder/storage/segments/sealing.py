@@ -1,10 +1,7 @@
-"""Seals a full segment: writes its footer with the indexes, then the trailer that makes it count.
+"""Seals a full segment by writing its footer of indexes and then the trailer that marks it as sealed.
 
-Owns: the content of the footer and the order of writing. Must not know: which segments readers see
-(``segment_changes.py`` swaps the view).
-
-The order is: footer after the frames, file cut to that length, fsync; *then* the trailer, fsync. A crash in between leaves the
-segment as it was.
+The footer is written after the frames, and the file is truncated to that length and fsynced. Only then is the trailer written
+and fsynced. A crash in between leaves the segment unsealed.
 """
 
 from __future__ import annotations
@@ -23,7 +20,7 @@ from ayder.storage.segments.segment import UnsealedSegment
 __all__ = ["seal_file"]
 
 _NEVER = (-1, -1)
-"""Bytes before and time of the last run of a partition without runs."""
+"""``last_bytes_before`` and ``last_time_ms`` of a partition that has never had a run."""
 _BLOCKS_AT_ONCE = 4096
 
 
@@ -31,10 +28,11 @@ def seal_file(
     files: Files, path: str, segment: UnsealedSegment, terms: Sequence[tuple[LogIndex, Term]], end_offsets: Mapping[int, int],
     older: Sequence[PartitionEnd], *, all_known: bool = True,
 ) -> tuple[Trailer, int]:  # fmt: skip
-    """Write footer and trailer of a full segment. Returns the trailer and the size of the file. Raises ``OSError``.
+    """Write a full segment's footer and trailer. Returns the trailer and the file size. Raises ``OSError``.
 
-    ``terms`` are the first index and the term of each term in it. ``end_offsets`` are the next offsets of all live partitions at
-    its end. ``older`` is the directory of the segment before it; ``all_known`` is false where damage hides a part of that.
+    ``terms`` lists the first index and term of each term in the segment. ``end_offsets`` maps each live partition to its next
+    offset at the end of the segment. ``older`` is the previous segment's directory, and ``all_known`` is false if part of
+    that directory is corrupt.
     """
     fd = files.open(path)
     try:
@@ -75,7 +73,7 @@ def _sealed_trailer(segment: UnsealedSegment, terms: Sequence[tuple[LogIndex, Te
 
 
 def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
-    """The BLOCKS part, in chunks."""
+    """Yield the BLOCKS part in chunks."""
     for at in range(0, len(segment.positions), _BLOCKS_AT_ONCE):
         blocks = array("q")
         for index, position in enumerate(segment.positions[at : at + _BLOCKS_AT_ONCE], segment.start + at):
@@ -86,11 +84,11 @@ def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
 def _directory(
     runs: Mapping[int, bytearray], end_offsets: Mapping[int, int], older: Sequence[PartitionEnd], unknown: tuple[int, int]
 ) -> bytes:
-    """The DIRECTORY part: for every live partition, its runs in this segment and its state at the segment's end.
+    """Build the DIRECTORY part: each live partition's runs in this segment and its state at the end of the segment.
 
-    ``unknown``: ``last_bytes_before`` and ``last_time_ms`` of a partition that ``older`` lacks. With a size too small or a time
-    too late, a search looks further back than it must, and meets the damage there; the other way round it would miss existing
-    records.
+    ``unknown`` supplies ``last_bytes_before`` and ``last_time_ms`` for partitions missing from ``older``. It must err towards
+    a small size and a late time: a search then looks further back than necessary and runs into the corruption, whereas the
+    opposite error would silently miss records.
     """
     before = {end.uid: (end.last_bytes_before, end.last_time_ms) for end in older}
     directory = array("q")

@@ -1,13 +1,12 @@
-"""Unsealed segments: file name and header, the index of entries and runs in memory, and the writer of the open segment.
+"""Unsealed segments: file names, headers, the in-memory indexes, and the writer of the open segment.
 
-Owns: the 64-byte header, the in-memory indexes, and write and fdatasync of the log. Must not know: other segments, when a segment
-is ended or sealed.
+A frame whose index is not greater than the previous one replaces that entry and all later ones. Replacing a suffix of the log
+is therefore an ordinary append, which a crash cannot leave half done. Only torn tails are ever truncated.
 
-A frame whose index is not above the last one replaces that entry and all later ones, because it comes after them in the chain. So
-replacing a suffix is an ordinary append, which a crash cannot leave half done; only torn tails are ever cut.
+The header is 64 bytes, little-endian, and its CRC seeds the first frame::
 
-Header, little-endian: u32 magic "AYSG" | u16 version | u16 flags | u64 segment_id | u64 next_index | u32 chain_in | u32 0
-| 16 bytes cluster id | i64 log_time_ms | u32 0 | u32 crc32c of the 60 bytes before. The first frame's seed is this crc.
+    u32 magic "AYSG" | u16 version | u16 flags | u64 segment_id | u64 next_index | u32 chain_in | u32 0
+    16 bytes cluster id | i64 log_time_ms | u32 0 | u32 crc32c of the preceding 60 bytes
 """
 
 from __future__ import annotations
@@ -37,24 +36,24 @@ _HEADER = struct.Struct("<IHHQQI4x16sq4x")
 SEGMENT_HEADER_BYTES = _HEADER.size + 4
 assert SEGMENT_HEADER_BYTES == 64
 _UNLIMITED = 1 << 62
-"""The allocated size where space is not preallocated."""
+"""The value of ``allocated`` when preallocation is not in use."""
 _SMALL_BYTES = 256 << 10
-"""Up to this size of the last append, zeros are written ahead. Larger ones take so long that the journal does not matter."""
+"""Zeros are written ahead only after appends up to this size. For larger ones, the journal commit is negligible."""
 _LEAST_FILL_BYTES = 128 << 10
 _APPENDS_FILLED = 4
-"""For how many like the last one there are zeros at least: a disk writes so many while clients are answered."""
+"""Zeros are written for at least this many appends of the last one's size, while the node is responding to clients."""
 PAUSE_PARTITIONS, PAUSE_S = 100, 0.001
-"""A worker that looks at many partitions holds the interpreter lock, which the event loop needs: it rests after so many."""
+"""A worker that iterates over partitions sleeps ``PAUSE_S`` seconds after this many, to release the GIL to the event loop."""
 _NAME = re.compile(r"seg-([0-9a-f]{16})\.log")
 
 
 def segment_name(segment_id: int) -> str:
-    """The name of a segment's file."""
+    """Return the file name of a segment."""
     return f"seg-{segment_id:016x}.log"
 
 
 def segment_id_of(name: str) -> int | None:
-    """The id in the name of a segment's file; ``None`` for any other name."""
+    """Return the segment ID in a file name, or ``None`` if it is not a segment's name."""
     match = _NAME.fullmatch(name)
     return int(match[1], 16) if match else None
 
@@ -65,16 +64,16 @@ class SegmentHeader:
 
     segment_id: int
     next_index: int
-    """The index after the log's last one when the segment was begun."""
+    """The log's next index when the segment was started."""
     chain_in: int
-    """The checksum of the log's last frame before this segment; 0 in the first one."""
+    """The checksum of the log's last frame before this segment, or 0 for the first segment."""
     cluster_id: str
     log_time_ms: int = 0
     """The newest log time before this segment."""
     flags: int = 0
 
     def encode(self) -> bytes:
-        """The bytes on disk; the last four are the checksum, which seeds the first frame."""
+        """Return the encoded header. Its last four bytes are the checksum, which seeds the first frame."""
         body = _HEADER.pack(
             _MAGIC, FORMAT_VERSION, self.flags, self.segment_id, self.next_index, self.chain_in, bytes.fromhex(self.cluster_id),
             self.log_time_ms,
@@ -88,7 +87,7 @@ class SegmentHeader:
 
     @classmethod
     def decode(cls, data: bytes) -> SegmentHeader | None:
-        """The header, or ``None`` when it does not verify. Raises ``CorruptLog`` for a newer format."""
+        """Decode a header, or return ``None`` if it is invalid. Raises ``CorruptLog`` for a newer format."""
         body, crc = data[: _HEADER.size], data[_HEADER.size : SEGMENT_HEADER_BYTES]
         if len(data) < SEGMENT_HEADER_BYTES or crc32c(body) != int.from_bytes(crc, "little"):
             return None
@@ -96,20 +95,22 @@ class SegmentHeader:
         if magic != _MAGIC:
             return None
         if version != FORMAT_VERSION:
-            raise CorruptLog(f"segment {segment_id} has format version {version}, this release reads {FORMAT_VERSION}")
+            raise CorruptLog(
+                f"segment {segment_id} has format version {version}, but this release reads version {FORMAT_VERSION}"
+            )
         return cls(segment_id, next_index, chain_in, cluster.hex(), time_ms, flags)
 
 
 class UnsealedSegment:
-    """The in-memory index of a segment that is not sealed.
+    """The in-memory index of an unsealed segment.
 
-    The writer thread adds entries, the event loop adds runs, and all threads read. Every method for readers copies what it needs
-    in one step under the interpreter's lock: a slice, or a copy of a dict. A list of its items is not one step, because CPython
-    3.11 may collect garbage, and switch threads, for each of its tuples.
+    The writer thread adds entries, the event loop adds runs, and any thread may read. Each read method copies what it needs
+    in a single operation under the GIL, such as a slice or ``dict.copy``. ``list(d.items())`` is not atomic, because CPython
+    3.11 may collect garbage and switch threads while allocating each tuple.
     """
 
     generation = 0
-    """See ``StoredSegment.generation``: no other file has this name before the segment is sealed."""
+    """Always 0, because the file cannot be replaced before the segment is sealed."""
 
     __slots__ = (
         "blocks", "first_time_ms", "header", "last_time_ms", "name", "positions", "run_bytes", "runs", "segment_id", "start",
@@ -126,24 +127,24 @@ class UnsealedSegment:
         self.runs: dict[int, bytearray] = {}
         """Packed index entries by partition (``run_index.py``)."""
         self.run_bytes = 0
-        """The bytes of all runs that were noted, those of deleted topics too."""
+        """Total size of all runs added with ``note_run``, including those of deleted topics."""
         self.tail = SEGMENT_HEADER_BYTES
         """The end of the last synced frame."""
         self.tail_chain = header.seed
-        """The checksum of that frame."""
+        """The checksum of the last synced frame."""
         self.blocks = 0
-        """How many frames of entries the file has, replaced ones too."""
+        """Number of entry frames in the file, including replaced ones."""
         self.first_time_ms = header.log_time_ms
         self.last_time_ms = header.log_time_ms
 
     @property
     def last_index(self) -> int:
-        """The index of its last entry; 0 when it has none."""
+        """The index of the segment's last entry, or 0 if it is empty."""
         count = len(self.positions)
         return self.start + count - 1 if count else 0
 
     def add(self, index: int, position: int, log_time_ms: int) -> None:
-        """An entry was written. Its index follows the last one; before a replacement comes ``cut``."""
+        """Record a written entry, whose index must follow the last one. To replace entries, call ``cut`` first."""
         if not self.positions:
             self.start = index
             self.first_time_ms = log_time_ms
@@ -152,33 +153,32 @@ class UnsealedSegment:
         self.last_time_ms = log_time_ms
 
     def cut(self, index: int) -> None:
-        """Entries from ``index`` on were replaced."""
+        """Forget the entries from ``index`` onwards, which have been replaced."""
         del self.positions[max(0, index - self.start) :]
         if not self.positions:
             self.start = min(self.start, index)
 
     def note_run(self, uid: int, entry: RunEntry) -> None:
-        """See ``LogStore.note_run``."""
         packed = self.runs.get(uid)
         if packed is None:
             packed = self.runs[uid] = bytearray()
         try:
             packed += pack_entry(entry)
-        except BufferError:  # a reader was interrupted while it unpacked an entry: it goes on with the old index
+        except BufferError:  # a reader thread is unpacking an entry; it continues with the old buffer
             self.runs[uid] = packed + pack_entry(entry)
         self.run_bytes += entry.length
 
     def forget_runs(self, log_starts: Mapping[int, int]) -> None:
-        """See ``CompactingLogStore.forget_runs``. The newest run of a partition stays: the footer has its time and place."""
+        """Drop unretained runs from the index, except each partition's newest: the footer needs its time and byte count."""
         for uid, log_start in log_starts.items():
             packed = self.runs.get(uid)
             if packed:
                 table = PackedRuns(packed)
                 first = min(first_after(table, log_start), table.count - 1)
-                self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers go on with the old index
+                self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers continue with the old buffer
 
     def live_runs(self, log_starts: Mapping[int, int]) -> tuple[int, int]:
-        """The number and the bytes of the retained runs. Worker threads."""
+        """Return the number and total size of the retained runs. Called from worker threads."""
         count = size = 0
         for number, (uid, packed) in enumerate(self.runs.copy().items(), 1):
             if number % PAUSE_PARTITIONS == 0:
@@ -191,12 +191,11 @@ class UnsealedSegment:
         return count, size
 
     def table(self, uid: int) -> PackedRuns | None:
-        """The index of a partition; ``None`` when it has no runs here."""
+        """Return a partition's offset index, or ``None`` if it has no runs in this segment."""
         packed = self.runs.get(uid)
         return PackedRuns(packed) if packed else None
 
     def info(self) -> SegmentInfo:
-        """See ``LogStore.segments``."""
         return SegmentInfo(self.segment_id, self.start, self.last_index, self.tail, False, self.first_time_ms, self.last_time_ms)
 
 
@@ -206,31 +205,31 @@ class SegmentWriter:
     __slots__ = ("_files", "_filled", "_last_length", "_poison", "allocated", "fd", "path", "step", "tail")
 
     def __init__(self, files: Files, poison: Poison, path: str, fd: int, *, tail: int, allocated: int, step: int) -> None:
-        """``tail`` is where the next write goes, ``allocated`` the file's size, ``step`` the unit of preallocation (0: none)."""
+        """``tail`` is the next write position, ``allocated`` the file size, and ``step`` the preallocation unit (0 disables it)."""
         self._files = files
         self._poison = poison
         self.step = step
-        """The unit of preallocation."""
+        """The preallocation unit, in bytes."""
         self.path = path
         self.fd = fd
         self.tail = tail
         self.allocated = allocated if step else _UNLIMITED
         self._filled = tail
-        """Up to here the file has data or zeros on the disk, not only room."""
+        """The end of the region that has actually been written, with data or zeros, as opposed to only allocated."""
         self._last_length = 0
 
     @classmethod
     def create(cls, files: Files, poison: Poison, directory: str, name: str, prologue: bytes, step: int) -> SegmentWriter:
-        """Make a new file that begins with ``prologue``; file and name are synced.
+        """Create a file that starts with ``prologue``, and sync both the file and its directory.
 
-        Raises ``StorageFull`` (and leaves no file) or ``StoragePoisoned``.
+        Raises ``StorageFull`` (no file is left behind) or ``StoragePoisoned``.
         """
         path = f"{directory}/{name}"
         try:
             fd = files.open(path, create=True)
         except OSError as error:
             if error.errno in NO_SPACE:
-                raise StorageFull(f"no room for {path}: {error}") from error
+                raise StorageFull(f"no space to create {path}: {error}") from error
             poison.raise_for(f"creating {path}", error)
         try:
             writer = cls(files, poison, path, fd, tail=0, allocated=0, step=step)
@@ -256,7 +255,9 @@ class SegmentWriter:
             poison.raise_for(f"removing {path}", error)
 
     def use(self, files: Files, step: int) -> None:
-        """Set the files, which decide whether the next writes may draw on the reserve, and their unit of preallocation."""
+        """Set the ``Files`` for subsequent writes, which determines whether they may use the reserve, and the preallocation
+        unit.
+        """
         self._files, self.step = files, step
 
     def write(self, buffers: Sequence[bytes], length: int) -> None:
@@ -274,10 +275,10 @@ class SegmentWriter:
             self._poison.raise_for(f"syncing {self.path}", error)
 
     def fill_ahead(self) -> None:
-        """Write zeros where the next small appends will go, and sync them. Raises ``StoragePoisoned``.
+        """Write and sync zeros where the next small appends will go. Raises ``StoragePoisoned``.
 
-        The first write to a preallocated block changes metadata, and the file system commits them to its journal at the sync.
-        Without that the sync of a small append takes a third less time.
+        The first write to a preallocated block changes file metadata, which the file system must commit to its journal during
+        the sync. Doing that in advance makes the sync of a small append about a third faster.
         """
         if self.allocated == _UNLIMITED or self._last_length > _SMALL_BYTES or self._filled - self.tail > 2 * self._last_length:
             return
@@ -289,13 +290,13 @@ class SegmentWriter:
         try:
             self._files.pwrite(self.fd, bytes(length), start)
         except OSError as error:
-            if error.errno in NO_SPACE:  # on a file system that never overwrites
+            if error.errno in NO_SPACE:  # possible on a copy-on-write file system
                 return
             self._poison.raise_for(f"writing {self.path}", error)
         self._sync()
 
     def put(self, buffers: Sequence[bytes], length: int) -> None:
-        """Append the buffers without a sync."""
+        """Append the buffers without syncing."""
         try:
             written = self._files.pwritev(self.fd, buffers, self.tail)
         except OSError as error:
@@ -307,7 +308,7 @@ class SegmentWriter:
         self.tail += length
 
     def allocate(self, length: int) -> None:
-        """Preallocate room for ``length`` more bytes, up to the next multiple of the step if possible. Raises ``StorageFull``."""
+        """Preallocate ``length`` more bytes, rounded up to a multiple of the step if possible. Raises ``StorageFull``."""
         if not self.step:
             return
         needed = self.tail + length
@@ -316,7 +317,7 @@ class SegmentWriter:
             return
         error = self._extend(needed)  # the disk is nearly full: take no more than needed
         if error is not None:
-            raise StorageFull(f"no room for {length} bytes in {self.path}: {error}") from error
+            raise StorageFull(f"no space for {length} bytes in {self.path}: {error}") from error
 
     def _extend(self, end: int) -> OSError | None:
         try:
@@ -325,31 +326,31 @@ class SegmentWriter:
             if error.errno in NO_SPACE:
                 self._give_back()
                 return error
-            # The file system cannot preallocate: the file grows by writing. A broken disk fails again at the write.
+            # The file system cannot preallocate, so let writes extend the file. A failing disk will fail again on the write.
             self.allocated = _UNLIMITED
             return None
         self.allocated = end
         return None
 
     def _give_back(self) -> None:
-        """Some file systems keep what they had found before the room ended: the last of the disk, which others need."""
+        """Release a partial allocation, which some file systems keep after ENOSPC. Other writes need that space."""
         try:
             self._files.ftruncate(self.fd, self.allocated)
         except OSError as error:
-            self._poison.raise_for(f"giving back room in {self.path}", error)
+            self._poison.raise_for(f"releasing space in {self.path}", error)
 
     def _cut_back(self, error: OSError) -> None:
-        """Undo a write that did not fit, and raise ``StorageFull``; or ``StoragePoisoned`` when the file may have changed."""
+        """Undo a write that did not fit and raise ``StorageFull``, or ``StoragePoisoned`` if it cannot be undone."""
         try:
             self._files.ftruncate(self.fd, self.tail)
             self._files.fsync(self.fd)
         except OSError as second:
-            self._poison.raise_for(f"cutting {self.path} back after a failed write ({error})", second)
+            self._poison.raise_for(f"truncating {self.path} after a failed write ({error})", second)
         self._filled = self.tail
         if self.step:
             self.allocated = self.tail
-        raise StorageFull(f"no room in {self.path}: {error}") from error
+        raise StorageFull(f"no space to append to {self.path}: {error}") from error
 
     def close(self) -> None:
-        """Give the descriptor back."""
+        """Close the file descriptor."""
         self._files.close(self.fd)

@@ -1,12 +1,10 @@
-"""Verification of segments: every byte is read and every checksum compared, at once or a little at a time.
+"""Segment verification: reads every byte and checks every checksum, either all at once or incrementally.
 
-Owns: how one segment is verified. Must not know: when and how fast (``broker/scrubber.py``), what follows from damage.
+An incremental verification, or scrub, is an iterator. Each step reads about 1 MiB and yields the number of bytes read, so the
+caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum
+covers all the runs in it.
 
-A scrub is an iterator: each step reads about a MiB and gives the number of bytes it took from the disk, so the caller sets the
-pace. It reads from the disk, not from the page cache (``files.FreshReads``). The checksum of an entry covers every byte of the
-runs in it.
-
-Source: guarantee R-16; Bairavasundaram et al. (SIGMETRICS'07) on latent errors.
+See guarantee R-16, and Bairavasundaram et al. (SIGMETRICS'07) on latent sector errors.
 """
 
 from __future__ import annotations
@@ -27,14 +25,14 @@ __all__ = ["scrub_segment", "verify_sealed", "verify_unsealed"]
 
 
 def verify_sealed(segment: SealedSegment) -> list[str]:
-    """Read a whole sealed segment: a sentence for each damage in it."""
+    """Read a whole sealed segment and return a description of each problem found."""
     found = []
     try:
         last = None
         for frame in segment.frames():
             last = frame.crc
         if last is not None and last != segment.trailer.own_chain:
-            found.append(f"{segment.name}: the frames end with another checksum than the trailer says")
+            found.append(f"{segment.name}: the last frame's checksum does not match the trailer")
     except (CorruptLog, OSError) as error:
         found.append(str(error))
     for number, where in enumerate(segment.trailer.parts):
@@ -47,14 +45,14 @@ def verify_sealed(segment: SealedSegment) -> list[str]:
             found.append(f"{segment.name}: footer part {number} fails its checksum")
     try:
         if Trailer.decode(segment.read(TRAILER_BYTES, segment.size_bytes - TRAILER_BYTES)) != segment.trailer:
-            found.append(f"{segment.name}: the trailer is not what it was when the store was opened")
+            found.append(f"{segment.name}: the trailer has changed since the store was opened")
     except (CorruptLog, OSError) as error:
         found.append(str(error))
     return found
 
 
 def verify_unsealed(files: Files, path: str, tail: int) -> list[str]:
-    """Read a segment that is not sealed, up to ``tail``, which was synced: a sentence for each damage before that."""
+    """Read an unsealed segment up to its synced end, ``tail``, and return a description of each problem found."""
     fd = files.open(path, write=False)
     end = SEGMENT_HEADER_BYTES
     try:
@@ -71,7 +69,7 @@ def verify_unsealed(files: Files, path: str, tail: int) -> list[str]:
 
 
 def scrub_segment(reads: FreshReads, segment: SealedSegment, path: str) -> Iterator[int]:
-    """Read the open file of a sealed segment in steps (``Scrub.steps``). Raises ``CorruptLog`` at the first damage."""
+    """Verify an open sealed segment in steps (``Scrub.steps``). Raises ``CorruptLog`` at the first corruption."""
     trailer = segment.trailer
     yield from _scrub_frames(reads, trailer, path)
     for number, where in enumerate(trailer.parts):
@@ -83,7 +81,7 @@ def scrub_segment(reads: FreshReads, segment: SealedSegment, path: str) -> Itera
             raise CorruptLog(f"{path}, byte {where.position}: footer part {number} fails its checksum")
     at = segment.size_bytes - TRAILER_BYTES
     if Trailer.decode(reads.read(TRAILER_BYTES, at)) != trailer:
-        raise CorruptLog(f"{path}, byte {at}: the trailer is not what it was")
+        raise CorruptLog(f"{path}, byte {at}: the trailer has changed since the store was opened")
     yield reads.taken()
 
 

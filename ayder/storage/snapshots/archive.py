@@ -1,15 +1,16 @@
-"""Backup archives: a snapshot set as one tar file, in which every changed or missing byte is detected.
+"""The backup file format: a snapshot set in one tar file, in which any changed or missing byte is detected.
 
-Owns: writing and reading of archives. Must not know: where a set comes from, how it is used, what a state means.
+A backup is a POSIX.1-2001 ustar archive, so any tar program can list and extract it, but this module defines every byte.
+Numbers too large for octal are written in base 256, as GNU tar and libarchive do. The archive contains, in order:
 
-An archive is a POSIX (ustar) tar file, so any tar program can list and extract it, but every byte of it is defined here. The
-members, in this order: ``ayder-backup.json`` (the manifest: format version, node and cluster, size and CRC-32C of every part),
-the parts under their names below a data directory, ``ayder-backup.complete`` (the number of bytes before it, and their CRC-32C),
-two blocks of zeros. Every header and every byte of padding follows from the manifest, so a changed byte is found, and an archive
-that was cut lacks its end. An archive that ``tar`` has packed again is refused.
+* ``ayder-backup.json``, the manifest: format version, node, cluster, and the size and CRC-32C of every part.
+* The parts, named by their paths within a data directory.
+* ``ayder-backup.complete``: the number of bytes before it and their CRC-32C.
+* Two blocks of zeros.
 
-Invariants: an archive is written from beginning to end in bounded memory; nothing in one is used before ``check`` returned.
-Source: POSIX.1-2001 pax/ustar interchange format; numbers too large for octal digits in base 256, as GNU tar and libarchive do.
+The manifest determines every header and all padding, so modification and truncation are both detected. An archive that was
+repacked with ``tar`` is rejected. Archives are written sequentially in bounded memory, and their contents must not be used
+until ``check`` has returned.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ PIECE_BYTES: Final = 256 << 10
 
 _BLOCK: Final = 512
 _COMPRESSED: Final = (b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"BZh", b"\xfd7zXZ")
-"""How files of gzip, zstd, bzip2 and xz begin."""
+"""The magic numbers of gzip, zstd, bzip2 and xz."""
 _SIZE_FIELD: Final = slice(124, 135)
 """The octal digits of a member's size in its header."""
 _HEADER: Final = struct.Struct("100s8s8s8s12s12s8s1s100s6s2s32s32s8s8s155s12x")
@@ -50,7 +51,7 @@ _Crc = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{8}$")]
 
 
 class PartFacts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """One file of the set."""
+    """The manifest entry for one file in a backup."""
 
     name: str
     size: _Count
@@ -58,28 +59,28 @@ class PartFacts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first member of an archive: format, origin, and the list of its parts."""
+    """The first member of a backup archive, which gives its format, origin and list of parts."""
 
     format: int
     release: str
-    """The release that wrote it; for information."""
+    """The release that wrote the backup. Informational only."""
     created_ms: _Count
-    """The wall clock, milliseconds since 1970; also the time of every member."""
+    """Wall-clock creation time in milliseconds since the Unix epoch. Also used as every member's modification time."""
     node_id: str
-    """The node it was taken from."""
+    """The node from which the backup was taken."""
     clustered: bool
-    """Whether that node was one of several."""
+    """Whether that node was a cluster member."""
     cluster_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     index: _Count
     term: _Count
     log_time_ms: _Count
     membership: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
-    """The configuration in force, encoded as in the log, in hexadecimal."""
+    """The cluster membership at ``index``, encoded as in the log and then in hexadecimal."""
     parts: tuple[PartFacts, ...]
 
     @property
     def set(self) -> Manifest:
-        """The manifest of the snapshot set. Raises ``CorruptLog`` for parts that are no valid set."""
+        """The manifest of the snapshot set. Raises ``CorruptLog`` if the parts do not form a valid set."""
         parts = tuple(Part(part.name, part.size, int(part.crc32c, 16)) for part in self.parts)
         manifest = Manifest(
             index=self.index,
@@ -98,7 +99,7 @@ class _Version(msgspec.Struct):
 
 
 def facts_of(manifest: Manifest, *, release: str, created_ms: int, node_id: str, clustered: bool) -> BackupManifest:
-    """The manifest of the archive of a set."""
+    """Build the backup manifest for a snapshot set."""
     return BackupManifest(
         format=FORMAT_VERSION,
         release=release,
@@ -116,13 +117,13 @@ def facts_of(manifest: Manifest, *, release: str, created_ms: int, node_id: str,
 
 # -- tar --------------------------------------------------------------------------------------------------------------
 def _number(value: int, width: int) -> bytes:
-    """A number in a header: octal digits, or base 256 where it is too large for those."""
+    """Encode a tar header number in octal, or in base 256 if it is too large for octal."""
     octal = b"%0*o\0" % (width - 1, value)
     return octal if len(octal) == width else b"\x80" + value.to_bytes(width - 1, "big")
 
 
 def _header(name: str, size: int, created_ms: int) -> bytes:
-    """The header of a member: a regular file of user 0, readable by owner and group."""
+    """Return the tar header of a regular file that is owned by user 0 and readable by its owner and group."""
     zero = b"0000000\0"
     before = (name.encode(), b"0000640\0", zero, zero, _number(size, 12), _number(created_ms // 1000, 12))
     after = (b"0", b"", b"ustar\0", b"00", b"", b"", zero, zero, b"")
@@ -135,19 +136,19 @@ def _padding(size: int) -> bytes:
 
 
 def _trailer(size: int, crc: int, created_ms: int) -> bytes:
-    """The last member and the end of the archive."""
+    """Return the final member and the end-of-archive blocks."""
     text = b"ayder backup, complete\nbytes %d\ncrc32c %08x\n" % (size, crc)
     return _header(COMPLETE, len(text), created_ms) + text + _padding(len(text)) + _END
 
 
 def archive_pieces(manifest: BackupManifest, read: Callable[[int, int, int], bytes]) -> Iterator[bytes]:
-    """The bytes of an archive in pieces of at most ``PIECE_BYTES``; ``read(part, offset, length)`` gives those of the parts.
+    """Yield a backup archive in chunks of at most ``PIECE_BYTES``. ``read(part, offset, length)`` supplies the parts.
 
-    Raises what ``read`` raises, and ``CorruptLog`` when a part does not have the checksum in the manifest; then the archive has
-    no end.
+    Propagates errors from ``read``, and raises ``CorruptLog`` if a part does not match its checksum in the manifest. In both
+    cases the archive is left without its final member.
     """
     crc = size = 0
-    for piece in filter(None, _before_trailer(manifest, read)):  # readers take an empty piece for the end
+    for piece in filter(None, _before_trailer(manifest, read)):  # consumers would mistake an empty chunk for the end
         crc = crc32c(piece, crc)
         size += len(piece)
         yield piece
@@ -182,10 +183,10 @@ class _Place:
 
 
 class Archive:
-    """Reads an archive. ``close`` it after use. Blocking."""
+    """Reads a backup archive, using blocking I/O. Call ``close`` after use."""
 
     def __init__(self, path: str, files: Files = REAL_FILES) -> None:
-        """Read the manifest. Raises ``CorruptLog`` for a file that is no archive of this format or was cut, ``OSError``."""
+        """Read the manifest. Raises ``CorruptLog`` if the file is truncated or not a backup in this format, or ``OSError``."""
         self.path = path
         self._files = files
         self._fd = files.open(path, write=False)
@@ -201,7 +202,9 @@ class Archive:
             self._trailer_at = at
             expected = at + len(_trailer(at, 0, self.manifest.created_ms))
             if self.size_bytes != expected:
-                raise self._damage(f"it has {self.size_bytes} bytes and says {expected}: the transfer was not complete")
+                raise self._damage(
+                    f"it has {self.size_bytes} bytes instead of {expected}, so the transfer was probably not complete"
+                )
         except BaseException:
             files.close(self._fd)
             raise
@@ -211,10 +214,10 @@ class Archive:
         self._files.close(self._fd)
 
     def _damage(self, what: str) -> CorruptLog:
-        return CorruptLog(f"{self.path} is not a whole backup: {what}")
+        return CorruptLog(f"{self.path} is not a valid backup: {what}")
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
-        """The manifest, and the position of the first part's header."""
+        """Return the manifest and the position of the first part's header."""
         head = self._files.pread(self._fd, _BLOCK, 0)
         if head.startswith(_COMPRESSED):
             raise self._damage("it is compressed: uncompress it first")
@@ -226,18 +229,20 @@ class Archive:
             raise self._damage(f"the header of {MANIFEST} has no size") from None
         text = self._files.pread(self._fd, size, _BLOCK) if size <= _MAX_MANIFEST_BYTES else b""
         if len(text) != size:
-            raise self._damage(f"{MANIFEST} ends within itself")
+            raise self._damage(f"{MANIFEST} is truncated")
         try:
             version = msgspec.json.decode(text, type=_Version).format
             if version != FORMAT_VERSION:
-                raise CorruptLog(f"{self.path} is a backup of format version {version}, this release reads {FORMAT_VERSION}")
+                raise CorruptLog(
+                    f"{self.path} is a backup of format version {version}, but this release reads version {FORMAT_VERSION}"
+                )
             manifest = msgspec.json.decode(text, type=BackupManifest)
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise self._damage(f"{MANIFEST} cannot be read: {error}") from error
         return manifest, _BLOCK + size + len(_padding(size))
 
     def check(self) -> None:
-        """Read the whole archive. Raises ``CorruptLog`` if any byte was changed, ``OSError``."""
+        """Verify the whole archive. Raises ``CorruptLog`` if any byte was changed, or ``OSError``."""
         before = self._before_parts()
         crc, at = crc32c(before), len(before)
         for place in self.places.values():
@@ -245,23 +250,23 @@ class Archive:
             at = place.position + place.part.size + len(_padding(place.part.size))
         expected = _trailer(at, crc, self.manifest.created_ms)
         if self._files.pread(self._fd, len(expected) + 1, at) != expected:
-            raise self._damage(f"{COMPLETE} does not fit what stands before it")
+            raise self._damage(f"{COMPLETE} does not match the preceding data")
 
     def _before_parts(self) -> bytes:
-        """All bytes before the first part, verified."""
+        """Verify and return all bytes before the first part."""
         first = next(iter(self.places.values())).position - _BLOCK
         data = self._files.pread(self._fd, first, 0)
         size = int(data[_SIZE_FIELD], 8)
         if data[:_BLOCK] != _header(MANIFEST, size, self.manifest.created_ms) or any(data[_BLOCK + size :]):
-            raise self._damage(f"the header of {MANIFEST} is not what it was")
+            raise self._damage(f"the header of {MANIFEST} has been modified")
         return data
 
     def _check_part(self, place: _Place, at: int, crc: int) -> int:
-        """Verify header, bytes and padding of a part; returns the checksum of the archive up to its end."""
+        """Verify a part's header, contents and padding. Returns the archive's running checksum at the end of the part."""
         part = place.part
         header = self._files.pread(self._fd, _BLOCK, at)
         if header != _header(part.name, part.size, self.manifest.created_ms):
-            raise self._damage(f"the header of {part.name} is not what it was")
+            raise self._damage(f"the header of {part.name} has been modified")
         crc = crc32c(header, crc)
         own = 0
         for piece in self.pieces(part.name):
@@ -271,21 +276,21 @@ class Archive:
             raise self._damage(f"{part.name} fails its checksum")
         padding = self._files.pread(self._fd, len(_padding(part.size)), place.position + part.size)
         if padding != _padding(part.size):
-            raise self._damage(f"there is something behind {part.name}")
+            raise self._damage(f"the padding after {part.name} has been modified")
         return crc32c(padding, crc)
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """The bytes of a part, a MiB at a time. Raises ``OSError``."""
+        """Yield the contents of a part in 1 MiB chunks. Raises ``OSError``."""
         place = self.places[name]
         for at in range(0, place.part.size, _READ_BYTES):
             yield self._files.pread(self._fd, min(_READ_BYTES, place.part.size - at), place.position + at)
 
     def size_of(self, name: str) -> int:
-        """The size of a part."""
+        """Return the size of a part in bytes."""
         return self.places[name].part.size
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read up to ``length`` bytes of a part; fewer only at its end. Raises ``OSError``."""
+        """Read ``length`` bytes of a part, or fewer at its end. Raises ``OSError``."""
         place = self.places[name]
         return self._files.pread(self._fd, max(0, min(length, place.part.size - position)), place.position + position)
 
@@ -298,22 +303,19 @@ class ArchiveFiles(ReadOnlyFiles):
         self._names = list(archive.places)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``; the number is valid for this object only."""
+        """Return a pseudo-descriptor that is valid only for this object."""
         if create or path not in self._archive.places:
-            raise FileNotFoundError(errno.ENOENT, "no such part of the backup", path)
+            raise FileNotFoundError(errno.ENOENT, "the backup has no such part", path)
         return self._names.index(path)
 
     def close(self, fd: int) -> None:
-        """Does nothing."""
+        """Do nothing."""
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
-        """See ``Files.pread``."""
         return self._archive.read(self._names[fd], length, position)
 
     def size(self, fd: int) -> int:
-        """See ``Files.size``."""
         return self._archive.places[self._names[fd]].part.size
 
     def listdir(self, path: str) -> list[str]:
-        """See ``Files.listdir``."""
         return [name.removeprefix(f"{path}/") for name in self._names if name.startswith(f"{path}/")]

@@ -1,9 +1,9 @@
-"""Checkpoints: states of the state machine, each in a file of its own that is written atomically.
+"""Checkpoints: saved states of the state machine, each written atomically to a file ``checkpoint-<index>.ckp``.
 
-Owns: the file ``checkpoint-<index>.ckp``: name, checksum, how many are kept. Must not know: what a state contains.
+See guarantee S-4. Layout, little-endian::
 
-Layout, little-endian: u32 magic "AYCK" | u32 crc32c of all that follows | u16 version | u16 0 | u32 mark of the keys (0: none)
-| u64 index | u64 length | the state. Source: guarantee S-4.
+    u32 magic "AYCK" | u32 crc32c of all that follows | u16 version | u16 0 | u32 KV fingerprint (0: none)
+    u64 index | u64 length | state
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ __all__ = [
 
 FORMAT_VERSION = 1
 KEPT = 2
-"""How many checkpoints are kept."""
+"""Number of checkpoints to keep."""
 
 _MAGIC = b"AYCK"
 _HEADER = struct.Struct("<HHIQQ")
@@ -38,7 +38,7 @@ _NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
 
 
 def checkpoint_name(index: LogIndex) -> str:
-    """The name of the file of a checkpoint."""
+    """Return the file name of the checkpoint at ``index``."""
     return f"checkpoint-{index:016x}.ckp"
 
 
@@ -48,34 +48,36 @@ def _index_of(name: str) -> LogIndex | None:
 
 
 class FileCheckpointStore:
-    """The checkpoints of a node, in a directory. See ``CheckpointStore``. One call at a time."""
+    """A ``CheckpointStore`` that keeps checkpoints in a directory. Calls must not overlap."""
 
     def __init__(self, path: Path | str, files: Files = REAL_FILES) -> None:
-        """Use the directory ``path``, which is made if it is missing. Raises ``OSError``."""
+        """Use the directory ``path``, creating it if necessary. Raises ``OSError``."""
         self._directory = str(path)
         self._files = files
         self._poison = Poison()
         self.damaged: list[str] = []
-        """Sentences about checkpoints that ``newest`` passed over."""
+        """A description of each corrupt checkpoint that was skipped."""
         files.mkdir(self._directory)
         for name in files.listdir(self._directory):
             if name.endswith(TEMPORARY_SUFFIX):
                 files.unlink(f"{self._directory}/{name}")
-        # A process that was killed after its rename may have left a name that is not durable yet. From now on the node relies on
-        # that checkpoint, and removes the log before it.
+        # A process killed just after a rename may have left a directory entry that is not yet durable. This node will rely on
+        # that checkpoint and remove the log before it.
         files.fsync_dir(self._directory)
 
     def _indexes(self) -> list[LogIndex]:
-        """The entries of all checkpoints, newest first."""
+        """Return the log indexes of all checkpoints, newest first."""
         found = (_index_of(name) for name in self._files.listdir(self._directory))
         return sorted((index for index in found if index is not None), reverse=True)
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
-        """See ``CheckpointStore.newest``. Raises ``CorruptLog`` for a newer format: to skip it would undo an upgrade."""
+        """Return the newest valid checkpoint.
+
+        Raises ``CorruptLog`` for a newer format, since skipping it would undo an upgrade.
+        """
         return self.newest_until(None)
 
     def newest_until(self, limit: LogIndex | None) -> tuple[LogIndex, bytes] | None:
-        """The newest checkpoint at or before ``limit`` that verifies."""
         for index in self._indexes():
             if limit is not None and index > limit:
                 continue
@@ -92,18 +94,17 @@ class FileCheckpointStore:
         finally:
             self._files.close(fd)
         if len(data) < _HEADER_BYTES or not checksum_holds(data):
-            self.damaged.append(f"{path} fails its checksum: passed over")
+            self.damaged.append(f"{path} fails its checksum and was skipped")
             return None
         version, _, _, at, length = _HEADER.unpack_from(data, PREFIX_BYTES)
         if not data.startswith(_MAGIC) or at != index or length != len(data) - _HEADER_BYTES:
-            self.damaged.append(f"{path} is not the checkpoint its name says: passed over")
+            self.damaged.append(f"{path} does not contain the checkpoint that its name indicates and was skipped")
             return None
         if version != FORMAT_VERSION:
-            raise CorruptLog(f"{path} has format version {version}, this release reads {FORMAT_VERSION}")
+            raise CorruptLog(f"{path} has format version {version}, but this release reads version {FORMAT_VERSION}")
         return _state_in(data)
 
     def keys_mark(self, index: LogIndex) -> int:
-        """See ``CheckpointStore.keys_mark``."""
         fd = self._files.open(f"{self._directory}/{checkpoint_name(index)}", write=False)
         try:
             return mark_of_keys(self._files.pread(fd, _HEADER_BYTES, 0))
@@ -111,7 +112,6 @@ class FileCheckpointStore:
             self._files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
-        """All checkpoints, to be read again."""
         return [Scrub(checkpoint_name(index), partial(self._scrub, index)) for index in self._indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:
@@ -119,7 +119,7 @@ class FileCheckpointStore:
         try:
             fd = self._files.open(path, write=False)
         except FileNotFoundError:
-            return  # newer ones have replaced it
+            return  # newer checkpoints have replaced it
         try:
             reads = FreshReads(self._files, path, fd)
             head = reads.read(_HEADER_BYTES, 0)
@@ -134,7 +134,7 @@ class FileCheckpointStore:
             raise CorruptLog(f"{path} fails its checksum")
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
-        """Remove the checkpoints after ``index``, where the log was cut; returns their entries. Raises ``OSError``."""
+        """Remove the checkpoints after ``index``, where the log was truncated, and return their indexes. Raises ``OSError``."""
         beyond = [at for at in self._indexes() if at > index]
         for at in beyond:
             self._files.unlink(f"{self._directory}/{checkpoint_name(at)}")
@@ -143,7 +143,7 @@ class FileCheckpointStore:
         return beyond
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
-        """See ``CheckpointStore.write``. Raises ``StorageFull`` (the newest one stays), ``StoragePoisoned``."""
+        """Durably add a checkpoint. Raises ``StorageFull`` (the newest existing one is kept) or ``StoragePoisoned``."""
         self._poison.check()
         data = write_checkpoint(index, state, keys_mark)
         try:
@@ -157,11 +157,11 @@ class FileCheckpointStore:
                 self._files.unlink(f"{self._directory}/{checkpoint_name(old)}")
         except OSError as error:
             if error.errno in NO_SPACE:
-                raise StorageFull(f"no room for a checkpoint in {self._directory}: {error}") from error
+                raise StorageFull(f"no space for a checkpoint in {self._directory}: {error}") from error
             self._poison.raise_for(f"writing a checkpoint to {self._directory}", error)
 
     def _give_room(self) -> bool:
-        """Have the new checkpoint take the room of the older one, if the newest is whole: it lets the log free more."""
+        """Free space by deleting older checkpoints, provided the newest is intact. A new one lets more of the log be freed."""
         newest, *older = self._indexes() or [0]
         if not older or self._read(newest) is None:
             return False
@@ -172,27 +172,29 @@ class FileCheckpointStore:
 
 
 def write_checkpoint(index: LogIndex, state: bytes, keys_mark: int = 0) -> bytes:
-    """The bytes of a checkpoint file: the inverse of ``read_checkpoint`` and ``mark_of_keys``."""
+    """Encode a checkpoint file. This is the inverse of ``read_checkpoint`` and ``read_keys_mark``."""
     return with_checksum(_MAGIC, _HEADER.pack(FORMAT_VERSION, 0, keys_mark, index, len(state)), state)
 
 
 def mark_of_keys(data: bytes) -> int:
-    """The mark of the keys in the bytes of a checkpoint file, or in its beginning (``CheckpointStore.keys_mark``)."""
+    """Return the KV fingerprint (``CheckpointStore.keys_mark``) from a checkpoint file's contents or header."""
     return int(_HEADER.unpack_from(data, PREFIX_BYTES)[2])
 
 
 def read_checkpoint(data: bytes) -> tuple[LogIndex, bytes]:
-    """The index and the state in the bytes of a checkpoint file. Raises ``CorruptLog`` when they do not verify."""
+    """Return the index and state from a checkpoint file's contents. Raises ``CorruptLog`` if they are invalid."""
     if len(data) < _HEADER_BYTES or not checksum_holds(data):
         raise CorruptLog("a checkpoint fails its checksum")
     version, _, _, index, length = _HEADER.unpack_from(data, PREFIX_BYTES)
     if not data.startswith(_MAGIC) or version != FORMAT_VERSION or length != len(data) - _HEADER_BYTES:
-        raise CorruptLog(f"a checkpoint has format version {version} and {length} bytes: this release reads {FORMAT_VERSION}")
+        raise CorruptLog(
+            f"a checkpoint has format version {version} and {length} bytes, but this release reads version {FORMAT_VERSION}"
+        )
     return LogIndex(index), _state_in(data)
 
 
 def _state_in(data: bytes) -> bytes:
-    """The bytes after the header. One large slice would hold the interpreter lock throughout; ``join`` releases it."""
+    """Return the bytes after the header. One large slice would hold the GIL throughout, whereas ``join`` releases it."""
     return b"".join([data[at : at + _PIECE_BYTES] for at in range(_HEADER_BYTES, len(data), _PIECE_BYTES)])
 
 
@@ -204,31 +206,27 @@ class MemoryCheckpointStore:
         self.damaged: list[str] = []
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
-        """See ``CheckpointStore.newest``."""
         return self.newest_until(None)
 
     def newest_until(self, limit: LogIndex | None) -> tuple[LogIndex, bytes] | None:
-        """The newest checkpoint at or before ``limit``."""
         index = max((index for index in self._states if limit is None or index <= limit), default=None)
         return None if index is None else (index, self._states[index])
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
-        """See ``CheckpointStore.drop_after``."""
         beyond = [at for at in self._states if at > index]
         for at in beyond:
             del self._states[at]
         return beyond
 
     def scrubs(self) -> list[Scrub]:
-        """None: there are no files."""
+        """Return an empty list: there are no files to scrub."""
         return []
 
     def keys_mark(self, index: LogIndex) -> int:
-        """See ``CheckpointStore.keys_mark``. Always 0: keys in memory are lost only together with the state."""
+        """Return 0: an in-memory KV store can only be lost together with the checkpoints."""
         return 0
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
-        """See ``CheckpointStore.write``."""
         self._states[index] = state
         for old in sorted(self._states)[:-KEPT]:
             del self._states[old]

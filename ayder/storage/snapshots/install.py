@@ -1,25 +1,23 @@
-"""Receives a snapshot set into the directory ``incoming``, and replaces the whole log by it in steps that survive a crash.
+"""Receives a snapshot set into the ``incoming`` directory and replaces the log with it, in crash-safe steps.
 
-Owns: the files of a set that is being received, their verification, the order of the switch. Must not know: where the parts come
-from, what a state means, the open log store (``aof.py`` closes its files for the switch).
+``incoming/manifest`` holds the set's manifest. Each part is written as ``NAME.part``, then verified, fsynced and renamed, so
+a file with its final name is complete. Parts left from before a crash or from a previous set are reused if their name, size
+and checksum match. That does not prove that the contents match: data that ends with its own CRC does not affect an enclosing
+CRC, so different segments from two nodes can have equal checksums. Before anything is replaced, the segments are therefore
+checked to form one continuous log.
 
-Receiving: ``incoming/manifest`` is the manifest of the set. A part is written as ``NAME.part``; when it is complete, its checksum
-is compared, it is fsynced and gets its name. So a named file is complete. Parts that are there after a crash, or that the next
-set has too, are kept if name, size and checksum are equal. That does not prove that the bytes are: a CRC does not change with
-bytes that end with their own CRC, so two nodes' segments may have equal checksums though they differ. Therefore the segments are
-checked to be one log, each continuing the one before, before anything is replaced.
+The switch changes nothing in the old log until all the new data is durable:
 
-The switch. Nothing of the old log is changed before everything new is on disk:
+1. Write the new open segment next to the parts. Its header continues the set's last segment, and it starts with this node's
+   own term and vote, which are preserved.
+2. Durably write ``incoming/install``. From here on the switch will complete, either now or at the next start.
+3. Delete the segments and the list of removed segments from ``log``, and fsync the directory.
+4. Hard-link every part into ``log`` or ``checkpoints``, and fsync the directories.
+5. Write the new log's watermark to ``meta`` and fsync it. The node ID, incarnation and damaged flag are unchanged.
+6. Durably remove ``incoming/manifest``, then ``incoming/install``, and finally remove the other files.
 
-1. the segment in which the log continues is written beside the parts: its header continues the last segment of the set, and it
-   begins with this node's own term and vote, which are kept;
-2. ``incoming/install`` is written, durably: from here on the switch is completed, now or at the next start;
-3. the segments and the list of removed segments are deleted from ``log``; directory fsynced;
-4. every part gets a *second* name in ``log`` or ``checkpoints``; directories fsynced;
-5. ``meta`` gets the watermark of the new log; node id, incarnation and damage stay; fsynced;
-6. ``incoming/manifest`` is removed, durably, then ``incoming/install``, durably; then the other files.
-
-Until step 6 ``incoming`` has everything, so after a crash steps 3 to 6 are repeated. Source: thesis 5.1; guarantees R-15, S-4.
+``incoming`` stays complete until step 6, so steps 3 to 6 are repeated after a crash. See the Raft thesis, section 5.1, and
+guarantees R-15 and S-4.
 """
 
 from __future__ import annotations
@@ -63,7 +61,7 @@ _INSTALL_HEADER = struct.Struct("<HHIQQQ")
 
 
 def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
-    """Whether there are parts of a snapshot that is not installed yet. Raises ``OSError``."""
+    """Return whether parts of a snapshot have been received but not yet installed. Raises ``OSError``."""
     try:
         return bool(files.listdir(f"{data_directory}/{INCOMING}/{LOG}"))
     except FileNotFoundError:
@@ -71,24 +69,24 @@ def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
 
 
 def is_installing(data_directory: str) -> bool:
-    """Whether the switch to a snapshot was begun and not finished: the log directory is unusable until ``finish_switch``."""
+    """Return whether a switch to a snapshot is unfinished. If so, the log directory is unusable until ``finish_switch``."""
     return os.path.exists(f"{data_directory}/{INCOMING}/{_INSTALL}")
 
 
 class IncomingSet:
-    """The parts of a snapshot set that were received so far. Worker threads, one call at a time."""
+    """The parts of a snapshot set received so far. Called from worker threads, one call at a time."""
 
     def __init__(self, data_directory: str, files: Files = REAL_FILES) -> None:
-        """To be made after ``finish_switch``. Raises ``OSError``."""
+        """Create the ``incoming`` directories. Call ``finish_switch`` first. Raises ``OSError``."""
         self._directory = f"{data_directory}/{INCOMING}"
         self._files = files
         for name in ("", f"/{LOG}", f"/{CHECKPOINTS}"):
             files.mkdir(self._directory + name)
 
     def begin(self, manifest: Manifest) -> list[int]:
-        """Begin to receive a set, or continue. Returns how many bytes of each part are here; parts of other sets are removed.
+        """Start or resume receiving a set, and return the number of bytes already present for each part.
 
-        Raises ``StorageFull``, ``OSError``.
+        Parts of other sets are removed. Raises ``StorageFull`` or ``OSError``.
         """
         same = set(manifest.parts) & set(self._earlier())
         wanted = {part.name for part in same} | {part.name + _INCOMPLETE for part in same}
@@ -102,8 +100,11 @@ class IncomingSet:
         return [self._take_up(part) for part in manifest.parts]
 
     def _take_up(self, part: Part) -> int:
-        """How many bytes of a part are here. Those of an incomplete one are written again, because a sync of them may have failed
-        (``segments/rewrite_unsynced.py``)."""
+        """Return the number of bytes of a part that are already present.
+
+        An incomplete part is rewritten in place, because an earlier sync of it may have failed
+        (``segments/rewrite_unsynced.py``).
+        """
         here = self._here(part)
         if here and not self.is_complete(part):
             path = f"{self._directory}/{part.name}{_INCOMPLETE}"
@@ -116,7 +117,7 @@ class IncomingSet:
         return here
 
     def _earlier(self) -> tuple[Part, ...]:
-        """The parts of the set that was received before; none when its manifest is missing or damaged."""
+        """Return the parts of the previously received set, or none if its manifest is missing or corrupt."""
         try:
             return Manifest.decode(read_file(self._files, f"{self._directory}/{_MANIFEST}")).parts
         except (FileNotFoundError, CorruptLog):
@@ -139,7 +140,7 @@ class IncomingSet:
         return 0
 
     def is_complete(self, part: Part) -> bool:
-        """Whether the part is complete, verified and on disk."""
+        """Return whether the part is complete, verified and durable."""
         where, name = part.name.split("/")
         return name in self._files.listdir(f"{self._directory}/{where}")
 
@@ -154,7 +155,7 @@ class IncomingSet:
                 self._files.close(fd)
 
     def complete(self, part: Part) -> bool:
-        """All bytes of a part are here: verify them. Then the part is durable; ``False``: it was removed. Raises ``OSError``."""
+        """Verify a fully received part and make it durable. If it is corrupt, remove it and return false. Raises ``OSError``."""
         path = f"{self._directory}/{part.name}"
         fd = _open_or_create(self._files, path + _INCOMPLETE)
         try:
@@ -169,15 +170,15 @@ class IncomingSet:
         return True
 
     def read(self, name: str) -> bytes:
-        """All bytes of a complete part. Raises ``OSError``."""
+        """Return the contents of a complete part. Raises ``OSError``."""
         return read_file(self._files, f"{self._directory}/{name}")
 
     def path(self, name: str) -> str:
-        """The path of a complete part before the switch."""
+        """Return the path that a complete part has before the switch."""
         return f"{self._directory}/{name}"
 
     def check(self, manifest: Manifest) -> None:
-        """Raise ``CorruptLog`` unless all parts are complete and a log can continue after them. Raises ``OSError``."""
+        """Raise ``CorruptLog`` unless all parts are complete and form a log that can be continued. May raise ``OSError``."""
         missing = [part.name for part in manifest.parts if not self.is_complete(part)]
         if missing:
             raise CorruptLog(f"parts of the snapshot at {manifest.index} are missing: {missing[:3]}")
@@ -191,9 +192,10 @@ class IncomingSet:
 
 
 def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardState, files: Files = REAL_FILES) -> None:
-    """Steps 1 and 2 of the switch, which must be finished after this. All parts are complete. Writer thread.
+    """Perform steps 1 and 2 of the switch on the writer thread. All parts must be complete; ``finish_switch`` must follow.
 
-    Raises ``StorageFull`` (nothing has happened), ``CorruptLog`` when the segments do not end as the manifest says, ``OSError``.
+    Raises ``StorageFull`` (nothing has changed), ``CorruptLog`` if the segments do not end where the manifest says, or
+    ``OSError``.
     """
     incoming = f"{data_directory}/{INCOMING}"
     name, prologue, mark = continuation(_last_trailer(files, incoming, manifest), manifest, hard_state)
@@ -204,7 +206,7 @@ def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardStat
 
 
 def continuation(trailer: Trailer, manifest: Manifest, hard_state: HardState) -> tuple[str, bytes, Watermark]:
-    """The segment in which a log continues after a set that ends with ``trailer``: its name, its bytes, and its end."""
+    """Return the name, initial contents and watermark of the segment that follows a set ending with ``trailer``."""
     segment_id = trailer.segment_id + 1
     header = SegmentHeader(segment_id, manifest.index + 1, trailer.chain_out, trailer.cluster_id, manifest.log_time_ms)
     frame, chain = encode_hard_state(header.seed, manifest.index, hard_state)
@@ -213,12 +215,12 @@ def continuation(trailer: Trailer, manifest: Manifest, hard_state: HardState) ->
 
 
 def _last_trailer(files: Files, incoming: str, manifest: Manifest) -> Trailer:
-    """The trailer of the newest segment, which must end with the entry of the manifest."""
+    """Return the newest segment's trailer, checking that the segment ends at the manifest's index."""
     name = manifest.segments[-1]
     trailer = _trailer_of(files, incoming, manifest, name)
     if trailer.end_index != manifest.index:
         raise CorruptLog(
-            f"{incoming}/{LOG}/{name} ends with entry {trailer.last_index}, the snapshot stands at {manifest.index}"
+            f"{incoming}/{LOG}/{name} ends with entry {trailer.last_index}, but the snapshot is at {manifest.index}"
         )  # fmt: skip
     return trailer
 
@@ -227,12 +229,12 @@ def _trailer_of(files: Files, incoming: str, manifest: Manifest, name: str) -> T
     path = f"{incoming}/{LOG}/{name}"
     trailer, _ = read_trailer(files, path)
     if trailer is None or segment_name(trailer.segment_id) != name or trailer.cluster_id != manifest.cluster_id:
-        raise CorruptLog(f"{path} is not the sealed segment of this cluster that its name says")
+        raise CorruptLog(f"{path} is not a sealed segment of this cluster, or does not match its name")
     return trailer
 
 
 def _check_is_one_log(files: Files, incoming: str, manifest: Manifest) -> None:
-    """Check what recovery will check after the switch: each segment continues the one before. Raises ``CorruptLog``."""
+    """Raise ``CorruptLog`` unless each segment continues the previous one, as recovery will require after the switch."""
     names = [part.name.removeprefix(f"{LOG}/") for part in manifest.parts]
     dropped = DroppedSegments.load(files, f"{incoming}/{LOG}", names)
     before = chain = 0
@@ -241,7 +243,7 @@ def _check_is_one_log(files: Files, incoming: str, manifest: Manifest) -> None:
         if not dropped.covers(before + 1, trailer.segment_id - 1):
             raise CorruptLog(f"the snapshot at {manifest.index} lacks segment {before + 1}, which was not removed by retention")
         if trailer.segment_id - 1 not in dropped and trailer.chain_in != chain:
-            raise CorruptLog(f"{name} of the snapshot at {manifest.index} does not continue segment {before} in it")
+            raise CorruptLog(f"{name} in the snapshot at {manifest.index} does not continue segment {before}")
         before, chain = trailer.segment_id, trailer.chain_out
 
 
@@ -253,18 +255,23 @@ def _encode_install(manifest: Manifest, mark: Watermark) -> bytes:
 def _decode_install(data: bytes) -> tuple[Manifest, Watermark]:
     start = PREFIX_BYTES + _INSTALL_HEADER.size
     if len(data) < start or not data.startswith(_MAGIC) or not checksum_holds(data):
-        raise CorruptLog("the record of a snapshot that is being installed fails its checksum: restore a backup, or begin empty")
+        raise CorruptLog(
+            "the record of an unfinished snapshot installation fails its checksum; restore a backup or start with an "
+            "empty data directory"
+        )
     version, _, chain, segment_id, position, index = _INSTALL_HEADER.unpack_from(data, PREFIX_BYTES)
     if version != _VERSION:
-        raise CorruptLog(f"a snapshot is being installed by a release with format version {version}: start that one")
+        raise CorruptLog(
+            f"a release with format version {version} left a snapshot installation unfinished; start that release to complete it"
+        )
     return Manifest.decode(data[start:]), Watermark(segment_id, position, index, chain)
 
 
 def finish_switch(data_directory: str, files: Files = REAL_FILES) -> LogIndex | None:
-    """Steps 3 to 6 of the switch, if step 2 was taken. Returns the entry of the new log; ``None``: there was nothing to finish.
+    """Perform steps 3 to 6 of the switch if step 2 was reached. Returns the new log's last index, or ``None`` otherwise.
 
-    The writer thread calls it after ``prepare_switch``, and every start does before the log is opened. Raises ``CorruptLog``,
-    ``OSError``; then the next start repeats it.
+    The writer thread calls this after ``prepare_switch``, and every start calls it before opening the log. If it raises
+    ``CorruptLog`` or ``OSError``, the next start retries.
     """
     incoming = f"{data_directory}/{INCOMING}"
     try:
@@ -272,7 +279,7 @@ def finish_switch(data_directory: str, files: Files = REAL_FILES) -> LogIndex | 
     except FileNotFoundError:
         return None
     if _INSTALL not in names:
-        if _MANIFEST not in names:  # the set was installed, or discarded
+        if _MANIFEST not in names:  # the set was either installed or discarded
             _sweep(files, incoming)
         return None
     manifest, mark = _decode_install(read_file(files, f"{incoming}/{_INSTALL}"))
@@ -314,7 +321,7 @@ def _point_meta(files: Files, directory: str, cluster_id: str, mark: Watermark) 
 
 
 def _sweep(files: Files, incoming: str) -> None:
-    """Remove the files of a set that was installed, which have second names by now, or discarded."""
+    """Remove the files of a set that was discarded, or installed and therefore linked elsewhere."""
     for where in (LOG, CHECKPOINTS):
         files.mkdir(f"{incoming}/{where}")
         for name in files.listdir(f"{incoming}/{where}"):
@@ -323,7 +330,7 @@ def _sweep(files: Files, incoming: str) -> None:
 
 # -- files ----------------------------------------------------------------------------------------------------------
 class _StorageFullFor:
-    """Raises errors that mean "no room" as ``StorageFull``; passes on all others."""
+    """A context manager that converts out-of-space errors to ``StorageFull``."""
 
     def __init__(self, path: str) -> None:
         self._path = path
@@ -333,7 +340,7 @@ class _StorageFullFor:
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
         if isinstance(error, OSError) and error.errno in NO_SPACE:
-            raise StorageFull(f"no room for {self._path}: {error}") from error
+            raise StorageFull(f"no space for {self._path}: {error}") from error
 
 
 def _size_of(files: Files, path: str) -> int:

@@ -1,17 +1,14 @@
-"""Restores a backup archive into an empty data directory; a restore that was interrupted is recognised by every later start.
+"""Restores a backup into an empty data directory, so that an interrupted restore is detected at every later start.
 
-Owns: the order of writing, the marker of an unfinished restore, the change of the cluster id. Must not know: the identity of the
-new node (``node/restore.py``), what a state means.
+A ``restoring`` marker is durably written first and durably removed last. In between, each file is written under its final
+name and fsynced. A node refuses to open a directory that contains the marker; the operator must empty it and restore again.
 
-The first file in the directory is ``restoring``, written durably, and it is removed last, durably; in between every file is
-written under its own name and fsynced. No node opens a directory that has this file: empty it and restore again.
+A restore can change the cluster ID. A sealed segment's header holds the ID of the cluster that wrote it, which seeds the
+frame checksums. Its trailer holds the ID of the cluster that now owns it, and recovery checks that one, so only trailers are
+rewritten.
 
-Another cluster id: the header of a sealed segment has the id of the cluster that wrote it, which seeds the checksums of its
-frames. The trailer has the id of the cluster that the segment belongs to, and recovery goes by that. So only trailers are written
-anew.
-
-A restored directory gets a ``clock`` file that makes log time continue from the newest entry. Without that file the first start
-would trust the wall clock, and a clock that is or was wrong would expire data early.
+A restored directory gets a ``clock`` file that makes log time continue from the newest entry. Without that file the first
+start would trust the wall clock, and a clock that is or was wrong would expire data early.
 """
 
 from __future__ import annotations
@@ -37,33 +34,33 @@ from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Par
 __all__ = ["RESTORING", "NotEmpty", "RestorableSet", "refuse_unfinished", "restore_archive", "write_directory"]
 
 RESTORING = "restoring"
-"""Exists while a restore is not finished."""
+"""The marker file that exists while a restore is unfinished."""
 _ALLOWED = {"lost+found"}
-"""Names in a directory that counts as empty."""
+"""Directory entries that are ignored when checking that a directory is empty."""
 
 
 class RestorableSet(Protocol):
     """A snapshot set that can be read file by file, such as a backup."""
 
     path: str
-    """Where it is, for messages."""
+    """The location of the set, for use in messages."""
     set: Manifest
 
     def size_of(self, name: str) -> int:
-        """The size of a part."""
+        """Return the size of a part in bytes."""
         ...
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """The bytes of a part. Raises ``CorruptLog``, ``OSError``."""
+        """Yield the contents of a part in chunks. Raises ``CorruptLog`` or ``OSError``."""
         ...
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Some bytes of a part. Raises the same."""
+        """Read a range of bytes from a part. Raises ``CorruptLog`` or ``OSError``."""
         ...
 
 
 def _nothing() -> None:
-    """What follows the set, where nothing does."""
+    """Do nothing. This is the default ``finish`` callback."""
 
 
 class NotEmpty(Exception):
@@ -71,11 +68,9 @@ class NotEmpty(Exception):
 
 
 def refuse_unfinished(data_directory: str, files: Files = REAL_FILES) -> None:
-    """Raise ``CorruptLog`` when a restore into the directory was not finished."""
+    """Raise ``CorruptLog`` if a restore into the directory was interrupted."""
     if RESTORING in files.listdir(data_directory):
-        raise CorruptLog(
-            f"{data_directory} was being restored from a backup, and that was not finished: empty the directory and restore again"
-        )
+        raise CorruptLog(f"a restore into {data_directory} was not finished; empty the directory and restore again")
 
 
 def restore_archive(
@@ -86,11 +81,13 @@ def restore_archive(
     files: Files = REAL_FILES,
     finish: Callable[[], None] = _nothing,
 ) -> None:
-    """Make ``data_directory`` that of the node ``identity``, with the log and the state in ``archive``, which was checked.
+    """Restore the already verified ``archive`` into ``data_directory``, as the node described by ``identity``.
 
-    ``state`` is applied to the state in the checkpoint. The log continues in the term of the archive, without a vote in it.
-    ``finish`` may add to the directory, or refuse it: before it returns, no node opens the directory. Raises ``NotEmpty`` and
-    ``DirectoryInUse`` (nothing was changed), ``CorruptLog``, ``OSError``: then no node opens the directory.
+    ``state`` transforms the checkpoint's state. The log continues in the archive's term, with no vote cast. ``finish`` runs
+    before any node can open the directory, and may add to it or reject it by raising.
+
+    After ``NotEmpty`` or ``DirectoryInUse``, nothing was changed. After ``CorruptLog`` or ``OSError``, no node will open the
+    directory.
     """
     if os.path.isdir(data_directory) and set(files.listdir(data_directory)) - _ALLOWED:
         raise NotEmpty(f"{data_directory} is not empty: restore into a new directory")
@@ -106,7 +103,7 @@ def write_directory(
     files: Files = REAL_FILES,
     finish: Callable[[], None] = _nothing,
 ) -> None:
-    """Write the files of ``restore_archive`` into an empty directory that is locked. Raises ``CorruptLog``, ``OSError``."""
+    """Like ``restore_archive``, for a directory that is already locked and empty. Raises ``CorruptLog`` or ``OSError``."""
     write_pieces(files, f"{data_directory}/{RESTORING}", iter((archive.path.encode() + b"\n",)))
     files.fsync_dir(data_directory)
     for where in (LOG, CHECKPOINTS):
@@ -124,7 +121,7 @@ def write_directory(
 
 
 def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, files: Files) -> None:
-    """Write the segment in which the log continues, and the meta file."""
+    """Write the new open segment and the ``meta`` file."""
     manifest = archive.set
     if not manifest.segments:  # a data directory without a checkpoint yet: the log store creates the first segment
         MetaFile.create(files, directory, Poison(), identity).close()
@@ -137,7 +134,7 @@ def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, file
 
 
 def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: Callable[[bytes], bytes]) -> Iterator[bytes]:
-    """The bytes of a part for the data directory: with the new state, or the new cluster id."""
+    """Yield a part's contents, with the transformed state or the new cluster ID substituted."""
     if part.name == archive.set.checkpoint:
         checkpoint = archive.read(part.name, part.size, 0)
         index, data = read_checkpoint(checkpoint)

@@ -1,17 +1,18 @@
-"""Snapshot sets: all files that a node needs to start at one entry of the log, listed in a manifest and pinned against changes.
+"""Snapshot sets: all the files that a node needs to start from one log index, listed in a manifest.
 
-Owns: the manifest and its encoding, the pins. A set has a checkpoint, all retained sealed segments up to its entry (records are
-only there), and other files that belong to that state. Must not know: what a set is used for, what a state means.
+A set contains a checkpoint, the retained sealed segments up to its index (which hold the only copy of the records), and any
+other files of that state. Each part is named by its path within a data directory, such as ``log/seg-….log``. Both followers
+and backups use these sets.
 
-A set is *pinned* by a hard link to each file in the directory ``outgoing``: the log cleaner may remove and replace files under
-their own names, and the bytes stay until the pin is released. Sealed segments, checkpoints and the list of removed segments are
-only ever replaced by rename, so a pinned file never changes. Where the file system has no hard links, the files are copied.
+A set is *pinned* by hard-linking its files into the ``outgoing`` directory, or by copying them if the file system has no hard
+links. The log cleaner can then remove or replace the originals, and the data remains until the pin is released. Sealed
+segments, checkpoints and the list of removed segments are only ever replaced by rename, so a pinned file never changes.
 
-A part is named by its place below a data directory (``log/seg-….log``, ``checkpoints/checkpoint-….ckp``). Backups copy the same
-sets.
+Manifest layout, little-endian::
 
-Manifest, little-endian: u32 magic "AYSS" | u32 crc32c of all that follows | u16 version | u16 0 | u32 parts | u64 index
-| u64 term | i64 log time | 16 bytes cluster id | u32 length, membership | per part: u64 size, u32 crc32c, u16 length, name.
+    u32 magic "AYSS" | u32 crc32c of all that follows | u16 version | u16 0 | u32 parts | u64 index
+    u64 term | i64 log time | 16 bytes cluster id | u32 length, membership
+    per part: u64 size, u32 crc32c, u16 length, name
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from ayder.storage.snapshots.checkpoints import checkpoint_name
 __all__ = ["CHECKPOINTS", "LOG", "Manifest", "Part", "Pinnable", "PinnedSet", "SnapshotSets", "crc_of_file", "pinned_files"]
 
 LOG, CHECKPOINTS = "log", "checkpoints"
-"""The directories below a data directory that parts may belong to."""
+"""The subdirectories of a data directory that may contain parts."""
 OUTGOING = "outgoing"
 FORMAT_VERSION = 1
 
@@ -47,31 +48,31 @@ _READ_BYTES = 1 << 20
 
 @attrs.frozen(slots=True)
 class Part:
-    """One file of a set, named by its place below a data directory."""
+    """One file of a snapshot set, named by its path within a data directory."""
 
     name: str
     size: int
     crc: int
-    """The CRC-32C of all its bytes."""
+    """The CRC-32C of the whole file."""
 
 
 @attrs.frozen(slots=True)
 class Manifest:
-    """The list of the files in a set, and the entry of the log that it belongs to."""
+    """The list of files in a snapshot set, and the log position that the set represents."""
 
     index: LogIndex
-    """The entry of the checkpoint, with which the last segment ends."""
+    """The checkpoint's log index, at which the last segment ends."""
     term: Term
     log_time_ms: int
     cluster_id: str
-    """The cluster that all segments belong to; 32 hexadecimal digits."""
+    """The ID of the cluster that owns the segments, as 32 hexadecimal digits."""
     membership: bytes
-    """The configuration in force at ``index``, encoded as in the log."""
+    """The cluster membership at ``index``, encoded as in the log."""
     parts: tuple[Part, ...]
 
     @property
     def size_bytes(self) -> int:
-        """The bytes of all parts."""
+        """The total size of all parts."""
         return sum(part.size for part in self.parts)
 
     @property
@@ -86,7 +87,7 @@ class Manifest:
         return sorted(part.name.removeprefix(f"{LOG}/") for part in self.parts if part.name.startswith(prefix))
 
     def encode(self) -> bytes:
-        """The bytes that go to disk and to peers."""
+        """Return the encoding that is stored on disk and sent to peers."""
         cluster = bytes.fromhex(self.cluster_id)
         header = _HEADER.pack(
             FORMAT_VERSION, 0, len(self.parts), self.index, self.term, self.log_time_ms, cluster, len(self.membership)
@@ -99,13 +100,13 @@ class Manifest:
 
     @classmethod
     def decode(cls, data: bytes) -> Manifest:
-        """The inverse of ``encode``. Raises ``CorruptLog`` for anything that is no valid manifest."""
+        """Decode a manifest. Raises ``CorruptLog`` if it is invalid."""
         try:
             version, _, count, index, term, time_ms, cluster, length = _HEADER.unpack_from(data, PREFIX_BYTES)
             if not data.startswith(_MAGIC) or not checksum_holds(data):
                 raise CorruptLog("a manifest fails its checksum")
             if version != FORMAT_VERSION:
-                raise CorruptLog(f"a manifest has format version {version}, this release reads {FORMAT_VERSION}")
+                raise CorruptLog(f"a manifest has format version {version}, but this release reads version {FORMAT_VERSION}")
             at = PREFIX_BYTES + _HEADER.size + length
             membership = data[at - length : at]
             parts = []
@@ -116,24 +117,24 @@ class Manifest:
         except (struct.error, UnicodeDecodeError) as error:
             raise CorruptLog(f"a manifest does not decode: {error}") from error
         if at != len(data):
-            raise CorruptLog("a manifest is not as long as it says")
+            raise CorruptLog("a manifest's length does not match its contents")
         manifest = cls(index, term, time_ms, cluster.hex(), membership, tuple(parts))
         manifest.check()
         return manifest
 
     def check(self) -> None:
-        """Raise ``CorruptLog`` for parts that do not belong into a data directory, occur twice, or do not make a set."""
+        """Raise ``CorruptLog`` if a part's name is invalid or duplicated, or a required part is missing."""
         names = [part.name for part in self.parts]
         strange = [name for name in names if not _NAME.fullmatch(name)]
         if strange or len(set(names)) != len(names):
-            raise CorruptLog(f"a manifest has parts that belong nowhere or come twice: {strange[:3]}")
+            raise CorruptLog(f"a manifest has invalid or duplicate part names: {strange[:3]}")
         if self.checkpoint not in names or not self.segments or self.index <= 0:
-            raise CorruptLog("a manifest lacks the checkpoint or every segment")
+            raise CorruptLog("a manifest lists no checkpoint or no segments")
 
 
 @attrs.define(slots=True, eq=False)
 class PinnedSet:
-    """A set whose files stay unchanged until it is released. Worker threads."""
+    """A snapshot set whose files remain unchanged until it is released. Called from worker threads."""
 
     manifest: Manifest
     _files: Files
@@ -141,9 +142,11 @@ class PinnedSet:
     """The path of each part, in the order of the manifest."""
 
     def read(self, part: int, offset: int, length: int) -> bytes:
-        """Read bytes of a part. Raises ``LookupError`` when it does not have them, ``OSError``, also after ``release``."""
+        """Read from a part. Raises ``LookupError`` if the range is invalid, or ``OSError`` (for example, after ``release``)."""
         if part >= len(self._paths) or offset + length > self.manifest.parts[part].size:
-            raise LookupError(f"part {part}, bytes {offset} to {offset + length} of a set of {len(self._paths)} parts")
+            raise LookupError(
+                f"bytes {offset} to {offset + length} of part {part} are out of range for this set of {len(self._paths)} parts"
+            )
         fd = self._files.open(self._paths[part], write=False)
         try:
             return pread_exactly(self._files, fd, length, offset)
@@ -153,13 +156,13 @@ class PinnedSet:
             self._files.close(fd)
 
     def release(self) -> None:
-        """Remove the links, and with them the bytes of files that were removed meanwhile. Raises ``OSError``."""
+        """Remove the links, freeing the space of any files that were deleted while pinned. Raises ``OSError``."""
         for path in self._paths:
             remove_if_there(self._files, path)
 
 
 def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
-    """The names of all links of sets that are not released. No name is used twice while a process runs. Raises ``OSError``."""
+    """Return the link names of all unreleased sets. A process never reuses a name. Raises ``OSError``."""
     try:
         return set(files.listdir(f"{data_directory}/{OUTGOING}"))
     except FileNotFoundError:
@@ -167,7 +170,7 @@ def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
 
 
 class SnapshotSets:
-    """Pins snapshot sets of one data directory. Worker threads."""
+    """Pins snapshot sets in one data directory. Called from worker threads."""
 
     def __init__(self, data_directory: str, files: Files = REAL_FILES) -> None:
         """Remove the pins of an earlier process. Raises ``OSError``."""
@@ -176,9 +179,9 @@ class SnapshotSets:
         self._files = files
         self._lock = Lock()
         self._links = 0
-        """How many links were made; they are named by number."""
+        """Number of links created so far, which is used to name them."""
         self._known: dict[tuple[str, int], Part] = {}
-        """The parts of the last set by file name and generation: each segment is read once, not for every set."""
+        """The last set's parts by file name and generation, so that each segment is checksummed once instead of once per set."""
         try:
             names = files.listdir(self._directory)
         except FileNotFoundError:
@@ -189,10 +192,10 @@ class SnapshotSets:
     def pin(
         self, store: Pinnable, index: LogIndex, term: Term, log_time_ms: int, membership: bytes, extra: Iterable[str] = ()
     ) -> PinnedSet:
-        """Pin the set of the checkpoint at ``index``. ``extra`` names other files in ``checkpoints/`` that belong to it.
+        """Pin the set for the checkpoint at ``index``. ``extra`` names other files in ``checkpoints/`` to include.
 
-        Reads every part that the last set did not have. One call runs at a time. Raises ``LookupError`` when the sealed segments
-        do not end with that entry, ``OSError`` (``FileNotFoundError`` when a file was removed first).
+        Reads every part that was not in the previous set. Calls are serialised. Raises ``LookupError`` if the sealed segments
+        do not end at ``index``, or ``OSError`` (``FileNotFoundError`` if a file has already been removed).
         """
         with self._lock:
             self._files.mkdir(self._directory)
@@ -223,7 +226,7 @@ class SnapshotSets:
             link(f"{CHECKPOINTS}/{name}", 0)
         last = store.pin(index, lambda name, generation: link(f"{LOG}/{name}", generation))
         if last != index:
-            raise LookupError(f"the sealed segments end with entry {last}, the checkpoint stands at {index}")
+            raise LookupError(f"the sealed segments end with entry {last}, but the checkpoint is at {index}")
         return names
 
     def _part(self, name: str, generation: int, path: str) -> Part:
@@ -232,7 +235,7 @@ class SnapshotSets:
 
 
 def crc_of_file(files: Files, path: str) -> tuple[int, int]:
-    """The size and the CRC-32C of a file. Raises ``OSError``."""
+    """Return the size and CRC-32C of a file. Raises ``OSError``."""
     fd = files.open(path, write=False)
     try:
         size = files.size(fd)

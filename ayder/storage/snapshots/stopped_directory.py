@@ -66,14 +66,14 @@ class StoppedLog:
     reader: SegmentReader
 
     def damages(self) -> list[str]:
-        """Read every segment and describe the damage found. Raises ``OSError``."""
+        """Read every segment and return a description of each problem found. Raises ``OSError``."""
         found = [damage for segment in self.view.sealed for damage in verification.verify_sealed(segment)]
         for segment in self.view.unsealed:
             found += verification.verify_unsealed(self.reader.files, f"{self.reader.directory}/{segment.name}", segment.tail)
         return found
 
     def entries_after(self, index: LogIndex) -> Iterator[list[LogEntry]]:
-        """All entries after ``index``, committed or not, in batches of bounded size. Raises ``CorruptLog``, ``OSError``."""
+        """Yield all entries after ``index``, committed or not, in bounded batches. Raises ``CorruptLog`` or ``OSError``."""
         last = self.recovered.last_index
         while index < last:
             entries = read_from(self.reader, index + 1, last, _ENTRY_BATCH_BYTES, self.view)
@@ -101,17 +101,17 @@ class DirectorySet:
     set: Manifest
 
     def size_of(self, name: str) -> int:
-        """The size of a part."""
+        """Return the size of a part in bytes."""
         return os.path.getsize(f"{self.path}/{name}")
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """The bytes of a part, a MiB at a time."""
+        """Yield the contents of a part in 1 MiB chunks. Raises ``OSError``."""
         with open(f"{self.path}/{name}", "rb") as file:
             while piece := file.read(_READ_BYTES):
                 yield piece
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Up to ``length`` bytes of a part."""
+        """Read up to ``length`` bytes of a part."""
         with open(f"{self.path}/{name}", "rb") as file:
             file.seek(position)
             return file.read(length)
