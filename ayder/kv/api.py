@@ -85,7 +85,7 @@ class KvApi:
         self._watches = Watches()
         self._store.on_change, self._store.on_begin = self._watches.tell, self._watches.end_all
         self._config = log.config.kv
-        self._room_at: LogIndex = -1
+        self._capacity_checked_at: LogIndex = -1
         """The applied index at which ``check_capacity`` last succeeded."""
         self._prefixes: dict[str, bytes] = {}
         """Cache of the stored prefixes of validated namespaces."""
@@ -123,7 +123,7 @@ class KvApi:
         if retry_key:
             self._submit_once(namespace, retry_key, KV_PUT, body, waiter)
         else:
-            self.check_room(len(body))
+            self.check_capacity(len(body))
             self._log.submit(KV_PUT, body, waiter)
 
     def put_body(self, namespace: str, key: bytes, value: bytes, *, expected: int | None = None, ttl_ms: int = 0) -> bytes:
@@ -139,7 +139,7 @@ class KvApi:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST, f"ttl_ms must be between 0 and {MAX_TTL_MS}, not {ttl_ms}", parameter="ttl_ms"
             )
-        self._demand_certain(stored)
+        self._require_reliable(stored)
         return encode_put(stored, value, ANY_VERSION if expected is None else expected, ttl_ms)
 
     def delete(
@@ -159,7 +159,7 @@ class KvApi:
     def delete_body(self, namespace: str, key: bytes, *, expected: int | None = None) -> bytes:
         """Validate the key and return the body of a delete command. Raises ``AyderError`` if it is invalid."""
         stored = self.stored_key(namespace, key)
-        self._demand_certain(stored)
+        self._require_reliable(stored)
         return encode_delete(stored, ANY_VERSION if expected is None else expected)
 
     def _submit_once(self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter) -> None:
@@ -168,7 +168,7 @@ class KvApi:
         is_new = self.is_new_idempotency_key(prefix + retry_key)
         window = self.idempotency_window(prefix, is_new)
         if is_new:
-            self.check_room(len(body))
+            self.check_capacity(len(body))
         self._log.submit(KV_ONCE, encode_once(prefix + retry_key, window, tag, body), waiter)
 
     def is_new_idempotency_key(self, identity: bytes) -> bool:
@@ -179,15 +179,15 @@ class KvApi:
         except KvDamaged as damage:
             raise self._unreadable(damage) from damage
 
-    def check_room(self, size_bytes: int = 0) -> None:
+    def check_capacity(self, size_bytes: int = 0) -> None:
         """Raise ``AyderError`` (storage_full, kv_full or overloaded) if the store cannot accept a put of this size.
 
         Only applied commands use space in the map, so a successful check stays valid until the next entry is applied.
         """
         backend = self._store.backend
-        if backend.shortage and backend.room_bytes < _COPIES * (self._store.overlay_bytes + size_bytes):
+        if backend.shortage and backend.reusable_bytes < _COPIES * (self._store.overlay_bytes + size_bytes):
             raise AyderError(ErrorCode.STORAGE_FULL, f"{backend.shortage}; deletions are accepted")
-        if self._room_at == self._store.applied_index:
+        if self._capacity_checked_at == self._store.applied_index:
             return
         waiting_bytes = self._store.overlay_bytes
         if self._fill_ratio(waiting_bytes) >= _FULL_RATIO:
@@ -197,7 +197,7 @@ class KvApi:
                 map_bytes=self._config.map_bytes,
             )
         self._check_overlay(waiting_bytes)
-        self._room_at = self._store.applied_index
+        self._capacity_checked_at = self._store.applied_index
 
     def _check_overlay(self, waiting_bytes: int) -> None:
         if waiting_bytes > self._config.max_overlay_bytes:
@@ -229,10 +229,10 @@ class KvApi:
             expired = self._store.has_expired(stored)
         except KvDamaged as damage:
             raise self._unreadable(damage) from damage
-        self._demand_certain(stored)
+        self._require_reliable(stored)
         raise AyderError(ErrorCode.KEY_NOT_FOUND, "there is no such key", **({"expired": True} if expired else {}))
 
-    def _demand_certain(self, stored: bytes) -> None:
+    def _require_reliable(self, stored: bytes) -> None:
         """Raise ``AyderError`` if the store is damaged and might give a wrong answer for this key."""
         if self._store.damage and not self._store.is_certain(stored):
             raise self._unreadable(KvDamaged(self._store.damage))
@@ -324,7 +324,7 @@ class KvApi:
         supply("ayder_kv_revision", lambda: store.revision)
         supply("ayder_kv_oldest_revision", lambda: store.oldest_revision)
         supply("ayder_kv_history_bytes", lambda: store.backend.history_bytes)
-        supply("ayder_kv_stored_index", lambda: store.backend.facts.applied_index)
+        supply("ayder_kv_stored_index", lambda: store.backend.stats.applied_index)
 
     # -- names ----------------------------------------------------------------------------------------------------
     def _prefix(self, namespace: str) -> bytes:

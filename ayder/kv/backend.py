@@ -19,7 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from ayder.model.errors import CorruptLog
 
-__all__ = ["HASH_BYTES", "NO_FACTS", "Expiry", "KvBackend", "KvBatch", "KvDamaged", "KvFacts", "KvNotOpened", "KvView"]
+__all__ = ["EMPTY_STATS", "HASH_BYTES", "Expiry", "KvBackend", "KvBatch", "KvDamaged", "KvNotOpened", "KvStats", "KvView"]
 
 HASH_BYTES: Final = 8
 
@@ -32,7 +32,7 @@ class KvNotOpened(Exception):
     """The backend could not be opened for lack of memory, descriptors or permissions. It is unchanged and presumed intact."""
 
 
-class KvFacts(NamedTuple):
+class KvStats(NamedTuple):
     """Counters and hash of the whole store at ``applied_index``."""
 
     applied_index: int
@@ -47,7 +47,7 @@ class KvFacts(NamedTuple):
     state_hash: bytes
 
 
-NO_FACTS: Final = KvFacts(0, 0, 0, 0, 0, 0, bytes(HASH_BYTES))
+EMPTY_STATS: Final = KvStats(0, 0, 0, 0, 0, 0, bytes(HASH_BYTES))
 
 
 class Expiry(NamedTuple):
@@ -69,13 +69,13 @@ class KvBatch(NamedTuple):
     """``(expires_at_ms, version)`` of obsolete expiry entries, which may or may not be in the index."""
     history: Iterable[tuple[int, bytes]]
     """History records as ``(first revision, record)``, in ascending order. Can be iterated more than once."""
-    facts: KvFacts
+    stats: KvStats
 
 
 class KvView(Protocol):
     """A consistent snapshot of the store, which can be read while batches are being written."""
 
-    facts: KvFacts
+    stats: KvStats
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all ``(key, item)`` pairs in key order."""
@@ -91,7 +91,7 @@ class KvBackend(Protocol):
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
-    def facts(self) -> KvFacts:
+    def stats(self) -> KvStats:
         """The counters and hash as of the last batch."""
         ...
 
@@ -111,7 +111,7 @@ class KvBackend(Protocol):
         ...
 
     @property
-    def room_bytes(self) -> int:
+    def reusable_bytes(self) -> int:
         """During a ``shortage``, the number of bytes that can still be written into the space of removed items."""
         ...
 
@@ -154,7 +154,7 @@ class KvBackend(Protocol):
         """
         ...
 
-    def look_for_room(self) -> None:
+    def check_free_space(self) -> None:
         """Update ``shortage`` and ``reusable_bytes``."""
         ...
 

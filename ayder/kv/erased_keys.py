@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from ayder.kv.backend import KvFacts, KvView
+from ayder.kv.backend import KvStats, KvView
 from ayder.kv.commands import decode_delete, decode_expire, decode_put, encode_delete, encode_expire, encode_put, stored_key
 from ayder.kv.idempotency import once_with
-from ayder.kv.items import decode_changes, encode_item, item_facts
+from ayder.kv.items import decode_changes, encode_item, item_metadata
 from ayder.kv.transactions import transaction_with
 from ayder.model.commands import KV_DELETE, KV_EXPIRE, KV_ONCE, KV_PUT, KV_TRANSACTION
 from ayder.model.entries import LogIndex
@@ -62,7 +62,7 @@ class ViewWithout:
     def __init__(self, view: KvView, renamed_at: RenamedAt) -> None:
         """Read the whole of ``view``, propagating its errors."""
         self._view = view
-        self._renamed = renamed = renamed_at(view.facts.applied_index, view.facts.log_time_ms)
+        self._renamed = renamed = renamed_at(view.stats.applied_index, view.stats.log_time_ms)
         saved = 0
         self.is_changed = False
         """Whether the view contained an erased key. If not, use the original view."""
@@ -74,11 +74,11 @@ class ViewWithout:
         self.is_changed = self.is_changed or any(
             renamed_at(one.log_index, one.log_time_ms)(one.key) is not None for one in changes
         )
-        self.facts: KvFacts = view.facts._replace(live_bytes=view.facts.live_bytes - saved)
+        self.stats: KvStats = view.stats._replace(live_bytes=view.stats.live_bytes - saved)
 
     @staticmethod
     def _item(name: bytes, item: bytes) -> bytes:
-        version, expires_at_ms = item_facts(item)
+        version, expires_at_ms = item_metadata(item)
         return encode_item(name, version, expires_at_ms, b"")
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:

@@ -65,6 +65,6 @@ class ExpiryLoop:
         next_ms, log_time_ms = self._store.next_expiry_ms(), self._log.state.log_time_ms
         if next_ms is None:
             return
-        patience_ms = min(max((next_ms - log_time_ms) // _TICKS_UNTIL_EXPIRY, _TICK_MS), _MAX_TICK_MS)
-        if now_ms - log_time_ms >= patience_ms:
+        max_lag_ms = min(max((next_ms - log_time_ms) // _TICKS_UNTIL_EXPIRY, _TICK_MS), _MAX_TICK_MS)
+        if now_ms - log_time_ms >= max_lag_ms:
             self._log.submit(KV_CLOCK_TICK, b"", None)

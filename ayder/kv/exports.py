@@ -27,10 +27,10 @@ from typing import Final, TypeVar
 
 from crc32c import crc32c
 
-from ayder.kv.backend import HASH_BYTES, KvFacts, KvView
+from ayder.kv.backend import HASH_BYTES, KvStats, KvView
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog, NewerFormat
-from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, pread_readable, remove_if_there, write_exactly
+from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, pread_readable, remove_if_exists, write_exactly
 from ayder.storage.interface import Scrub, StorageFull
 
 __all__ = ["ExportReader", "KvExports", "export_pieces"]
@@ -101,11 +101,11 @@ class KvExports:
         index = next((index for index in self.indexes() if index <= limit), None)
         return None if index is None else (index, self.path(index))
 
-    def newest_whole(self) -> LogIndex:
+    def newest_intact(self) -> LogIndex:
         """Return the index of the newest export not known to be corrupt, or 0 if there is none."""
         return max((index for index in self.indexes() if index not in self._damaged), default=0)
 
-    def lacks_newest(self) -> bool:
+    def is_newest_damaged(self) -> bool:
         """Return whether the newest export is known to be corrupt and must be replaced."""
         return bool(self._damaged) and max(self.indexes(), default=0) in self._damaged
 
@@ -131,14 +131,14 @@ class KvExports:
     def open(self, index: LogIndex) -> ExportReader:
         """Open the export at ``index``. Raises ``CorruptLog`` if its header is invalid or has another index, or ``OSError``."""
         reader = ExportReader(self.path(index), self._files)
-        if reader.facts.applied_index != index:
+        if reader.stats.applied_index != index:
             reader.close()
             raise CorruptLog(
-                f"{self.path(index)} does not match its name: it contains the export at entry {reader.facts.applied_index}"
+                f"{self.path(index)} does not match its name: it contains the export at entry {reader.stats.applied_index}"
             )
         return reader
 
-    def write(self, view: KvView, pause: Callable[[], None] = lambda: None, *, anew: bool = False) -> LogIndex:
+    def write(self, view: KvView, pause: Callable[[], None] = lambda: None, *, overwrite: bool = False) -> LogIndex:
         """Write an export of ``view`` and return its log index. ``pause`` is called every 500 records and every 256 KiB.
 
         An intact export at the same index is reused unless ``overwrite`` is true, which erasure needs because that export may
@@ -146,12 +146,12 @@ class KvExports:
         incorrectly, or ``StoragePoisoned``.
         """
         self._poison.check()
-        index = view.facts.applied_index
-        if not anew and index in self.indexes() and index not in self._damaged:
+        index = view.stats.applied_index
+        if not overwrite and index in self.indexes() and index not in self._damaged:
             return index
         # An export that fails halfway would hand the space that it drew from the reserve to other programs.
-        if view.facts.live_bytes > self._files.free_bytes(self._directory):
-            raise StorageFull(f"an export to {self._directory} needs at least {view.facts.live_bytes} bytes of free space")
+        if view.stats.live_bytes > self._files.free_bytes(self._directory):
+            raise StorageFull(f"an export to {self._directory} needs at least {view.stats.live_bytes} bytes of free space")
         path = self.path(index)
         aside = path + ".tmp"
         try:
@@ -164,15 +164,15 @@ class KvExports:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 self._poison.raise_for(f"writing an export to {self._directory}", error)
-            remove_if_there(self._files, aside)
+            remove_if_exists(self._files, aside)
             raise StorageFull(f"no space for an export in {self._directory}: {error}") from error
         except CorruptLog:
-            remove_if_there(self._files, aside)
+            remove_if_exists(self._files, aside)
             raise
         return index
 
     def _write_aside(self, path: str, view: KvView, pause: Callable[[], None]) -> None:
-        remove_if_there(self._files, path)
+        remove_if_exists(self._files, path)
         fd = self._files.open(path, create=True)
         try:
             at = 0
@@ -213,7 +213,7 @@ class KvExports:
 
 def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Iterator[bytes]:
     """Yield the encoded export of ``view`` in chunks of about 256 KiB, calling ``pause`` periodically."""
-    head = _HEAD.pack(FORMAT_VERSION, 0, 0, *view.facts)
+    head = _HEAD.pack(FORMAT_VERSION, 0, 0, *view.stats)
     crc = crc32c(head)
     yield _MAGIC + crc.to_bytes(_CRC_BYTES, "little") + head
     totals = []
@@ -265,7 +265,7 @@ class ExportReader:
         self._files = files
         self._fd = files.open(path, write=False)
         try:
-            self.facts = self._read_head()
+            self.stats = self._read_head()
         except BaseException:
             files.close(self._fd)
             raise
@@ -274,16 +274,16 @@ class ExportReader:
         """Close the file."""
         self._files.close(self._fd)
 
-    def _read_head(self) -> KvFacts:
+    def _read_head(self) -> KvStats:
         data = pread_readable(self._files, self._fd, _HEADER_BYTES, 0)
         head, crc = data[_HEAD_AT:], int.from_bytes(data[_CRC_AT:_HEAD_AT], "little")
         if len(data) != _HEADER_BYTES or data[:_CRC_AT] != _MAGIC or crc32c(head) != crc:
             raise CorruptLog(f"{self._path} does not have a valid KV export header")
         self._seed = crc
-        version, _, _, *facts = _HEAD.unpack(head)
+        version, _, _, *stats = _HEAD.unpack(head)
         if version != FORMAT_VERSION:
             raise NewerFormat(f"{self._path} has format version {version}, but this release reads version {FORMAT_VERSION}")
-        return KvFacts(*facts)
+        return KvStats(*stats)
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         for kind, body in self._frames():
@@ -300,7 +300,7 @@ class ExportReader:
         counts = {_ITEMS: 0, _HISTORY: 0}
         for kind, body in self._frames():
             if kind == _END:
-                if _TOTALS.unpack(body) != (counts[_ITEMS], counts[_HISTORY]) or counts[_ITEMS] != self.facts.keys:
+                if _TOTALS.unpack(body) != (counts[_ITEMS], counts[_HISTORY]) or counts[_ITEMS] != self.stats.keys:
                     raise CorruptLog(
                         f"{self._path} contains {counts[_ITEMS]} items, and its recorded totals do not match its contents"
                     )

@@ -22,7 +22,7 @@ from typing import Final
 
 import trio
 
-from ayder.kv.backend import NO_FACTS, KvBackend, KvBatch, KvDamaged, KvView
+from ayder.kv.backend import EMPTY_STATS, KvBackend, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import KvExports
 from ayder.kv.items import decode_changes, encode_change, verify_item
 from ayder.kv.lmdb_backend import LmdbKv
@@ -53,10 +53,10 @@ _ALLOCATIONS: Final = 6
 _MAX_HOLD_S: Final = 5.0
 _UNKNOWN_HASH: Final = b""
 """A placeholder that never equals a real state hash."""
-_MEND_INTERVAL_S: Final = 5.0
+_EXPORT_CHECK_INTERVAL_S: Final = 5.0
 _EXPORT_PAUSE_S: Final = 0.001
-_LOOK_INTERVAL_S: Final = 0.05
-_IDLE_LOOK_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.05
+_IDLE_POLL_S: Final = 0.25
 
 
 class _Verified:
@@ -64,7 +64,7 @@ class _Verified:
 
     def __init__(self, view: KvView) -> None:
         self._view = view
-        self.facts = view.facts
+        self.stats = view.stats
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         for key, item in self._view.items():
@@ -106,13 +106,13 @@ class KvFlusher:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._flush_loop, name="kv flush loop")
-                nursery.start_soon(self._mend_loop, name="kv export loop")
+                nursery.start_soon(self._replace_damaged_export_loop, name="kv export loop")
                 if self.repair is not None:
                     nursery.start_soon(self.repair.run, name="kv repair loop")
                 task_status.started()
         finally:
             with trio.move_on_after(_FINAL_FLUSH_S, shield=True):
-                await self._flush_or_wait_for_room()
+                await self._try_flush()
                 await self._close_retired()
             self._writer.stop()
 
@@ -128,16 +128,16 @@ class KvFlusher:
                 await self._close_retired()
             waited_s = trio.current_time() - flushed_at
             dirty_bytes, store = self._store.dirty_bytes, self._store
-            idle = store.applied_index > store.backend.facts.applied_index and waited_s >= _IDLE_FLUSH_S
+            idle = store.applied_index > store.backend.stats.applied_index and waited_s >= _IDLE_FLUSH_S
             if dirty_bytes >= _FLUSH_BYTES or (dirty_bytes and waited_s >= self._flush_interval_s) or idle:
-                await trio.sleep(0 if await self._flush_or_wait_for_room() else _FULL_RETRY_S)
+                await trio.sleep(0 if await self._try_flush() else _FULL_RETRY_S)
                 flushed_at = trio.current_time()
             elif self._store.backend.shortage and not self._store.damage:
-                await self._look_for_room()
+                await self._check_free_space()
             else:
-                await trio.sleep_until(next_wake(trio.current_time(), _LOOK_INTERVAL_S if dirty_bytes else _IDLE_LOOK_S))
+                await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S if dirty_bytes else _IDLE_POLL_S))
 
-    async def _flush_or_wait_for_room(self) -> bool:
+    async def _try_flush(self) -> bool:
         """Flush, and return false if the disk is full or the backend is damaged. Only the first failure is logged."""
         knew = self._store.backend.shortage
         try:
@@ -148,10 +148,10 @@ class KvFlusher:
             return False
         return True
 
-    async def _look_for_room(self) -> None:
+    async def _check_free_space(self) -> None:
         """Check whether space has become available again, while puts are being rejected and nothing is left to flush."""
         async with self._flushing:
-            await self._in_writer(self._store.backend.look_for_room)
+            await self._in_writer(self._store.backend.check_free_space)
         await trio.sleep(_FULL_RETRY_S if self._store.backend.shortage else 0)
 
     def warnings(self) -> list[str]:
@@ -159,8 +159,8 @@ class KvFlusher:
         backend = self._store.backend
         if self.repair is not None and self._store.damage:
             return [f"the KV store is damaged, {self.repair.progress}: {self._store.damage}"]
-        room = f"KV puts can only reuse the space of deleted keys ({backend.room_bytes} bytes)"
-        return [f"{backend.shortage}: {room}"] if backend.shortage else []
+        limit = f"KV puts can only reuse the space of deleted keys ({backend.reusable_bytes} bytes)"
+        return [f"{backend.shortage}: {limit}"] if backend.shortage else []
 
     async def flush(self) -> LogIndex:
         """Write all applied changes to the backend, and return the log index that it has reached.
@@ -168,7 +168,7 @@ class KvFlusher:
         Raises ``StorageFull`` if there is no space or the backend is damaged. The changes are then kept for a later call.
         """
         async with self._flushing:
-            self._demand_undamaged()
+            self._require_undamaged()
             batch, backend = self._store.freeze(), self._store.backend
             self._batch = batch
             self._batch_written.clear()
@@ -188,7 +188,7 @@ class KvFlusher:
             self._batch = None
             return self._store.stored.applied_index
 
-    def _demand_undamaged(self) -> None:
+    def _require_undamaged(self) -> None:
         if self.repair is not None and self._store.damage:
             raise StorageFull(f"the KV store is damaged and is being repaired: {self._store.damage}")
 
@@ -196,12 +196,12 @@ class KvFlusher:
         """If ``error`` is ``KvDamaged``, start a repair and raise ``StorageFull``, since nothing was written."""
         if isinstance(error, KvDamaged):
             self._store.report(error)
-            self._demand_undamaged()
+            self._require_undamaged()
 
     async def flush_until(self, index: LogIndex) -> None:
         """Flush if the backend is behind ``index``. On a full disk, leave it to the next checkpoint; a restart replays more."""
-        if self._store.backend.facts.applied_index < index:
-            await self._flush_or_wait_for_room()
+        if self._store.backend.stats.applied_index < index:
+            await self._try_flush()
 
     async def _in_writer(self, call: Callable[[], None]) -> None:
         assert self._writer is not None, "run() has not started"
@@ -252,7 +252,7 @@ class KvFlusher:
             held_bytes = sum(info.size_bytes for info in segments if info.end_index > newest)
             worth_bytes = 0 if self._store.backend.shortage else self._export_bytes
             if held_bytes >= max(worth_bytes, self._store.live_bytes):
-                await self._export_if_there_is_room(limit)
+                await self._try_export(limit)
             free = [info for info in segments if info.end_index <= base]
         if free and self._durable_index < max(info.end_index for info in free) and not await self._make_durable():
             return []
@@ -264,7 +264,7 @@ class KvFlusher:
         If the backend already has every change, nothing is written, so segments can be released even on a full disk.
         """
         try:
-            if self._store.backend.facts.state_hash == self._store.state_hash:
+            if self._store.backend.stats.state_hash == self._store.state_hash:
                 await self._in_writer(self._store.backend.sync)
             else:
                 await self.flush_durably()
@@ -282,25 +282,25 @@ class KvFlusher:
         assert exports is not None
         base = exports.newest_until(limit)
         if base is None:
-            return exports.newest_whole(), 0, NO_FACTS.state_hash
+            return exports.newest_intact(), 0, EMPTY_STATS.state_hash
         if exports.is_damaged(base[0]):
-            return exports.newest_whole(), 0, _UNKNOWN_HASH
+            return exports.newest_intact(), 0, _UNKNOWN_HASH
         try:
             with closing(exports.open(base[0])) as export:
-                return exports.newest_whole(), base[0], export.facts.state_hash
+                return exports.newest_intact(), base[0], export.stats.state_hash
         except CorruptLog:
             exports.verifies(base[0])  # remembers the damage, so that another export is written
-            return exports.newest_whole(), 0, _UNKNOWN_HASH
+            return exports.newest_intact(), 0, _UNKNOWN_HASH
 
     # -- exports --------------------------------------------------------------------------------------------------
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Export the store unless no key has changed since the newest export. Returns its index, or 0 if the store is unused."""
-        if self._exports is None or self._store.state_hash == NO_FACTS.state_hash:
+        if self._exports is None or self._store.state_hash == EMPTY_STATS.state_hash:
             return 0
         _, base, state_hash = await trio.to_thread.run_sync(self._exported, self._store.applied_index)
         return base if state_hash == self._store.state_hash else await self.export(needed_until)
 
-    async def export(self, needed_until: LogIndex | None, *, anew: bool = False) -> LogIndex:
+    async def export(self, needed_until: LogIndex | None, *, overwrite: bool = False) -> LogIndex:
         """Export the whole store while it keeps serving, and return the export's log index.
 
         Afterwards, only the two newest exports and the newest one at or before ``needed_until`` are kept; ``None`` keeps them
@@ -310,7 +310,7 @@ class KvFlusher:
         assert self._exports is not None, "an in-memory log has no exports"
         async with self._exporting:
             await self.flush_durably()
-            write = partial(_write_export, self._exports, self._store.backend, needed_until, anew=anew)
+            write = partial(_write_export, self._exports, self._store.backend, needed_until, overwrite=overwrite)
             try:
                 index = await trio.to_thread.run_sync(write)
             except KvDamaged as damage:
@@ -319,19 +319,19 @@ class KvFlusher:
             logger.info("exported the KV store", extra={"index": index, "keys": self._store.keys})
             return index
 
-    async def _export_if_there_is_room(self, needed_until: LogIndex | None) -> None:
+    async def _try_export(self, needed_until: LogIndex | None) -> None:
         try:
             await self.export(needed_until)
         except StorageFull as full:  # the log is retained until the next attempt
             logger.warning("cannot export the KV store: out of space; the export will be retried", extra={"reason": str(full)})
 
-    async def _mend_loop(self) -> None:
+    async def _replace_damaged_export_loop(self) -> None:
         """Replace the newest export if it is corrupt. The log that it covers is gone, and a follower may need it at any time."""
         exports = self._exports
         while exports is not None:
-            await trio.sleep_until(next_wake(trio.current_time(), _MEND_INTERVAL_S))
-            if await trio.to_thread.run_sync(exports.lacks_newest):
-                await self._export_if_there_is_room(None)
+            await trio.sleep_until(next_wake(trio.current_time(), _EXPORT_CHECK_INTERVAL_S))
+            if await trio.to_thread.run_sync(exports.is_newest_damaged):
+                await self._try_export(None)
 
     # -- erased keys ----------------------------------------------------------------------------------------------
     async def write_anew(self) -> LogIndex:
@@ -340,12 +340,12 @@ class KvFlusher:
         This removes deleted keys that linger in free pages and in the history. Afterwards only older exports contain them
         (see ``drop_exports_before``). Raises ``StorageFull`` or ``CorruptLog``.
         """
-        if self._exports is None or self._store.state_hash == NO_FACTS.state_hash:
+        if self._exports is None or self._store.state_hash == EMPTY_STATS.state_hash:
             return 0
         await trio.to_thread.run_sync(remove_aside, self._directory)
         await self.flush()
-        async with self.resting():
-            self._demand_undamaged()
+        async with self.paused():
+            self._require_undamaged()
             try:
                 backend, place = await trio.to_thread.run_sync(self._copied)
             except KvDamaged as damage:
@@ -355,7 +355,7 @@ class KvFlusher:
             self.retire(self._store.backend)
             self._store.replace_backend(backend)
         await self._close_retired()
-        return await self.export(None, anew=True)
+        return await self.export(None, overwrite=True)
 
     def _copied(self) -> tuple[LmdbKv, str]:
         with self._store.backend.view() as view:
@@ -368,7 +368,7 @@ class KvFlusher:
 
     # -- replaced backends ----------------------------------------------------------------------------------------
     @asynccontextmanager
-    async def resting(self) -> AsyncIterator[None]:
+    async def paused(self) -> AsyncIterator[None]:
         """Wait for any flush or export in progress, and block new ones for the duration of the context."""
         async with self._exporting, self._flushing:
             yield
@@ -390,16 +390,16 @@ class KvFlusher:
         self._store.begin(backend)
 
     async def _close_retired(self) -> None:
-        async with self.resting():  # an export or a flush may still use one
+        async with self.paused():  # an export or a flush may still use one
             while self._retired:
                 await self._in_writer(self._retired[0].close)
                 del self._retired[0]
 
 
-def _write_export(exports: KvExports, backend: KvBackend, needed_until: LogIndex | None, *, anew: bool) -> LogIndex:
+def _write_export(exports: KvExports, backend: KvBackend, needed_until: LogIndex | None, *, overwrite: bool) -> LogIndex:
     """Write an export and prune old ones. Runs in a worker thread."""
     with backend.view() as view:
-        index = exports.write(_Verified(view), partial(time.sleep, _EXPORT_PAUSE_S), anew=anew)
+        index = exports.write(_Verified(view), partial(time.sleep, _EXPORT_PAUSE_S), overwrite=overwrite)
     if needed_until is not None:
         exports.prune(needed_until)
     return index

@@ -48,7 +48,7 @@ _STORED, _DELETED, _ABSENT, _MISMATCH = 1, 2, 3, 4
 """Result codes: stored, deleted, nothing to delete, and version mismatch."""
 TRANSACTION: Final = 5
 """The result code of a transaction (``transactions.py``), whose details are stored after the identity."""
-FORGOTTEN_AT_ONCE: Final = 8
+MAX_EVICTIONS: Final = 8
 """Maximum number of keys that one command evicts. It exceeds 1 so that a window shrinks when its limits are lowered."""
 
 
@@ -111,7 +111,7 @@ class Remembered(NamedTuple):
     place: int
     log_index: int
     log_time_ms: int
-    verdict: int
+    result_code: int
     one: int
     other: int
     identity: bytes
@@ -125,17 +125,17 @@ class Remembered(NamedTuple):
                 "this idempotency key was already used for a different request in this namespace; nothing was changed",
                 batch_id=self.log_index,
             )
-        if self.verdict == _MISMATCH:
+        if self.result_code == _MISMATCH:
             return mismatch(self.one, self.other, duplicate=True)
-        if self.verdict == _STORED:
+        if self.result_code == _STORED:
             return KvRepeated(KvStored(self.one, self.other), self.log_index)
-        return KvRepeated(KvDeleted(self.verdict == _DELETED, self.one), self.log_index)
+        return KvRepeated(KvDeleted(self.result_code == _DELETED, self.one), self.log_index)
 
 
-def mismatch(expected: int, current: int, **facts: bool) -> AyderError:
+def mismatch(expected: int, current: int, **details: bool) -> AyderError:
     """Return the error for a write whose expected version did not match."""
     message = "the key's current version does not match the expected version; nothing was changed"
-    return AyderError(ErrorCode.CAS_MISMATCH, message, expected=expected, current=current, **facts)
+    return AyderError(ErrorCode.CAS_MISMATCH, message, expected=expected, current=current, **details)
 
 
 # -- the command --------------------------------------------------------------------------------------------------
@@ -176,7 +176,7 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
         return first.answer(once.identity, once.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
     use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
-    remember(store, use, _verdict(result), once.identity, entry)
+    remember(store, use, _encode_result(result), once.identity, entry)
     return result
 
 
@@ -202,7 +202,7 @@ def _hash(identity: bytes) -> bytes:
     return hashlib.blake2b(identity, digest_size=32).digest()
 
 
-def remember(store: InternalItems, use: Use, verdict: tuple[int, int, int], facts: bytes, entry: LogEntry) -> None:
+def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:
     """Record the first use of an idempotency key and its result. ``details`` must start with the identity."""
     space = _NAMESPACE.match(use.identity)
     if space is None:
@@ -210,10 +210,10 @@ def remember(store: InternalItems, use: Use, verdict: tuple[int, int, int], fact
     head, order = HEADS + space[0], _SPACE + b"o" + space[0]
     first, place = _ends(store, space[0])
     window = Window(use.window_entries, use.window_ms, use.minimum_s)
-    first = _forget(store, order, (first, place), window, entry.log_time_ms, FORGOTTEN_AT_ONCE)
+    first = _forget(store, order, (first, place), window, entry.log_time_ms, MAX_EVICTIONS)
     key = _hash(use.identity)
-    seen = _SEEN.pack(use.digest, place, entry.index, entry.log_time_ms, *verdict)
-    store.keep(_SPACE + b"k" + key, seen + facts)
+    seen = _SEEN.pack(use.digest, place, entry.index, entry.log_time_ms, *encoded_result)
+    store.keep(_SPACE + b"k" + key, seen + details)
     store.keep(order + _PLACE.pack(place), key)
     store.keep(head, _WINDOW.pack(first, place + 1))
 
@@ -224,7 +224,7 @@ def _ends(store: InternalItems, namespace: bytes) -> tuple[int, int]:
     return first, place
 
 
-def _verdict(result: KvResult) -> tuple[int, int, int]:
+def _encode_result(result: KvResult) -> tuple[int, int, int]:
     if isinstance(result, KvStored):
         return _STORED, result.version, result.expires_at_ms
     if isinstance(result, KvDeleted):

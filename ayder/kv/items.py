@@ -33,17 +33,17 @@ __all__ = [
     "decode_changes",
     "encode_change",
     "encode_item",
-    "item_facts",
+    "item_metadata",
     "item_value",
     "verify_item",
 ]
 
-_FACTS: Final = struct.Struct("<QQ")
+_METADATA: Final = struct.Struct("<QQ")
 _CRC: Final = struct.Struct("<I")
 CHECKSUM_BYTES: Final = _CRC.size
 """Size of the checksum at the start of every item and history record."""
-ITEM_HEADER_BYTES: Final = _CRC.size + _FACTS.size
-_EXPIRY_AT: Final = _CRC.size + _FACTS.size // 2
+ITEM_HEADER_BYTES: Final = _CRC.size + _METADATA.size
+_EXPIRY_AT: Final = _CRC.size + _METADATA.size // 2
 _CHANGE: Final = struct.Struct("<BxHQQ")
 _PART: Final = struct.Struct("<BxHI")
 _SEVERAL: Final = 4
@@ -119,7 +119,7 @@ class ChangeRun:
         """Return the input to the state hash. Per change: u8 kind, u64 revision, u64 expiry, u32 item checksum, key."""
         return b"".join(
             [
-                _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _FACTS.pack(revision, 0)) + key  # parts of the item
+                _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key  # parts of the item
                 for revision, (kind, key, item) in enumerate(self.changes, self.first_revision)
             ]
         )
@@ -138,7 +138,7 @@ class ChangeRun:
 
 def encode_item(key: bytes, version: int, expires_at_ms: int, value: bytes) -> bytes:
     """Encode the item for a stored key."""
-    covered = _FACTS.pack(version, expires_at_ms) + value
+    covered = _METADATA.pack(version, expires_at_ms) + value
     return _CRC.pack(_checksum(key, covered)) + covered
 
 
@@ -147,9 +147,9 @@ def _checksum(first: bytes, then: bytes) -> int:
     return crc32c(first + then) if len(then) <= _SMALL_BYTES else crc32c(then, crc32c(first))
 
 
-def item_facts(item: bytes) -> tuple[int, int]:
+def item_metadata(item: bytes) -> tuple[int, int]:
     """Return an item's version and expiry time, without verifying it."""
-    version, expires_at_ms = _FACTS.unpack_from(item, _CRC.size)
+    version, expires_at_ms = _METADATA.unpack_from(item, _CRC.size)
     return version, expires_at_ms
 
 

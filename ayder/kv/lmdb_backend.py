@@ -25,11 +25,11 @@ from typing import Any, Final
 import lmdb
 from crc32c import crc32c
 
-from ayder.kv.backend import HASH_BYTES, NO_FACTS, Expiry, KvBatch, KvDamaged, KvFacts, KvView
-from ayder.kv.lmdb_errors import is_unclear, meaning, no_room, not_opened
+from ayder.kv.backend import EMPTY_STATS, HASH_BYTES, Expiry, KvBatch, KvDamaged, KvStats, KvView
+from ayder.kv.lmdb_errors import is_ambiguous, storage_full_error, translate_error, translate_open_error
 from ayder.kv.lmdb_pages import PageReader, Steps
 from ayder.kv.lmdb_room import DataFile, allocate_lock, fill_reserve, use_reserve
-from ayder.kv.lmdb_trust import CONDEMNED, CrashTrace, condemn, count_start, demand_whole, forget_starts, uncount_start
+from ayder.kv.lmdb_trust import CONDEMNED, CrashTrace, condemn, count_start, forget_starts, require_intact, uncount_start
 from ayder.runtime import platform
 from ayder.storage.files import REAL_FILES, Files, Poison
 from ayder.storage.interface import StorageFull
@@ -46,17 +46,17 @@ _CRC_AT: Final = 4
 _COVERED_FROM: Final = 8
 """First byte of the meta record that its checksum covers."""
 _TREES: Final = (b"items", b"expiries", b"history", b"meta")
-_FACTS: Final = b"facts"
+_META_KEY: Final = b"facts"
 _DUE: Final = struct.Struct(">QQ")
 _REVISION: Final = struct.Struct(">Q")
 _HEADROOM_BYTES: Final = 64 << 20
 _MAX_RETRIES: Final = 3
-_MORE_ROOM: Final = 8
+_PROBE_GROWTH: Final = 8
 """Factor by which the free space probed for grows with each retry."""
-_ROOM_BYTES: Final = 1 << 20
+_SPACE_MARGIN_BYTES: Final = 1 << 20
 _KEPT_FREE_BYTES: Final = 256 << 10
 """On a full disk, puts leave this many bytes of free pages, because deletions also have to write pages."""
-_NOTHING: Final = KvBatch({}, (), (), (), NO_FACTS)
+_NOTHING: Final = KvBatch({}, (), (), (), EMPTY_STATS)
 
 
 _READ_ERRORS: Final = (lmdb.Error, struct.error)
@@ -79,11 +79,11 @@ class LmdbKv:
         self._meta_state = self._read_meta()
         self._used_bytes = self._measure()
         self._shortage = ""
-        self._room_bytes = 0
+        self._reusable_bytes = 0
         self._poison = Poison()
         self._trace: CrashTrace | None = None
         self._has_reserve = False
-        self.look_for_room()
+        self.check_free_space()
 
     @classmethod
     def open(cls, directory: str, *, map_bytes: int, history_revisions: int, history_bytes: int) -> LmdbKv:
@@ -96,7 +96,7 @@ class LmdbKv:
         with ExitStack() as opened:
             try:
                 REAL_FILES.mkdir(directory)
-                demand_whole(directory)
+                require_intact(directory)
                 count_start(directory)
                 opened.callback(uncount_start, directory)
                 use_reserve(directory)
@@ -111,32 +111,32 @@ class LmdbKv:
                 opened.callback(file.close)
                 store = cls(directory, environment, file, map_bytes, (history_revisions, history_bytes))
             except (lmdb.Error, OSError) as error:
-                if is_unclear(error):
-                    demand_whole(directory, f"LMDB cannot open it: {error}")
-                raise not_opened(directory, error) from error
+                if is_ambiguous(error):
+                    require_intact(directory, f"LMDB cannot open it: {error}")
+                raise translate_open_error(directory, error) from error
             opened.pop_all()
             return store
 
-    def _read_meta(self) -> tuple[KvFacts, int, int]:
+    def _read_meta(self) -> tuple[KvStats, int, int]:
         """Return the stats, the history's first revision and the history's size."""
         with self._env.begin() as txn:
-            data = txn.get(_FACTS, db=self._meta)
+            data = txn.get(_META_KEY, db=self._meta)
             if data is None:
                 if any(txn.stat(db)["entries"] for db in (self._items, self._expiries, self._history)):
                     raise KvDamaged(f"{self._directory} contains items but no metadata record")
-                return NO_FACTS, 1, 0
+                return EMPTY_STATS, 1, 0
         if len(data) != _META.size or crc32c(memoryview(data)[_COVERED_FROM:]) != int.from_bytes(
             data[_CRC_AT:_COVERED_FROM], "little"
         ):
             raise KvDamaged(f"{self._directory}: the metadata record fails its checksum")
-        magic, _, version, _, *facts, first, size = _META.unpack(data)
+        magic, _, version, _, *stats, first, size = _META.unpack(data)
         if magic != _MAGIC or version not in _READABLE:
             raise KvDamaged(f"{self._directory} has format version {version}, but this release reads versions {_READABLE}")
-        return KvFacts(*facts), first, size
+        return KvStats(*stats), first, size
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
-    def facts(self) -> KvFacts:
+    def stats(self) -> KvStats:
         return self._meta_state[0]
 
     @property
@@ -152,8 +152,8 @@ class LmdbKv:
         return self._shortage
 
     @property
-    def room_bytes(self) -> int:
-        return self._room_bytes
+    def reusable_bytes(self) -> int:
+        return self._reusable_bytes
 
     def fill_ratio(self) -> float:
         """Return the fraction of the configured size taken by pages in use. Free pages in the file do not count."""
@@ -165,7 +165,7 @@ class LmdbKv:
                 item: bytes | None = txn.get(key)
                 return item
         except _READ_ERRORS as error:
-            raise meaning(self._directory, error) from error
+            raise translate_error(self._directory, error) from error
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
         found: list[tuple[bytes, bytes]] = []
@@ -180,7 +180,7 @@ class LmdbKv:
                     found.append((key, item))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
-            raise meaning(self._directory, error) from error
+            raise translate_error(self._directory, error) from error
         return found
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
@@ -197,7 +197,7 @@ class LmdbKv:
                     found.append(Expiry(expires_at_ms, version, key))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
-            raise meaning(self._directory, error) from error
+            raise translate_error(self._directory, error) from error
         return found
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
@@ -206,7 +206,7 @@ class LmdbKv:
         try:
             with self._env.begin(self._history) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"history", _REVISION.pack(after + 1), txn.id())
-                more = after < self.facts.revision and _seek(cursor, after + 1)
+                more = after < self.stats.revision and _seek(cursor, after + 1)
                 while more:
                     revision, change = cursor.item()
                     size += len(change)
@@ -215,7 +215,7 @@ class LmdbKv:
                     found.append((_REVISION.unpack(revision)[0], change))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
-            raise meaning(self._directory, error) from error
+            raise translate_error(self._directory, error) from error
         return found
 
     def condemn(self, reason: str) -> None:
@@ -234,15 +234,15 @@ class LmdbKv:
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
-        self._meta_state = self._commit_surely(batch)
+        self._meta_state = self._commit_with_retries(batch)
         self._used_bytes = self._measure()
-        self.look_for_room()
+        self.check_free_space()
         if self._shortage:  # LMDB reuses the pages that a commit has freed only after another one
             with suppress(StorageFull):
-                self._commit_surely(_NOTHING._replace(facts=batch.facts))
-            self.look_for_room()
+                self._commit_with_retries(_NOTHING._replace(stats=batch.stats))
+            self.check_free_space()
 
-    def _commit_surely(self, batch: KvBatch) -> tuple[KvFacts, int, int]:
+    def _commit_with_retries(self, batch: KvBatch) -> tuple[KvStats, int, int]:
         """Commit a batch, retrying after a possible short write. Raises ``KvDamaged``, ``StorageFull`` or ``StoragePoisoned``.
 
         LMDB does not distinguish a short write from a failed one. If space is available after such an error, the batch is
@@ -259,42 +259,42 @@ class LmdbKv:
                 reached = self._file.length
                 self._file.cut(before)
                 attempt += 1
-                self._demand_retry(error, batch, attempt)
+                self._raise_unless_retryable(error, batch, attempt)
         if reached and self._file.length <= reached:
             self._poison.raise_for(f"writing {self._directory}", OSError(errno.EIO, "written pages could not be synced"))
         return state
 
-    def _commit(self, batch: KvBatch) -> tuple[KvFacts, int, int]:
+    def _commit(self, batch: KvBatch) -> tuple[KvStats, int, int]:
         with self._env.begin(write=True) as txn:
             self._write_items(txn, batch)
             self._write_expiries(txn, batch)
             first, size = self._write_history(txn, batch)
-            self._write_meta(txn, batch.facts, first, size)
-        return batch.facts, first, size
+            self._write_meta(txn, batch.stats, first, size)
+        return batch.stats, first, size
 
-    def _demand_retry(self, error: Exception, batch: KvBatch, attempt: int) -> None:
+    def _raise_unless_retryable(self, error: Exception, batch: KvBatch, attempt: int) -> None:
         """Raise the appropriate error for a failed commit, unless it may have lacked space that is now available."""
-        failure = meaning(self._directory, error)
+        failure = translate_error(self._directory, error)
         if isinstance(failure, OSError) and failure.errno == errno.EIO and attempt <= _MAX_RETRIES:
-            wanted_bytes = _room_for(batch) * _MORE_ROOM ** (attempt - 1)
+            wanted_bytes = _estimate_space(batch) * _PROBE_GROWTH ** (attempt - 1)
             try:
                 refusal = self._file.refusal(wanted_bytes)
             except OSError as worse:
                 self._poison.raise_for(f"writing {self._directory}", worse)
             if refusal is None:
                 return
-            failure = no_room(self._directory, refusal.errno)
+            failure = storage_full_error(self._directory, refusal.errno)
         if isinstance(failure, OSError):
             self._poison.raise_for(f"writing {self._directory}", error)
         if isinstance(failure, StorageFull):
-            self._shortage, self._room_bytes = str(failure), 0
+            self._shortage, self._reusable_bytes = str(failure), 0
         raise failure from error
 
-    def look_for_room(self) -> None:
+    def check_free_space(self) -> None:
         end = self._pages.newest_meta().end
         refusal = self._file.reserve(end)
-        self._shortage = "" if refusal is None else str(no_room(self._directory, refusal.errno))
-        self._room_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
+        self._shortage = "" if refusal is None else str(storage_full_error(self._directory, refusal.errno))
+        self._reusable_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
         self._has_reserve = self._has_reserve or fill_reserve(self._directory)
 
     def allocate(self, files: Files, length: int) -> None:
@@ -322,25 +322,25 @@ class LmdbKv:
         size = self._meta_state[2]
         history = [(_REVISION.pack(revision), change) for revision, change in batch.history]
         size += sum(len(change) for _, change in history)
-        most, most_bytes = self._max_history
-        keep_from = batch.facts.revision + 1 - most
+        max_revisions, max_bytes = self._max_history
+        keep_from = batch.stats.revision + 1 - max_revisions
         steps = self._pages.steps(b"history", b"", txn.id() - 1)
         with txn.cursor(self._history) as cursor:
             cursor.putmulti(history, append=True)
             if not cursor.first():
-                return batch.facts.revision + 1, 0
+                return batch.stats.revision + 1, 0
             key, length = cursor.key(), len(cursor.value())
-            while _step(cursor, steps) and (_REVISION.unpack(cursor.key())[0] <= keep_from or size > most_bytes):
+            while _step(cursor, steps) and (_REVISION.unpack(cursor.key())[0] <= keep_from or size > max_bytes):
                 txn.delete(key, db=self._history)
                 size -= length
                 cursor.first()
                 key, length = cursor.key(), len(cursor.value())
             return _REVISION.unpack(key)[0], size
 
-    def _write_meta(self, txn: lmdb.Transaction, facts: KvFacts, first: int, size: int) -> None:
-        covered = _META.pack(_MAGIC, 0, FORMAT_VERSION, 0, *facts, first, size)[_COVERED_FROM:]
+    def _write_meta(self, txn: lmdb.Transaction, stats: KvStats, first: int, size: int) -> None:
+        covered = _META.pack(_MAGIC, 0, FORMAT_VERSION, 0, *stats, first, size)[_COVERED_FROM:]
         head = struct.pack("<II", _MAGIC, crc32c(covered))
-        txn.put(_FACTS, head + covered, db=self._meta)
+        txn.put(_META_KEY, head + covered, db=self._meta)
 
     def _measure(self) -> int:
         """Return the total size of the pages in use."""
@@ -353,7 +353,7 @@ class LmdbKv:
         try:
             self._env.sync(True)
         except lmdb.Error as error:
-            raise meaning(self._directory, error) from error
+            raise translate_error(self._directory, error) from error
         platform.fdatasync(self._file.fd)  # on macOS, LMDB may be built to call plain fsync, which is not durable
 
     def close(self) -> None:
@@ -377,8 +377,8 @@ class _View:
     def __init__(self, store: LmdbKv, txn: lmdb.Transaction) -> None:
         self._store = store
         self._txn = txn
-        data = txn.get(_FACTS, db=store._meta)  # noqa: SLF001  (a part of ``LmdbKv``)
-        self.facts = NO_FACTS if data is None else KvFacts(*_META.unpack(data)[4:-2])
+        data = txn.get(_META_KEY, db=store._meta)  # noqa: SLF001  (a part of ``LmdbKv``)
+        self.stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
         pages = store._pages  # noqa: SLF001
         self._item_steps, self._history_steps = (pages.steps(name, b"", txn.id()) for name in (b"items", b"history"))
 
@@ -399,7 +399,7 @@ class _View:
                     yield bytes(key), bytes(value)
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
-            raise meaning(self._store._directory, error) from error  # noqa: SLF001
+            raise translate_error(self._store._directory, error) from error  # noqa: SLF001
 
 
 def _step(cursor: lmdb.Cursor, steps: Steps) -> bool:
@@ -416,7 +416,7 @@ def _seek(cursor: lmdb.Cursor, revision: int) -> bool:
     return bool(cursor.last())
 
 
-def _room_for(batch: KvBatch) -> int:
+def _estimate_space(batch: KvBatch) -> int:
     """Return a generous estimate of the disk space that a batch needs."""
     items = sum(len(key) + len(item or b"") for key, item in batch.items.items())
-    return 2 * (items + sum(len(record) for _, record in batch.history)) + _ROOM_BYTES
+    return 2 * (items + sum(len(record) for _, record in batch.history)) + _SPACE_MARGIN_BYTES

@@ -11,11 +11,11 @@ import struct
 from typing import Final
 
 from ayder.kv.backend import KvDamaged, KvNotOpened
-from ayder.kv.lmdb_room import lacks_room
+from ayder.kv.lmdb_room import is_out_of_space
 from ayder.storage.files import NO_SPACE
 from ayder.storage.interface import StorageFull
 
-__all__ = ["is_unclear", "meaning", "no_room", "not_opened"]
+__all__ = ["is_ambiguous", "storage_full_error", "translate_error", "translate_open_error"]
 
 _DAMAGE: Final = frozenset(
     (
@@ -30,19 +30,19 @@ A new transaction raises ``BadTxnError`` only if LMDB hit a corrupt page without
 _SHORTAGES: Final = frozenset((errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EAGAIN)) | NO_SPACE
 """System errors after which nothing was written and a retry may succeed."""
 _TOO_MANY_FILES: Final = "raise the open file limit (ulimit -n)"
-_NO_RIGHTS: Final = "the user that runs the node needs read and write access to the directory and its files"
+_NO_PERMISSION: Final = "the user that runs the node needs read and write access to the directory and its files"
 _ADVICE: Final = {
     errno.ENOMEM: "the store maps 25% more than kv.map_bytes, so raise the address space limit (ulimit -v) or lower kv.map_bytes",
     errno.EMFILE: _TOO_MANY_FILES,
     errno.ENFILE: _TOO_MANY_FILES,
-    errno.EACCES: _NO_RIGHTS,
-    errno.EPERM: _NO_RIGHTS,
+    errno.EACCES: _NO_PERMISSION,
+    errno.EPERM: _NO_PERMISSION,
     errno.EROFS: "remount the file system read-write",
     errno.EAGAIN: "another process may be using it; stop that process or try again",
 }
 
 
-def meaning(directory: str, error: Exception) -> KvDamaged | StorageFull | OSError:
+def translate_error(directory: str, error: Exception) -> KvDamaged | StorageFull | OSError:
     """Translate an ``lmdb.Error``, or a ``struct.error`` from decoding, into the exception to raise.
 
     ``StorageFull`` means that nothing was written.
@@ -52,7 +52,7 @@ def meaning(directory: str, error: Exception) -> KvDamaged | StorageFull | OSErr
     if type(error).__name__ == "MapFullError":
         return StorageFull(f"{directory} is full: {error}; increase kv.map_bytes")
     number = _system_error(error)
-    return no_room(directory, number) if number in _SHORTAGES else OSError(number, str(error), directory)
+    return storage_full_error(directory, number) if number in _SHORTAGES else OSError(number, str(error), directory)
 
 
 def _system_error(error: Exception) -> int:
@@ -61,22 +61,22 @@ def _system_error(error: Exception) -> int:
     return next((number for number in errno.errorcode if os.strerror(number) == text), errno.EINVAL)
 
 
-def is_unclear(error: Exception) -> bool:
+def is_ambiguous(error: Exception) -> bool:
     """Return whether the error is ambiguous: a corrupt page is one of several possible causes."""
     return not isinstance(error, OSError) and type(error).__name__ not in _DAMAGE and _system_error(error) == errno.EINVAL
 
 
-def no_room(directory: str, number: int | None) -> StorageFull:
+def storage_full_error(directory: str, number: int | None) -> StorageFull:
     """Return the ``StorageFull`` error for the errno ``number``."""
     return StorageFull(f"{directory} cannot be written: {os.strerror(number or 0)}")
 
 
-def not_opened(directory: str, error: Exception) -> KvDamaged | StorageFull | KvNotOpened:
+def translate_open_error(directory: str, error: Exception) -> KvDamaged | StorageFull | KvNotOpened:
     """Translate an ``lmdb.Error`` or ``OSError`` from opening the store into the exception to raise."""
     if type(error).__name__ in _DAMAGE:
         return KvDamaged(f"{directory}: {error}")
     number = error.errno or 0 if isinstance(error, OSError) else _system_error(error)
-    if number in NO_SPACE or (number == errno.EIO and lacks_room(f"{directory}/data.mdb")):
+    if number in NO_SPACE or (number == errno.EIO and is_out_of_space(f"{directory}/data.mdb")):
         return StorageFull(f"the KV store in {directory} cannot be opened: {os.strerror(errno.ENOSPC)}")
     text = f"the KV store in {directory} cannot be opened and was left unchanged: {os.strerror(number)}"
     return KvNotOpened(f"{text}; {_ADVICE[number]}" if number in _ADVICE else text)

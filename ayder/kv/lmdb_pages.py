@@ -37,7 +37,7 @@ _OFFSET: Final = struct.Struct("<H")
 _ROOT: Final = struct.Struct("<40xQ")
 """The root page number in a named tree's descriptor, which is stored as a value in the main tree."""
 _BRANCH, _LEAF, _OVERFLOW = 1, 2, 4
-_ELSEWHERE: Final = 1
+_NODE_OVERFLOW: Final = 1
 """The flag of a node whose value is stored in overflow pages."""
 _PAGE_NUMBER: Final = struct.Struct("<Q")
 _KINDS: Final = 0x0F
@@ -173,10 +173,10 @@ class PageReader:
             else:
                 yield from self._records(child, depth - 1)
 
-    def _value(self, page: bytes, at: int, facts: int) -> bytes:
+    def _value(self, page: bytes, at: int, node_header: int) -> bytes:
         """Return a leaf node's value. ``node_header`` combines the node's first three fields."""
-        length = facts & 0xFFFFFFFF
-        if not facts >> 32 & _ELSEWHERE:
+        length = node_header & 0xFFFFFFFF
+        if not node_header >> 32 & _NODE_OVERFLOW:
             return page[at : at + length]
         (number,) = _PAGE_NUMBER.unpack_from(page.ljust(at + _PAGE_NUMBER.size), at)
         start = number * self._page_bytes

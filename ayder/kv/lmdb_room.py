@@ -24,13 +24,13 @@ from typing import Final
 from ayder.runtime import platform
 from ayder.storage.files import NO_SPACE, Files
 
-__all__ = ["DataFile", "allocate_lock", "fill_reserve", "lacks_room", "use_reserve"]
+__all__ = ["DataFile", "allocate_lock", "fill_reserve", "is_out_of_space", "use_reserve"]
 
 _AHEAD_BYTES: Final = 256 << 10
 _RESERVE: Final = "reserve"
 _RESERVE_BYTES: Final = 128 << 10
-_FOR_A_START_BYTES: Final = 16 << 10
-_LITTLE_BYTES: Final = 64 << 10
+_BYTES_PER_START: Final = 16 << 10
+_LOW_SPACE_BYTES: Final = 64 << 10
 """With less free space than this, the disk counts as full. With 16 times as much, the reserve is refilled."""
 _PROBE_BYTES: Final = 1 << 20
 _LOCK_BYTES: Final = 8192
@@ -114,8 +114,8 @@ class DataFile:
 def use_reserve(directory: str) -> None:
     """If the disk is full, release enough of the reserve for one start. Raises ``OSError``."""
     path = f"{directory}/{_RESERVE}"
-    if os.path.exists(path) and _free_bytes(directory) < _LITTLE_BYTES:
-        os.truncate(path, max(0, os.stat(path).st_size - _FOR_A_START_BYTES))
+    if os.path.exists(path) and _free_bytes(directory) < _LOW_SPACE_BYTES:
+        os.truncate(path, max(0, os.stat(path).st_size - _BYTES_PER_START))
 
 
 def fill_reserve(directory: str) -> bool:
@@ -123,7 +123,7 @@ def fill_reserve(directory: str) -> bool:
     path = f"{directory}/{_RESERVE}"
     if os.path.exists(path) and os.stat(path).st_size >= _RESERVE_BYTES:
         return True
-    if _free_bytes(directory) < 16 * _LITTLE_BYTES:
+    if _free_bytes(directory) < 16 * _LOW_SPACE_BYTES:
         return False
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
     try:
@@ -140,7 +140,7 @@ def _free_bytes(directory: str) -> int:
     return found.f_bavail * found.f_frsize
 
 
-def lacks_room(path: str) -> bool:
+def is_out_of_space(path: str) -> bool:
     """Return whether the file cannot be extended for lack of space."""
     try:
         file = DataFile(path)

@@ -16,9 +16,9 @@ from ayder.kv.backend import KvDamaged
 from ayder.kv.items import decode_changes, verify_item
 from ayder.kv.lmdb_pages import PageReader
 from ayder.runtime import platform
-from ayder.storage.files import NO_SPACE, REAL_FILES, remove_if_there
+from ayder.storage.files import NO_SPACE, REAL_FILES, remove_if_exists
 
-__all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "demand_whole", "forget_starts", "uncount_start"]
+__all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "forget_starts", "require_intact", "uncount_start"]
 
 logger = logging.getLogger("ayder.kv_recovery")
 
@@ -45,7 +45,7 @@ def condemn(directory: str, reason: str) -> None:
             raise
 
 
-def demand_whole(directory: str, reason: str = "") -> None:
+def require_intact(directory: str, reason: str = "") -> None:
     """Raise ``KvDamaged`` if the store is marked as damaged, or is suspect and fails verification.
 
     A non-empty ``reason`` forces verification. Raises ``OSError`` if the store cannot be read for some other reason.
@@ -127,7 +127,7 @@ def uncount_start(directory: str) -> None:
 
 def forget_starts(directory: str) -> None:
     """Clear the crash count, once the store has been used without a crash or closed cleanly."""
-    remove_if_there(REAL_FILES, f"{directory}/{_STARTS}")
+    remove_if_exists(REAL_FILES, f"{directory}/{_STARTS}")
 
 
 class CrashTrace:

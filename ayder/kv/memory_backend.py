@@ -9,7 +9,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ayder.kv.backend import NO_FACTS, Expiry, KvBatch, KvFacts, KvView
+from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvStats, KvView
 
 __all__ = ["MemoryKv"]
 
@@ -17,8 +17,8 @@ __all__ = ["MemoryKv"]
 class _Copy:
     """A copy of the tables as a ``KvView``."""
 
-    def __init__(self, facts: KvFacts, items: list[tuple[bytes, bytes]], history: list[tuple[int, bytes]]) -> None:
-        self.facts = facts
+    def __init__(self, stats: KvStats, items: list[tuple[bytes, bytes]], history: list[tuple[int, bytes]]) -> None:
+        self.stats = stats
         self._items = items
         self._history = history
 
@@ -33,7 +33,7 @@ class MemoryKv:
     """A ``KvBackend`` on sorted in-memory tables. ``max_bytes`` is the configured size, which ``fill_ratio`` uses."""
 
     shortage: str = ""
-    room_bytes: int = 0
+    reusable_bytes: int = 0
 
     def __init__(self, *, history_revisions: int = 100_000, history_bytes: int = 64 << 20, max_bytes: int = 1 << 30) -> None:
         self._max_history = (history_revisions, history_bytes)
@@ -43,23 +43,23 @@ class MemoryKv:
         self._expiries: list[Expiry] = []
         self._history: list[tuple[int, bytes]] = []
         self._history_bytes = 0
-        self._facts = NO_FACTS
+        self._stats = EMPTY_STATS
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
-    def facts(self) -> KvFacts:
-        return self._facts
+    def stats(self) -> KvStats:
+        return self._stats
 
     @property
     def history_first(self) -> int:
-        return self._history[0][0] if self._history else self._facts.revision + 1
+        return self._history[0][0] if self._history else self._stats.revision + 1
 
     @property
     def history_bytes(self) -> int:
         return self._history_bytes
 
     def fill_ratio(self) -> float:
-        return (self._facts.live_bytes + self._history_bytes) / self._max_bytes
+        return (self._stats.live_bytes + self._history_bytes) / self._max_bytes
 
     def get(self, key: bytes) -> bytes | None:
         return self._items.get(key)
@@ -76,7 +76,7 @@ class MemoryKv:
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
         found: list[tuple[int, bytes]] = []
         size = 0
-        if after >= self._facts.revision:
+        if after >= self._stats.revision:
             return found
         first = max(0, bisect_left(self._history, (after + 2,)) - 1)
         for at in range(first, len(self._history)):
@@ -108,18 +108,18 @@ class MemoryKv:
         history = list(batch.history)
         self._history += history
         self._history_bytes += sum(len(change) for _, change in history)
-        self._facts = batch.facts
+        self._stats = batch.stats
         self._compact()
 
     def _compact(self) -> None:
-        most, most_bytes = self._max_history
-        history, keep_from, drop = self._history, self._facts.revision + 1 - most, 0
-        while drop < len(history) - 1 and (history[drop + 1][0] <= keep_from or self._history_bytes > most_bytes):
+        max_revisions, max_bytes = self._max_history
+        history, keep_from, drop = self._history, self._stats.revision + 1 - max_revisions, 0
+        while drop < len(history) - 1 and (history[drop + 1][0] <= keep_from or self._history_bytes > max_bytes):
             self._history_bytes -= len(history[drop][1])
             drop += 1
         del history[:drop]
 
-    def look_for_room(self) -> None:
+    def check_free_space(self) -> None:
         """Do nothing."""
 
     def sync(self) -> None:
@@ -131,4 +131,4 @@ class MemoryKv:
     # -- worker ---------------------------------------------------------------------------------------------------
     @contextmanager
     def view(self) -> Iterator[KvView]:
-        yield _Copy(self._facts, [(key, self._items[key]) for key in self._keys], list(self._history))
+        yield _Copy(self._stats, [(key, self._items[key]) for key in self._keys], list(self._history))

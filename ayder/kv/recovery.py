@@ -25,9 +25,9 @@ from contextlib import closing
 from typing import Final, TypeVar
 
 from ayder.config.settings import KvConfig
-from ayder.kv.backend import NO_FACTS, Expiry, KvBatch, KvDamaged, KvView
+from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import ExportReader, KvExports
-from ayder.kv.items import item_facts, verify_item
+from ayder.kv.items import item_metadata, verify_item
 from ayder.kv.lmdb_backend import LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.state_machine import KvStateMachine
@@ -37,8 +37,18 @@ from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, StorageFull
 
 __all__ = [
-    "REPAIRED", "catch_up", "copy_kv", "demand_keys", "fill", "install_export", "lost_keys", "open_kv", "open_memory_kv",
-    "prepare_kv", "remove_aside", "replace_kv",
+    "REPAIRED",
+    "catch_up",
+    "copy_kv",
+    "fill",
+    "install_export",
+    "kv_lost_error",
+    "open_kv",
+    "open_memory_kv",
+    "prepare_kv",
+    "remove_aside",
+    "replace_kv",
+    "require_matching_kv",
 ]  # fmt: skip
 
 logger = logging.getLogger("ayder.kv_recovery")
@@ -51,7 +61,7 @@ _KEPT_ASIDE: Final = 3
 """Number of damaged stores kept for inspection: the first one moved aside, and the two most recent."""
 _REPLAY_BYTES: Final = 4 << 20
 _FLUSH_BYTES: Final = 8 << 20
-_ITEMS_AT_ONCE: Final = 20_000
+_ITEMS_PER_BATCH: Final = 20_000
 _HISTORY_SHARE: Final = 4
 """The history is limited to a quarter of the store, so that frequent changes to a few keys cannot fill a small one."""
 K = TypeVar("K")
@@ -59,8 +69,8 @@ K = TypeVar("K")
 
 def open_memory_kv(config: KvConfig) -> KvStateMachine:
     """Return the KV state machine for a node whose log is in memory."""
-    revisions, most_bytes = _history(config)
-    backend = MemoryKv(history_revisions=revisions, history_bytes=most_bytes, max_bytes=config.map_bytes)
+    revisions, max_bytes = _history(config)
+    backend = MemoryKv(history_revisions=revisions, history_bytes=max_bytes, max_bytes=config.map_bytes)
     return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
 
 
@@ -70,7 +80,7 @@ def open_kv(config: KvConfig, directory: str, log: LogStore, exports: KvExports)
     Raises ``CorruptLog`` if no intact copy exists. After ``KvNotOpened``, ``StorageFull`` or ``OSError``, the store is
     unchanged.
     """
-    backend = _open_whole(config, directory, log, exports)
+    backend = _open_or_rebuild(config, directory, log, exports)
     try:
         for suffix in (_REPLACED, _INCOMING + "*", REPAIRED + "*"):
             for leftover in glob.glob(glob.escape(directory) + suffix):
@@ -131,7 +141,7 @@ def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str
 
     Raises like ``prepare_kv``.
     """
-    place = f"{directory}{REPAIRED}{view.facts.applied_index:016x}"
+    place = f"{directory}{REPAIRED}{view.stats.applied_index:016x}"
     shutil.rmtree(place, ignore_errors=True)
     backend = _open(config, place)
     try:
@@ -146,7 +156,7 @@ def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str
 
 class _WithoutHistory:
     def __init__(self, view: KvView) -> None:
-        self.facts, self.items = view.facts, view.items
+        self.stats, self.items = view.stats, view.items
 
     def history(self) -> Iterator[tuple[int, bytes]]:
         return iter(())
@@ -184,11 +194,11 @@ def _newest_usable(exports: KvExports, log: LogStore) -> LogIndex:
     return 0 if newest is None else newest[0]
 
 
-def _open_whole(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
+def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
     """Open LMDB, first rebuilding it if it is damaged or the log does not continue from it."""
     try:
         backend = _open(config, directory)
-        index = backend.facts.applied_index
+        index = backend.stats.applied_index
         if not _newest_usable(exports, log) <= index <= log.last_index:
             backend.close()
             raise KvDamaged(f"{directory} is at entry {index}, which the log does not continue")
@@ -200,8 +210,8 @@ def _open_whole(config: KvConfig, directory: str, log: LogStore, exports: KvExpo
 
 
 def _open(config: KvConfig, directory: str) -> LmdbKv:
-    revisions, most_bytes = _history(config)
-    return LmdbKv.open(directory, map_bytes=config.map_bytes, history_revisions=revisions, history_bytes=most_bytes)
+    revisions, max_bytes = _history(config)
+    return LmdbKv.open(directory, map_bytes=config.map_bytes, history_revisions=revisions, history_bytes=max_bytes)
 
 
 def _history(config: KvConfig) -> tuple[int, int]:
@@ -256,18 +266,18 @@ def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports
             f"the KV store is lost: LMDB is unusable, no usable export is intact ({'; '.join(damaged)}), and the log "
             "entries needed to rebuild it have been removed. "
         )
-        raise lost_keys(log, lost)
+        raise kv_lost_error(log, lost)
     _install(config, directory, None)
 
 
-def lost_keys(log: LogStore, lost: str) -> CorruptLog:
+def kv_lost_error(log: LogStore, lost: str) -> CorruptLog:
     """Return the error that stops a node whose KV data is lost. A cluster member is set up to be repaired at its next start."""
     if log.start_over_next(lost):
         return LostBytes(lost + "Start this node again: it will begin with an empty log and be repaired from the other nodes")
     return CorruptLog(lost + "Leave the directory unchanged and restore a backup")
 
 
-def demand_keys(store: KvStateMachine, log: LogStore, checkpoints: CheckpointStore, index: LogIndex) -> None:
+def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: CheckpointStore, index: LogIndex) -> None:
     """Raise ``CorruptLog`` if the store does not match the KV fingerprint in the checkpoint at ``index``.
 
     Without this check, a node that lost both LMDB and the exports would silently start with only the keys still in the log.
@@ -279,7 +289,7 @@ def demand_keys(store: KvStateMachine, log: LogStore, checkpoints: CheckpointSto
             "are gone. "
         )
         store.backend.condemn(lost)  # so that it is rebuilt once the missing files are back
-        raise lost_keys(log, lost)
+        raise kv_lost_error(log, lost)
 
 
 def install_export(config: KvConfig, directory: str, exports: KvExports, index: LogIndex) -> None:
@@ -318,16 +328,16 @@ def fill(backend: LmdbKv | MemoryKv, view: KvView) -> None:
     Raises ``KvDamaged`` if an item fails its checksum.
     """
     for items in _chunks(view.items()):
-        backend.write(KvBatch(dict(items), list(_expiries(items)), (), (), NO_FACTS))
+        backend.write(KvBatch(dict(items), list(_expiries(items)), (), (), EMPTY_STATS))
     for changes in _chunks(view.history()):
-        backend.write(KvBatch({}, (), (), changes, NO_FACTS._replace(revision=changes[-1][0])))
-    backend.write(KvBatch({}, (), (), (), view.facts))
+        backend.write(KvBatch({}, (), (), changes, EMPTY_STATS._replace(revision=changes[-1][0])))
+    backend.write(KvBatch({}, (), (), (), view.stats))
 
 
 def _expiries(items: list[tuple[bytes, bytes]]) -> Iterator[Expiry]:
     for key, item in items:
         verify_item(key, item)
-        version, expires_at_ms = item_facts(item)
+        version, expires_at_ms = item_metadata(item)
         if expires_at_ms:
             yield Expiry(expires_at_ms, version, key)
 
@@ -339,7 +349,7 @@ def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]
     for one in source:
         chunk.append(one)
         size += len(one[1])
-        if len(chunk) == _ITEMS_AT_ONCE or size >= _FLUSH_BYTES:
+        if len(chunk) == _ITEMS_PER_BATCH or size >= _FLUSH_BYTES:
             yield chunk
             chunk, size = [], 0
     if chunk:
@@ -354,13 +364,13 @@ def catch_up(store: KvStateMachine, log: LogStore, until: LogIndex, log_time_ms:
         for entry in entries:
             store.replay(entry)
         if store.dirty_bytes >= _FLUSH_BYTES and not store.backend.shortage:
-            _flush_if_there_is_room(store)
+            _try_flush(store)
         first = entries[-1].index + 1
     store.skip_to(until, log_time_ms)
-    _flush_if_there_is_room(store)
+    _try_flush(store)
 
 
-def _flush_if_there_is_room(store: KvStateMachine) -> None:
+def _try_flush(store: KvStateMachine) -> None:
     try:
         store.flush()
     except StorageFull as full:  # unflushed changes are bounded, and a node must be able to start on a full disk

@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from ayder.config.settings import KvConfig
-from ayder.kv.backend import KvBackend, KvFacts
+from ayder.kv.backend import KvBackend, KvStats
 from ayder.kv.exports import KvExports
 from ayder.kv.lmdb_backend import LmdbKv
 from ayder.kv.recovery import REPAIRED, prepare_kv, replace_kv
@@ -44,7 +44,7 @@ class KvRepair:
         self._log = log
         self._exports = exports
         self._building = threading.Lock()
-        self._built: tuple[KvFacts, LmdbKv, str] | None = None
+        self._built: tuple[KvStats, LmdbKv, str] | None = None
         """The rebuilt backend's stats, the backend itself and its directory."""
 
     def build(self) -> None:
@@ -54,46 +54,46 @@ class KvRepair:
         meanwhile, ``StorageFull`` or ``OSError``.
         """
         with self._building:
-            facts = self._store.stored
+            stats = self._store.stored
             if self._built is not None:
-                if self._built[0] == facts:
+                if self._built[0] == stats:
                     return
                 self._discard()
             started = time.perf_counter()
-            backend, place = self._made_of_copies(facts)
-            self._built = facts, backend, place
+            backend, place = self._build_from_newest_export(stats)
+            self._built = stats, backend, place
             seconds = round(time.perf_counter() - started, 3)
-            logger.info("rebuilt the KV store", extra={"index": facts.applied_index, "seconds": seconds})
+            logger.info("rebuilt the KV store", extra={"index": stats.applied_index, "seconds": seconds})
 
-    def _made_of_copies(self, facts: KvFacts) -> tuple[LmdbKv, str]:
+    def _build_from_newest_export(self, stats: KvStats) -> tuple[LmdbKv, str]:
         damaged: list[str] = []
-        for index in (*(index for index in self._exports.indexes() if index <= facts.applied_index), 0):
+        for index in (*(index for index in self._exports.indexes() if index <= stats.applied_index), 0):
             if index and not self._exports.verifies(index):
                 damaged.append(self._exports.path(index))
             elif damaged and self._log.first_index > index + 1:
                 break  # entries between this export and the damaged one may have been removed
             else:
-                return self._made_of(index, facts)
+                return self._build_from(index, stats)
         raise CorruptLog(
             f"no intact copy of the KV store exists: {', '.join(damaged)} failed verification, and the earlier log entries "
             "have been removed"
         )
 
-    def _made_of(self, index: LogIndex, facts: KvFacts) -> tuple[LmdbKv, str]:
+    def _build_from(self, index: LogIndex, stats: KvStats) -> tuple[LmdbKv, str]:
         """Build a backend from the export at ``index`` (none if 0) and the log after it."""
         backend, place = prepare_kv(
             self._config,
             self._directory,
             export=self._exports.path(index) if index else None,
-            entries=lambda after: self._entries(after + 1, facts.applied_index),
-            index=facts.applied_index,
-            log_time_ms=facts.log_time_ms,
+            entries=lambda after: self._entries(after + 1, stats.applied_index),
+            index=stats.applied_index,
+            log_time_ms=stats.log_time_ms,
             suffix=REPAIRED,
         )
-        if backend.facts.state_hash != facts.state_hash:
+        if backend.stats.state_hash != stats.state_hash:
             backend.close()
             raise CorruptLog(
-                f"rebuilding from export {index} and the log produced different KV data at entry {facts.applied_index}"
+                f"rebuilding from export {index} and the log produced different KV data at entry {stats.applied_index}"
             )
         return backend, place
 

@@ -16,7 +16,7 @@ import trio
 from ayder.kv.backend import KvBackend
 from ayder.kv.exports import KvExports
 from ayder.kv.log_interface import Log
-from ayder.kv.recovery import lost_keys
+from ayder.kv.recovery import kv_lost_error
 from ayder.kv.repair import KvRepair
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.errors import CorruptLog, LostBytes
@@ -27,13 +27,13 @@ __all__ = ["RepairLoop"]
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _RETRY_S: Final = 10.0
-_HAND_OVER_AFTER_S: Final = 1.0
+_TRANSFER_LEADERSHIP_AFTER_S: Final = 1.0
 
 
 class Writing(Protocol):
     """The flusher operations that a repair needs."""
 
-    def resting(self) -> AbstractAsyncContextManager[None]:
+    def paused(self) -> AbstractAsyncContextManager[None]:
         """Wait for any flush or export in progress, and block new ones for the duration of the context."""
         ...
 
@@ -59,7 +59,7 @@ class RepairLoop:
         """A human-readable status of the repair."""
         self.hand_over: Callable[[], Awaitable[None]] | None = None
         """Transfers leadership to another node, if there is one."""
-        self._store.on_damage, self._store.mend = self._begin, self._repair_now
+        self._store.on_damage, self._store.repair_now = self._begin, self._repair_now
 
     def _begin(self, reason: str) -> None:
         """Start a repair. This is the ``KvStateMachine.on_damage`` callback."""
@@ -74,27 +74,27 @@ class RepairLoop:
             self._damaged = trio.Event()
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._hand_over)
-                await self._repair_at_last()
+                await self._repair_with_retries()
                 nursery.cancel_scope.cancel()
 
     async def _hand_over(self) -> None:
-        await trio.sleep(_HAND_OVER_AFTER_S)
+        await trio.sleep(_TRANSFER_LEADERSHIP_AFTER_S)
         if self.hand_over is not None:
             await self.hand_over()
 
-    async def _repair_at_last(self) -> None:
-        while trouble := await self._trouble():
-            if trouble != self.progress:
-                self.progress = trouble
+    async def _repair_with_retries(self) -> None:
+        while problem := await self._try_repair():
+            if problem != self.progress:
+                self.progress = problem
                 logger.error(
                     "the KV store cannot be repaired yet; intact keys are still served, and the repair will be retried",
-                    extra={"reason": trouble},
+                    extra={"reason": problem},
                 )
             await trio.sleep(_RETRY_S)
 
-    async def _trouble(self) -> str:
+    async def _try_repair(self) -> str:
         """Try to repair the store. Returns the reason why that is not yet possible, or an empty string on success."""
-        async with self._writing.resting():
+        async with self._writing.paused():
             if not self._store.damage:
                 return ""  # an installed snapshot has replaced it
             try:
@@ -102,7 +102,7 @@ class RepairLoop:
             except (StorageFull, LookupError) as later:  # LookupError: unneeded entries were removed during the read
                 return str(later)
             except CorruptLog as lost:
-                failure = lost_keys(self._log, f"{lost}. ")
+                failure = kv_lost_error(self._log, f"{lost}. ")
                 if isinstance(failure, LostBytes):
                     raise failure from lost
                 return str(failure)

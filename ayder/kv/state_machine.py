@@ -24,7 +24,7 @@ import struct
 from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
-from ayder.kv.backend import Expiry, KvBackend, KvBatch, KvDamaged, KvFacts
+from ayder.kv.backend import Expiry, KvBackend, KvBatch, KvDamaged, KvStats
 from ayder.kv.commands import (
     KvDeleted,
     KvExpired,
@@ -46,7 +46,7 @@ from ayder.kv.items import (
     ChangeRun,
     decode_changes,
     encode_item,
-    item_facts,
+    item_metadata,
     item_value,
     verify_item,
 )
@@ -121,7 +121,7 @@ class KvStateMachine:
         self._on_overflow: Callable[[], None] | None = None
         self.on_damage: Callable[[str], None] = lambda reason: None
         """Called when the backend is found to be damaged, once for each backend."""
-        self.mend: Callable[[], None] | None = None
+        self.repair_now: Callable[[], None] | None = None
         """Replaces a damaged backend synchronously, or raises ``CorruptLog``. If ``None``, damage stops the node."""
         self._applying = False
         """Whether an entry is being applied."""
@@ -136,15 +136,15 @@ class KvStateMachine:
         self.backend = backend
         self.damage = ""
         """A description of the backend's corruption, or an empty string if none is known."""
-        self.stored = facts = backend.facts
+        self.stored = stats = backend.stats
         """The backend's stats, excluding any batch that is still being written."""
-        self.applied_index: LogIndex = facts.applied_index
-        self.log_time_ms = facts.log_time_ms
-        self.revision = facts.revision
-        self.keys = facts.keys
-        self.live_bytes = facts.live_bytes
-        self.ttl_keys = facts.ttl_keys
-        self.state_hash = facts.state_hash
+        self.applied_index: LogIndex = stats.applied_index
+        self.log_time_ms = stats.log_time_ms
+        self.revision = stats.revision
+        self.keys = stats.keys
+        self.live_bytes = stats.live_bytes
+        self.ttl_keys = stats.ttl_keys
+        self.state_hash = stats.state_hash
         self._active = Generation()
         self._frozen: Generation | None = None
         self._last_written: dict[bytes, bytes | None] = {}
@@ -197,7 +197,7 @@ class KvStateMachine:
         self._hidden_effects.clear()
         if changes:
             self._active.keep(run)
-            self._ring.append(run, self.backend.facts.revision)
+            self._ring.append(run, self.backend.stats.revision)
             if self.on_change is not None:
                 self.on_change(run)
         if self._active.size_bytes > self._max_overlay_bytes and self._on_overflow is not None:
@@ -217,12 +217,12 @@ class KvStateMachine:
                 elif tag in KV_TAGS:
                     self.apply(tag, entry.payload, position, length, entry)
                 elif isinstance(command, PutStream | DeleteStream | SetStreamState):
-                    self.judge(command, entry)
-                elif isinstance(command, StreamStep) and not self.judge(command, entry):
+                    self.apply_to_fence(command, entry)
+                elif isinstance(command, StreamStep) and not self.apply_to_fence(command, entry):
                     to_skip = command.guarded
         self.applied(entry)
 
-    def judge(self, command: StreamCommand, entry: LogEntry) -> bool | None:
+    def apply_to_fence(self, command: StreamCommand, entry: LogEntry) -> bool | None:
         """Apply a continuous query's command to its fence (``model/fence.py``), which is an internal item.
 
         Returns whether the fence accepts the command, or ``None`` if the store has already applied this entry.
@@ -294,7 +294,7 @@ class KvStateMachine:
             old = self._current(key)
             if old is None:
                 continue
-            there, expires_at_ms = item_facts(old)
+            there, expires_at_ms = item_metadata(old)
             if there == version and has_expired(expires_at_ms, entry.log_time_ms):
                 self._remove(key, old, ChangeKind.EXPIRE)
                 self._remember_expiry(key)
@@ -312,7 +312,7 @@ class KvStateMachine:
             self.keys -= 1
             self.live_bytes -= len(key) + len(old)
             if self.ttl_keys:  # avoid decoding the old item if no key has a TTL
-                version, expires_at_ms = item_facts(old)
+                version, expires_at_ms = item_metadata(old)
                 if expires_at_ms:
                     self.ttl_keys -= 1
                     self._active.ended.append((expires_at_ms, version))
@@ -341,12 +341,12 @@ class KvStateMachine:
             item = self._stored_item(key)
         except KvDamaged as damage:
             self.report(damage)
-            if not self._applying or self.mend is None:
+            if not self._applying or self.repair_now is None:
                 raise
         else:
-            if item is not None or not self.damage or not self._applying or self.mend is None:
+            if item is not None or not self.damage or not self._applying or self.repair_now is None:
                 return item
-        self.mend()
+        self.repair_now()
         return self._stored_item(key)
 
     def _stored_item(self, key: bytes) -> bytes | None:
@@ -378,7 +378,7 @@ class KvStateMachine:
         """Return an item's version, or 0 if it is absent or has expired."""
         if item is None:
             return 0
-        version, expires_at_ms = item_facts(item)
+        version, expires_at_ms = item_metadata(item)
         return 0 if expires_at_ms and has_expired(expires_at_ms, log_time_ms) else version  # most keys have no expiry
 
     # -- reading --------------------------------------------------------------------------------------------------
@@ -391,7 +391,7 @@ class KvStateMachine:
         item = self._current(key)
         if item is None:
             return None
-        version, expires_at_ms = item_facts(item)
+        version, expires_at_ms = item_metadata(item)
         if has_expired(expires_at_ms, self.log_time_ms):
             return None
         return KvEntry(key, item_value(item), version, expires_at_ms)
@@ -416,7 +416,7 @@ class KvStateMachine:
             previous = key
             if stored:
                 verify_item(key, item)
-            version, expires_at_ms = item_facts(item)
+            version, expires_at_ms = item_metadata(item)
             if has_expired(expires_at_ms, self.log_time_ms):
                 continue
             entries.append(KvEntry(key, item_value(item), version, expires_at_ms))
@@ -442,7 +442,7 @@ class KvStateMachine:
     def oldest_revision(self) -> int:
         """The oldest revision that ``changes_since`` can return, or ``revision + 1`` if there is none."""
         in_memory = self._ring.oldest_revision or self.revision + 1
-        written = self.backend.facts.revision
+        written = self.backend.stats.revision
         oldest = min(in_memory, self.backend.history_first) if in_memory <= written + 1 else in_memory
         return max(oldest, self._history_from)
 
@@ -516,17 +516,17 @@ class KvStateMachine:
 
     def _is_current(self, entry: Expiry) -> bool:
         item = self._current(entry.key)
-        return item is not None and item_facts(item)[0] == entry.version
+        return item is not None and item_metadata(item)[0] == entry.version
 
     # -- flushing -------------------------------------------------------------------------------------------------
     def _generations(self) -> list[Generation]:
         return [self._active] if self._frozen is None else [self._active, self._frozen]
 
     @property
-    def facts(self) -> KvFacts:
+    def stats(self) -> KvStats:
         """The counters of the store as of the last entry applied."""
         counts = (self.keys, self.live_bytes, self.ttl_keys)
-        return KvFacts(self.applied_index, self.log_time_ms, self.revision, *counts, self.state_hash)
+        return KvStats(self.applied_index, self.log_time_ms, self.revision, *counts, self.state_hash)
 
     @property
     def overlay_bytes(self) -> int:
@@ -551,16 +551,16 @@ class KvStateMachine:
         )
         frozen, self._active = self._active, Generation()
         self._frozen = frozen
-        return KvBatch(frozen.items, frozen.expiries, frozen.ended, _HistoryRecords(frozen.history), self.facts)
+        return KvBatch(frozen.items, frozen.expiries, frozen.ended, _HistoryRecords(frozen.history), self.stats)
 
     def flushed(self) -> None:
         """Record that the frozen batch has been written to the backend."""
         assert self._frozen is not None
         self._last_written = self._frozen.items if self._frozen.size_bytes <= _MAX_LAST_WRITTEN_BYTES else {}
         self._frozen = None
-        self.stored = self.backend.facts
+        self.stored = self.backend.stats
         self._expiries.written(self._active.expiries)
-        self._ring.trim(self.backend.facts.revision)
+        self._ring.trim(self.backend.stats.revision)
 
     def thaw(self) -> None:
         """Merge the frozen batch, which was not written, back into the active generation."""
@@ -570,7 +570,7 @@ class KvStateMachine:
 
     def replace_backend(self, backend: KvBackend) -> None:
         """Switch to another backend whose state equals ``stored``, keeping the unflushed changes."""
-        assert backend.facts.state_hash == self.stored.state_hash, "the new backend has a different state"
+        assert backend.stats.state_hash == self.stored.state_hash, "the new backend has a different state"
         self.backend, self.damage = backend, ""
         self._expiries = ExpiryQueue(backend, self._is_current)
         self._expiries.written([expiry for generation in self._generations() for expiry in generation.expiries])

@@ -34,15 +34,15 @@ NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)
 """The placeholder for a request without an idempotency key."""
 
 
-class _Facts(msgspec.Struct, array_like=True, frozen=True):
+class _StoredOutcome(msgspec.Struct, array_like=True, frozen=True):
     """The transaction result that is stored after the identity."""
 
     outcome: bytes
     versions: tuple[int, ...]
 
 
-_encode_facts = msgspec.msgpack.Encoder().encode
-_decode_facts = msgspec.msgpack.Decoder(_Facts).decode
+_encode_outcome = msgspec.msgpack.Encoder().encode
+_decode_outcome = msgspec.msgpack.Decoder(_StoredOutcome).decode
 
 
 def encode_transaction(use: Use, outcome: bytes, changes: Sequence[tuple[int, bytes]]) -> bytes:
@@ -100,9 +100,9 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
         assert isinstance(result, KvStored | KvDeleted), result
         versions.append(result.version)
     if identity:
-        facts = identity + _encode_facts(_Facts(outcome, tuple(versions)))
-        verdict = (TRANSACTION, len(identity), 0)
-        remember(store, Use(identity, digest, window_ms, window_entries, minimum_s), verdict, facts, entry)
+        details = identity + _encode_outcome(_StoredOutcome(outcome, tuple(versions)))
+        encoded_result = (TRANSACTION, len(identity), 0)
+        remember(store, Use(identity, digest, window_ms, window_entries, minimum_s), encoded_result, details, entry)
     return KvDecided(outcome, tuple(versions), entry.index, entry.log_time_ms, False)
 
 
@@ -111,5 +111,5 @@ def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Rem
     first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
     if first is None or first.identity[: first.one] != use.identity:
         return None
-    facts = _decode_facts(first.identity[first.one :])
-    return first, KvDecided(facts.outcome, facts.versions, first.log_index, first.log_time_ms, True)
+    details = _decode_outcome(first.identity[first.one :])
+    return first, KvDecided(details.outcome, details.versions, first.log_index, first.log_time_ms, True)

@@ -94,20 +94,20 @@ class AofLogStore:
         self._watermark_saved_ns = monotonic_ns()
         self._closed = False
         self._end_segment_wanted = False
-        self._is_watermark_owed = False
+        self._watermark_needs_sync = False
         """Whether the watermark must be synced before the next append.
 
         Until it is synced, an open segment with a lost header is indistinguishable from one that was created but never used.
         """
         self._may_use_reserve = False
         """Whether the next append may use the reserve on a full disk."""
-        self._tell_rot: Callable[[], None] | None = None
+        self._on_corruption: Callable[[], None] | None = None
         """The corruption callback registered with ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
         self._segment_changes = SegmentChanges(
             reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve=reserve
         )
-        self._take_over(log)
+        self._adopt(log)
 
     @classmethod
     def open(
@@ -151,7 +151,7 @@ class AofLogStore:
         """
         assert self._last_index == 0, self._last_index
         self.replace(lambda _: None, partial(self._begin_in, cluster_id))
-        self._is_watermark_owed = True
+        self._watermark_needs_sync = True
 
     def _begin_in(self, cluster_id: str) -> None:
         meta = MetaFile.open(self._files, self._directory, self._poison)
@@ -169,12 +169,12 @@ class AofLogStore:
     def _start(self) -> None:
         """Save the watermark of the recovered log, and reserve disk space."""
         if self._meta.state.watermark != self._watermark():
-            self._is_watermark_owed = True
+            self._watermark_needs_sync = True
             with suppress(StorageFull):
                 self._save_watermark(sync=True)
         self.has_room()
 
-    def _take_over(self, log: Recovered) -> None:
+    def _adopt(self, log: Recovered) -> None:
         """Continue a recovered log: open its newest segment for writing, or create the first segment."""
         self._terms, self._hard_state, self._last_index = log.terms, log.hard_state, log.last_index
         if not log.unsealed:
@@ -215,7 +215,7 @@ class AofLogStore:
                 log = recover_log(self._reader, Listing.of(names, self._dropped), self._dropped, self._meta.state)
                 self._segment_changes.begin_again(self._dropped, log.terms)
                 self._views.swap(lambda _: View(tuple(log.sealed), tuple(log.unsealed)))
-                self._take_over(log)
+                self._adopt(log)
             except (OSError, CorruptLog) as error:
                 self._closed = True  # it is unknown which descriptors are open
                 self._poison.raise_for(f"replacing the log in {self._directory}", error)
@@ -246,7 +246,7 @@ class AofLogStore:
     @property
     def had_log(self) -> bool:
         """Whether segments of an earlier, lost log are still present. Raises ``OSError``."""
-        return damage.keeps_lost(self._files, self._directory)
+        return damage.has_lost_files(self._files, self._directory)
 
     @property
     def opening_warnings(self) -> list[str]:
@@ -263,7 +263,7 @@ class AofLogStore:
 
     @property
     def first_index(self) -> LogIndex:
-        return self._views.current.whole_from
+        return self._views.current.complete_from
 
     @property
     def last_index(self) -> LogIndex:
@@ -317,7 +317,7 @@ class AofLogStore:
             self._roll_if_possible()
         elif self._open_segment.tail >= self._max_segment_bytes or self._open_segment.blocks >= self._options.segment_blocks:
             self._roll(files)
-        if self._is_watermark_owed:
+        if self._watermark_needs_sync:
             self._save_watermark(sync=True)
         segment = self._open_segment
         chain = segment.tail_chain
@@ -382,7 +382,7 @@ class AofLogStore:
         self._end_segment_wanted = False
         self._begin_segment(old.segment_id + 1, old.tail_chain, old.last_time_ms, files)
         writer.close()
-        self._is_watermark_owed = True
+        self._watermark_needs_sync = True
         self._save_watermark(sync=True)
 
     def _roll_if_possible(self) -> None:
@@ -417,7 +417,7 @@ class AofLogStore:
 
     def _save_watermark(self, *, sync: bool) -> None:
         self._meta.save(attrs.evolve(self._meta.state, watermark=self._watermark()), sync=sync)
-        self._is_watermark_owed &= not sync
+        self._watermark_needs_sync &= not sync
         self._watermark_saved_ns = self._monotonic_ns()
 
     def _save_watermark_if_due(self) -> None:
@@ -436,7 +436,7 @@ class AofLogStore:
         self._meta.save(later, sync=True)
 
     def mark_repaired(self) -> None:
-        damage.forget_lost(self._files, self._directory)  # must come first: nothing would remove these files later
+        damage.remove_lost_files(self._files, self._directory)  # must come first: nothing would remove these files later
         self._meta.save(attrs.evolve(self._meta.state, damaged=False, watermark=self._watermark()), sync=True)
 
     def release_reserve(self) -> bool:
@@ -531,27 +531,27 @@ class AofLogStore:
         self._poison.check()
         try:
             return self._views.look(look)
-        except CorruptLog as rot:
-            self._report_rot(str(rot))
+        except CorruptLog as error:
+            self._report_corruption(str(error))
             raise
 
-    def _report_rot(self, reason: str) -> None:
+    def _report_corruption(self, reason: str) -> None:
         """On a cluster member, record detected corruption so that the next start verifies the log. Ignores an empty reason."""
         if reason and self._is_member:
-            damage.leave_mark(self._files, self._directory, reason)
-            if self._tell_rot is not None:
-                self._tell_rot()
+            damage.mark_corrupt(self._files, self._directory, reason)
+            if self._on_corruption is not None:
+                self._on_corruption()
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        self._tell_rot = tell
+        self._on_corruption = tell
 
     def start_over_next(self, reason: str) -> bool:
-        return self._is_member and damage.leave_useless(self._files, self._directory, reason)
+        return self._is_member and damage.mark_unusable(self._files, self._directory, reason)
 
     # -- worker: whole segments -----------------------------------------------------------------------------------
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
         """Seal the oldest full segment. Raises ``StorageFull`` (it stays unsealed), ``ValueError`` or ``StoragePoisoned``."""
-        self._report_rot(self._segment_changes.seal(segment_id, end_offsets))
+        self._report_corruption(self._segment_changes.seal(segment_id, end_offsets))
 
     def drop_segment(self, segment_id: int) -> int:
         """Remove a sealed segment and return the bytes freed. Raises ``LookupError``, ``StorageFull`` or ``StoragePoisoned``."""
@@ -616,13 +616,13 @@ class AofLogStore:
                     reads = FreshReads(self._files, path, fd)
                     held.callback(reads.forget)
                     yield from scrub_segment(reads, segment, path)
-            except (CorruptLog, FileNotFoundError) as rot:
+            except (CorruptLog, FileNotFoundError) as error:
                 if segment in self._views.current.sealed:
-                    self._report_rot(str(rot))
-                    raise CorruptLog(str(rot)) from rot
+                    self._report_corruption(str(error))
+                    raise CorruptLog(str(error)) from error
 
     def verify(self) -> list[str]:
         found = self._segment_changes.verify()
         if found:
-            self._report_rot(found[0])
+            self._report_corruption(found[0])
         return found

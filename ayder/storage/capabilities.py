@@ -16,12 +16,12 @@ from ayder.storage.interface import (
 )
 
 __all__ = [
+    "can_join_cluster",
+    "can_mark_damaged",
     "erases_records",
     "fills_ahead",
     "frees_space",
     "has_segment_files",
-    "may_be_marked",
-    "may_grow",
     "missing_names",
     "serves_member",
 ]
@@ -37,12 +37,12 @@ def serves_member(store: LogStore) -> TypeGuard[MemberLogStore]:
     return not missing_names(store, MemberLogStore)
 
 
-def may_be_marked(store: object) -> TypeGuard[RevocableLogStore]:
+def can_mark_damaged(store: object) -> TypeGuard[RevocableLogStore]:
     """Return whether the store can be marked as damaged while it is open."""
     return hasattr(store, "mark_damaged")
 
 
-def may_grow(store: object) -> TypeGuard[GrowingLogStore]:
+def can_join_cluster(store: object) -> TypeGuard[GrowingLogStore]:
     """Return whether the store can join or form a cluster while it is open."""
     return not missing_names(store, GrowingLogStore)
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from crc32c import crc32c
 
-__all__ = ["PREFIX_BYTES", "checksum_holds", "with_checksum"]
+__all__ = ["PREFIX_BYTES", "checksum_matches", "with_checksum"]
 
 PREFIX_BYTES = 8
 _MAGIC_BYTES = 4
@@ -21,7 +21,7 @@ def with_checksum(magic: bytes, *body: bytes) -> bytes:
     return b"".join((magic, crc.to_bytes(PREFIX_BYTES - _MAGIC_BYTES, "little"), *body))
 
 
-def checksum_holds(data: bytes) -> bool:
+def checksum_matches(data: bytes) -> bool:
     """Return whether the checksum in ``data`` matches its body. The magic number is not checked."""
     stored = int.from_bytes(data[_MAGIC_BYTES:PREFIX_BYTES], "little")
     return len(data) >= PREFIX_BYTES and crc32c(memoryview(data)[PREFIX_BYTES:]) == stored

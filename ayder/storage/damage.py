@@ -18,16 +18,34 @@ from functools import partial
 import attrs
 
 from ayder.model.entries import LogIndex
-from ayder.storage.files import Files, remove_if_there, replace_file
-from ayder.storage.meta import DROPPED_FILE, LOST_SUFFIX, ROT_FILE, USELESS_FILE, DroppedSegments, MetaFile, MetaState, Watermark
+from ayder.storage.files import Files, remove_if_exists, replace_file
+from ayder.storage.meta import (
+    CORRUPTION_MARKER,
+    DROPPED_FILE,
+    LOST_SUFFIX,
+    UNUSABLE_MARKER,
+    DroppedSegments,
+    MetaFile,
+    MetaState,
+    Watermark,
+)
 from ayder.storage.segments.footer import read_trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
-from ayder.storage.segments.rewrite_unsynced import write_again
+from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_of, segment_name
 from ayder.storage.segments.verification import verify_sealed
 
-__all__ = ["cut_back", "forget_lost", "keeps_lost", "leave_mark", "leave_useless", "marked", "start_over", "useless"]
+__all__ = [
+    "has_lost_files",
+    "is_marked_corrupt",
+    "is_marked_unusable",
+    "mark_corrupt",
+    "mark_unusable",
+    "remove_lost_files",
+    "start_over",
+    "truncate_to_valid_prefix",
+]
 
 
 @attrs.define(slots=True)
@@ -48,30 +66,30 @@ class _ValidEnd:
 
 
 # -- marker files -----------------------------------------------------------------------------------------------------
-def leave_mark(files: Files, directory: str, reason: str) -> None:
+def mark_corrupt(files: Files, directory: str, reason: str) -> None:
     """Request a full verification of the log at the next start. Thread-safe; does nothing if the disk is full."""
     with suppress(OSError):
-        replace_file(files, directory, ROT_FILE, reason.encode())
+        replace_file(files, directory, CORRUPTION_MARKER, reason.encode())
 
 
-def marked(names: list[str]) -> bool:
+def is_marked_corrupt(names: list[str]) -> bool:
     """Return whether the directory listing contains the corruption marker."""
-    return ROT_FILE in names
+    return CORRUPTION_MARKER in names
 
 
-def leave_useless(files: Files, directory: str, reason: str) -> bool:
+def mark_unusable(files: Files, directory: str, reason: str) -> bool:
     """Durably request that the next start begin with an empty log. Always returns true. Raises ``OSError``."""
-    replace_file(files, directory, USELESS_FILE, reason.encode())
+    replace_file(files, directory, UNUSABLE_MARKER, reason.encode())
     return True
 
 
-def useless(names: list[str]) -> bool:
+def is_marked_unusable(names: list[str]) -> bool:
     """Return whether the directory listing contains the marker of an unusable log."""
-    return USELESS_FILE in names
+    return UNUSABLE_MARKER in names
 
 
 # -- truncation -------------------------------------------------------------------------------------------------------
-def cut_back(
+def truncate_to_valid_prefix(
     reader: SegmentReader, ids: list[int], dropped: DroppedSegments, meta: MetaFile, incarnation: int, *, thorough: bool
 ) -> bool:  # fmt: skip
     """Truncate the log to its valid prefix. Returns ``False`` if that is impossible; call ``start_over`` then.
@@ -89,7 +107,7 @@ def cut_back(
         if segment_id > end.segment_id:
             _put_aside(files, directory, segment_name(segment_id))
     _shorten(reader, end)
-    remove_if_there(files, f"{directory}/{ROT_FILE}")
+    remove_if_exists(files, f"{directory}/{CORRUPTION_MARKER}")
     files.fsync_dir(directory)
     return True
 
@@ -100,20 +118,20 @@ def start_over(files: Files, directory: str, names: list[str], meta: MetaFile, i
     for name in names:
         if segment_id_of(name) is not None:
             _put_aside(files, directory, name)
-    for name in (DROPPED_FILE, ROT_FILE, USELESS_FILE):
-        remove_if_there(files, f"{directory}/{name}")
+    for name in (DROPPED_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER):
+        remove_if_exists(files, f"{directory}/{name}")
     files.fsync_dir(directory)
 
 
-def forget_lost(files: Files, directory: str) -> None:
+def remove_lost_files(files: Files, directory: str) -> None:
     """Durably delete the ``*.lost`` files. Call this only after the repaired log is synced. Raises ``OSError``."""
     for name in files.listdir(directory):
         if name.endswith(LOST_SUFFIX):
-            remove_if_there(files, f"{directory}/{name}")
+            remove_if_exists(files, f"{directory}/{name}")
     files.fsync_dir(directory)
 
 
-def keeps_lost(files: Files, directory: str) -> bool:
+def has_lost_files(files: Files, directory: str) -> bool:
     """Return whether ``*.lost`` files exist, which may hold the last copy of an earlier log. Raises ``OSError``."""
     return any(name.endswith(LOST_SUFFIX) for name in files.listdir(directory))
 
@@ -133,7 +151,7 @@ def _make_last(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
     try:
         start = mark.position if mark.segment_id == end.segment_id else 0
         if reader.files.size(fd) == end.position and start < end.position:
-            write_again(reader.files, fd, start, end.position)
+            rewrite_in_place(reader.files, fd, start, end.position)
             reader.files.fsync(fd)
     finally:
         reader.files.close(fd)

@@ -42,7 +42,7 @@ class DirectoryLock:
                 raise
             who = f"process {holder}" if holder.isdigit() else "another process"
             raise DirectoryInUse(
-                f"{directory} is in use by {who}; stop that node first or use a different data directory"
+                f"{directory} is in use by {who}: stop that node first or use a different data directory"
             ) from error
         with suppress(OSError):  # the PID is optional, so a full disk must not prevent locking
             os.pwrite(self._fd, f"{os.getpid()}\n".ljust(_PID_BYTES).encode(), 0)

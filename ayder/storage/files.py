@@ -21,7 +21,7 @@ from ayder.runtime import platform
 
 __all__ = [
     "NO_SPACE", "REAL_FILES", "TEMPORARY_SUFFIX", "Files", "FreshReads", "Poison", "RealFiles", "link_or_copy", "pread_exactly",
-    "pread_readable", "read_file", "remove_if_there", "replace_file", "write_exactly", "write_pieces",
+    "pread_readable", "read_file", "remove_if_exists", "replace_file", "write_exactly", "write_pieces",
 ]  # fmt: skip
 
 Buffer = bytes | bytearray | memoryview
@@ -162,8 +162,8 @@ class RealFiles:
         platform.sync_directory(path)
 
     def free_bytes(self, path: str) -> int:
-        facts = os.statvfs(path)
-        return facts.f_bavail * facts.f_frsize
+        stats = os.statvfs(path)
+        return stats.f_bavail * stats.f_frsize
 
     def mkdir(self, path: str) -> None:
         """Create the directory and any missing parents, syncing each directory that gains an entry."""
@@ -245,7 +245,7 @@ def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
         files.close(fd)
 
 
-def remove_if_there(files: Files, path: str) -> None:
+def remove_if_exists(files: Files, path: str) -> None:
     """Remove a file if it exists."""
     try:
         files.unlink(path)
@@ -286,7 +286,7 @@ def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
     """
     path = f"{directory}/{name}"
     aside = path + TEMPORARY_SUFFIX
-    remove_if_there(files, aside)  # left by an interrupted attempt
+    remove_if_exists(files, aside)  # left by an interrupted attempt
     fd = files.open(aside, create=True)
     try:
         try:
@@ -296,7 +296,7 @@ def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
             files.close(fd)
     except OSError as error:
         if error.errno in NO_SPACE:
-            remove_if_there(files, aside)
+            remove_if_exists(files, aside)
         raise
     files.rename(aside, path)
     files.fsync_dir(directory)

@@ -11,7 +11,7 @@ from __future__ import annotations
 import msgspec
 
 from ayder.model.errors import CorruptLog, NewerFormat
-from ayder.storage.files import REAL_FILES, Files, read_file, remove_if_there, replace_file
+from ayder.storage.files import REAL_FILES, Files, read_file, remove_if_exists, replace_file
 
 __all__ = ["MEMBER_FILE", "MemberFile", "OtherMember", "load_member", "remove_member", "save_member"]
 
@@ -71,5 +71,5 @@ def save_member(directory: str, content: MemberFile, files: Files = REAL_FILES) 
 
 def remove_member(directory: str, files: Files = REAL_FILES) -> None:
     """Durably remove the file. Raises ``OSError``."""
-    remove_if_there(files, f"{directory}/{MEMBER_FILE}")
+    remove_if_exists(files, f"{directory}/{MEMBER_FILE}")
     files.fsync_dir(directory)

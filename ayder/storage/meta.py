@@ -27,16 +27,16 @@ import attrs
 from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import Files, pread_readable, replace_file
 from ayder.storage.slot_file import SlotFile
 
 __all__ = [
+    "CORRUPTION_MARKER",
     "DROPPED_FILE",
     "LOST_SUFFIX",
     "META_FILE",
-    "ROT_FILE",
-    "USELESS_FILE",
+    "UNUSABLE_MARKER",
     "DroppedSegments",
     "MetaFile",
     "MetaState",
@@ -45,9 +45,9 @@ __all__ = [
 
 META_FILE = "meta"
 DROPPED_FILE = "dropped"
-ROT_FILE = "rot"
+CORRUPTION_MARKER = "rot"
 """Marker file created when a reader detects corruption, and removed once a restart has verified the whole log."""
-USELESS_FILE = "useless"
+UNUSABLE_MARKER = "useless"
 """Marker file created when the state that precedes the log is lost. The next start begins with an empty log."""
 LOST_SUFFIX = ".lost"
 """Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
@@ -167,7 +167,7 @@ class DroppedSegments:
         finally:
             files.close(fd)
         start = PREFIX_BYTES + _DROPPED_HEADER.size
-        if len(data) < start or not data.startswith(_DROPPED_MAGIC) or not checksum_holds(data):
+        if len(data) < start or not data.startswith(_DROPPED_MAGIC) or not checksum_matches(data):
             raise LostBytes(
                 f"{path} fails its checksum. It lists the segments that retention removed; without it, a lost segment "
                 "cannot be distinguished from a removed one. Leave the directory unchanged and restore a backup"

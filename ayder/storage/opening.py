@@ -54,7 +54,7 @@ def _recover(
     reader: SegmentReader, names: list[str], meta: MetaFile, identity: MetaState, warnings: list[str]
 ) -> tuple[DroppedSegments, Recovered]:
     files, directory, member = reader.files, reader.directory, identity.damaged
-    if member and damage.useless(names):
+    if member and damage.is_marked_unusable(names):
         warnings.append(
             f"{directory}: state that the log depends on is lost, so the log starts empty and is repaired from the other nodes"
         )
@@ -62,7 +62,7 @@ def _recover(
     try:
         dropped = DroppedSegments.load(files, directory, names)
         listing = Listing.of(names, dropped)
-        if member and damage.marked(names):
+        if member and damage.is_marked_corrupt(names):
             raise LostBytes(f"{directory}: corruption was detected before the last shutdown")
         return dropped, recover_log(reader, listing, dropped, meta.state)
     except LostBytes as lost:
@@ -72,7 +72,9 @@ def _recover(
     try:
         dropped = DroppedSegments.load(files, directory, names)
         ids = Listing.of(names, dropped).segments
-        if damage.cut_back(reader, ids, dropped, meta, identity.incarnation, thorough=damage.marked(names)):
+        if damage.truncate_to_valid_prefix(
+            reader, ids, dropped, meta, identity.incarnation, thorough=damage.is_marked_corrupt(names)
+        ):
             return dropped, recover_log(reader, Listing.of(files.listdir(directory), dropped), dropped, meta.state)
     except LostBytes as lost:
         warnings.append(str(lost))
@@ -94,7 +96,7 @@ def _open_meta(
     warnings = []
     try:
         if META_FILE in names:
-            return _demand_own(MetaFile.open(files, directory, poison), directory, identity), []
+            return _require_own_identity(MetaFile.open(files, directory, poison), directory, identity), []
         if Listing.of(names, DroppedSegments(files, directory, [])).segments:
             raise LostBytes(
                 f"{directory}/{META_FILE} is missing although segments exist, so it is unknown which writes were "
@@ -112,7 +114,7 @@ def _open_meta(
         raise
 
 
-def _demand_own(meta: MetaFile, directory: str, identity: MetaState) -> MetaFile:
+def _require_own_identity(meta: MetaFile, directory: str, identity: MetaState) -> MetaFile:
     """Return ``meta`` if it belongs to this node and cluster. Otherwise close it and raise ``CorruptLog``."""
     state = meta.state
     objection = ""

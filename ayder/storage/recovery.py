@@ -20,12 +20,20 @@ import attrs
 
 from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage.files import TEMPORARY_SUFFIX, remove_if_there
-from ayder.storage.meta import DROPPED_FILE, LOST_SUFFIX, META_FILE, ROT_FILE, USELESS_FILE, DroppedSegments, MetaState
+from ayder.storage.files import TEMPORARY_SUFFIX, remove_if_exists
+from ayder.storage.meta import (
+    CORRUPTION_MARKER,
+    DROPPED_FILE,
+    LOST_SUFFIX,
+    META_FILE,
+    UNUSABLE_MARKER,
+    DroppedSegments,
+    MetaState,
+)
 from ayder.storage.reserve import RESERVE_FILE
 from ayder.storage.segments.footer import TRAILER_BYTES, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, decode_hard_state, scan_frames
-from ayder.storage.segments.rewrite_unsynced import write_again, write_tail_again
+from ayder.storage.segments.rewrite_unsynced import rewrite_in_place, rewrite_unsynced_tail
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
 
@@ -108,7 +116,7 @@ class Listing:
     """Segment IDs in ascending order."""
     leftovers: list[str] = attrs.field(factory=list)
     """Files left by interrupted operations, which recovery removes."""
-    strangers: list[str] = attrs.field(factory=list)
+    unknown_files: list[str] = attrs.field(factory=list)
     """Files that do not belong to a log."""
 
     @classmethod
@@ -121,8 +129,10 @@ class Listing:
                 listing.leftovers.append(name)
             elif segment_id is not None:
                 listing.segments.append(segment_id)
-            elif name not in (META_FILE, DROPPED_FILE, RESERVE_FILE, ROT_FILE, USELESS_FILE) and not name.endswith(LOST_SUFFIX):
-                listing.strangers.append(name)
+            elif name not in (META_FILE, DROPPED_FILE, RESERVE_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER) and not name.endswith(
+                LOST_SUFFIX
+            ):
+                listing.unknown_files.append(name)
         return listing
 
 
@@ -176,7 +186,7 @@ class _Recovery:
             )
         self._finish(leftovers)
         self._log.report.warnings += [
-            f"{self._directory}/{name} is not part of the log and was ignored" for name in listing.strangers
+            f"{self._directory}/{name} is not part of the log and was ignored" for name in listing.unknown_files
         ]
         return self._log
 
@@ -194,7 +204,7 @@ class _Recovery:
         if self._log.unsealed:
             self._cut_tail(self._log.unsealed[-1])
         for name in leftovers:
-            remove_if_there(self._files, f"{self._directory}/{name}")  # a temporary meta file may already be gone
+            remove_if_exists(self._files, f"{self._directory}/{name}")  # a temporary meta file may already be gone
             self._log.report.warnings.append(
                 f"{self._directory}/{name} was left by an interrupted operation and has been removed"
             )
@@ -337,7 +347,7 @@ class _Recovery:
         """Rewrite and sync the trailer. The rest of the file was synced before the trailer was first written."""
         fd = self._files.open(f"{self._directory}/{segment.name}")
         try:
-            write_again(self._files, fd, segment.size_bytes - TRAILER_BYTES, segment.size_bytes)
+            rewrite_in_place(self._files, fd, segment.size_bytes - TRAILER_BYTES, segment.size_bytes)
             self._files.fsync(fd)
         finally:
             self._files.close(fd)
@@ -351,7 +361,7 @@ class _Recovery:
                 self._files.ftruncate(fd, segment.tail)
                 self._log.report.torn_bytes += torn
             # A valid frame may exist only in the page cache. It is part of the log from now on, so it must be durable.
-            self._log.report.rewritten_bytes += write_tail_again(
+            self._log.report.rewritten_bytes += rewrite_unsynced_tail(
                 self._files, fd, segment.header, segment.tail, segment.tail_chain, self._watermark
             )
             self._files.fsync(fd)

@@ -20,7 +20,7 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final, TypeVar
 
-from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_there
+from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_exists
 from ayder.storage.interface import StorageFull
 
 __all__ = ["RESERVE_FILE", "Reserve", "ReserveFiles", "reserve_of", "segment_limit"]
@@ -223,7 +223,7 @@ class Reserve:
         finally:
             self._files.close(fd)
             if not self.held_bytes:
-                remove_if_there(self._files, self._path)
+                remove_if_exists(self._files, self._path)
 
 
 def reserve_of(store: object) -> Reserve | None:

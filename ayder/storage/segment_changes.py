@@ -20,7 +20,7 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Mask
-from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_there
+from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_exists
 from ayder.storage.interface import StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
@@ -145,7 +145,7 @@ class SegmentChanges:
             trailer, size = self._change(
                 f"rewriting {path}",
                 partial(self._compact, files, sources, path, log_starts, mask, preallocate),
-                undo=partial(remove_if_there, self._files, path + TEMPORARY_SUFFIX),
+                undo=partial(remove_if_exists, self._files, path + TEMPORARY_SUFFIX),
             )
             new = SealedSegment(self._reader, first.name, trailer, size)
             self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(new if one is first else one for one in view.sealed)))
@@ -166,7 +166,7 @@ class SegmentChanges:
     ) -> tuple[Trailer, int]:
         aside = path + TEMPORARY_SUFFIX
         self._reader.handles.pin(segments[0].name, segments[0].generation)
-        remove_if_there(self._files, aside)  # left by an attempt that hit a corrupt run
+        remove_if_exists(self._files, aside)  # left by an attempt that hit a corrupt run
         result = compaction.rewrite_into(files, aside, segments, log_starts, mask, preallocate)
         self._files.rename(aside, path)
         self._files.fsync_dir(self._directory)

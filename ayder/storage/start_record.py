@@ -19,7 +19,7 @@ import struct
 import attrs
 
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison
 from ayder.storage.interface import StorageFull
 from ayder.storage.slot_file import SlotFile
@@ -114,7 +114,7 @@ def _decode(data: bytes) -> tuple[int, StartRecord] | None:
     if len(data) < at or not data.startswith(_MAGIC):
         return None
     version, count, length = _HEADER.unpack_from(data, PREFIX_BYTES)
-    if not checksum_holds(data[: at + length]):
+    if not checksum_matches(data[: at + length]):
         return None
     if version != FORMAT_VERSION:
         raise CorruptLog(f"the starts file has format version {version}, but this release reads version {FORMAT_VERSION}")

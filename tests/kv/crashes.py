@@ -1,11 +1,13 @@
-"""A store of keys on a recorded disk: batches, syncs, exports and restarts, and the judge of what a power cut leaves of it.
+"""A KV workload on a recorded disk, and the checker for the states that a power failure can leave.
 
-Owns: the workload, a dictionary that knows what each entry did, the demands on a recovered store. Must not know: how crashes are
-made. The log is in memory and whole from an entry on that the exports cover: what happens to a log on disk is for others.
+The workload writes batches, syncs, exports and restarts. Its log is in memory; on-disk logs are tested elsewhere. After each
+simulated crash:
 
-Demands: the store that the ordinary opening gives, LMDB's own or one rebuilt from an export, is the dictionary at the one index
-that its facts name, items, expiries, history and counts; what was synced is not rebuilt; with the log applied it is the
-dictionary at the log's end; a second opening finds nothing to do.
+* The reopened store, whether LMDB itself or rebuilt from an export, matches a reference dict at its applied index: items,
+  expiries, history and counters.
+* Data that was synced does not need a rebuild.
+* After replaying the log, the store matches the reference at the end of the log.
+* Opening it a second time changes nothing.
 """
 
 from __future__ import annotations
@@ -20,10 +22,10 @@ from typing import Any, NamedTuple
 import attrs
 
 from ayder.config.settings import KvConfig
-from ayder.kv.backend import KvFacts, KvView
+from ayder.kv.backend import KvStats, KvView
 from ayder.kv.commands import decode_delete, decode_expire, decode_put, stored_key
 from ayder.kv.exports import KvExports
-from ayder.kv.items import ChangeKind, decode_changes, item_facts, item_value, verify_item
+from ayder.kv.items import ChangeKind, decode_changes, item_metadata, item_value, verify_item
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.recovery import catch_up, open_kv
 from ayder.kv.state_machine import KvStateMachine
@@ -40,29 +42,29 @@ __all__ = ["KvJudge", "KvMoment", "KvTruth", "record_kv"]
 CONFIG = KvConfig(map_bytes=16 << 20, history_revisions=25, history_bytes=1 << 20)
 
 
-# -- what is right ----------------------------------------------------------------------------------------------------
+# -- expected state ---------------------------------------------------------------------------------------------------
 @attrs.frozen
 class KvTruth:
-    """The keys after one entry."""
+    """The expected KV state after one entry."""
 
     items: dict[bytes, tuple[bytes, int, int]]
     """Stored key → value, version, expires_at_ms."""
     changes: list[tuple[int, ChangeKind, bytes, bytes]]
-    """All there ever were."""
-    facts: KvFacts
+    """The complete history of changes."""
+    stats: KvStats
 
 
 def truths(entries: list[LogEntry]) -> list[KvTruth]:
-    """The keys after each number of entries, by a dictionary; what only the store counts comes from one in memory."""
+    """Return the expected state after each entry. The stats come from an in-memory store, and the rest from the model."""
     model, store = Model(), KvStateMachine(MemoryKv())
-    found = [KvTruth({}, [], store.facts)]
+    found = [KvTruth({}, [], store.stats)]
     for entry in entries:
         for tag, position, length, _ in decode_block(entry.payload) if entry.kind is EntryKind.BLOCK else ():
             _tell(model, tag, entry.payload, position, length, entry.log_time_ms)
         store.replay(entry)
         items = {key: (held.value, held.version, held.expires_at_ms) for key, held in model.held.items()}
         assert (store.revision, store.keys) == (model.revision, len(items)), "the dictionary and the store agree"
-        found.append(KvTruth(items, list(model.changes), store.facts))
+        found.append(KvTruth(items, list(model.changes), store.stats))
     return found
 
 
@@ -78,12 +80,12 @@ def _tell(model: Model, tag: int, payload: bytes, position: int, length: int, no
 
 
 def check_view(view: KvView, truth: KvTruth, history_first: int) -> None:
-    """What the store shows is the dictionary at the index it names."""
-    assert view.facts == truth.facts
+    """Assert that the store matches the reference at its applied index."""
+    assert view.stats == truth.stats
     found = {}
     for key, item in view.items():
         verify_item(key, item)
-        version, expires_at_ms = item_facts(item)
+        version, expires_at_ms = item_metadata(item)
         found[key] = (item_value(item), version, expires_at_ms)
     assert found == truth.items
     changes = [change for revision, record in view.history() for change in decode_changes(revision, record)]
@@ -93,20 +95,20 @@ def check_view(view: KvView, truth: KvTruth, history_first: int) -> None:
 
 # -- the workload -----------------------------------------------------------------------------------------------------
 class KvMoment(NamedTuple):
-    """From ``operations`` on, this holds."""
+    """The expectations that hold once ``operations`` disk operations have been done."""
 
     operations: int
     last_index: int
-    """Of the log."""
+    """The last index of the log."""
     first_index: int
-    """Of the log: what is before is known from an export."""
+    """The first index of the log. Earlier entries are covered by an export."""
     synced: int
-    """LMDB was synced with everything up to here in it; 0: it may be anywhere."""
+    """The index up to which LMDB was synced, or 0 if it may be at any index."""
 
 
 @attrs.frozen
 class KvRecording:
-    """What was done, and what held when."""
+    """The recorded disk operations and the expectations at each point."""
 
     operations: list[Done]
     begin: int
@@ -114,12 +116,12 @@ class KvRecording:
     entries: list[LogEntry]
 
     def at(self, done: int) -> KvMoment:
-        """What is demanded after a crash there."""
+        """Return the expectations for a crash at this point."""
         return self.moments[bisect_right(self.moments, done, key=lambda moment: moment.operations) - 1]
 
 
 class _Workload:
-    """One life after the other of a store of keys, on a disk."""
+    """Runs a KV store on a disk through several restarts."""
 
     def __init__(self, disk: RecordedDisk, seed: int) -> None:
         self._disk = disk
@@ -144,7 +146,7 @@ class _Workload:
         self.moments.append(KvMoment(self._disk.count(), len(self.log.entries), self._first, self._synced))
 
     def run(self, turns: int) -> None:
-        """Do that many things, then stop."""
+        """Perform the given number of random operations, then stop."""
         for _ in range(turns):
             self._turn()
         self.log.store.flush()
@@ -161,11 +163,11 @@ class _Workload:
         elif chance < 0.93:
             store.flush()
             store.backend.sync()
-            self._synced = store.backend.facts.applied_index
+            self._synced = store.backend.stats.applied_index
         elif chance < 0.97:
             self._export()
         else:
-            store.backend.close()  # killed: what was not flushed is in the log
+            store.backend.close()  # simulate a kill: unflushed changes exist only in the log
             self._open()
         self._mark()
 
@@ -185,11 +187,11 @@ class _Workload:
                 return put(key, dice.randbytes(dice.choice((3, 90, 3_000, 9_000))))
 
     def _export(self) -> None:
-        """As the upkeep does it: durable first, then the file, and only then may the log behind it go."""
+        """Export as the flusher does: sync, write the file, and only then remove the log that it covers."""
         self.log.store.flush()
         backend = self.log.store.backend
         backend.sync()
-        self._synced = backend.facts.applied_index
+        self._synced = backend.stats.applied_index
         with backend.view() as view:
             index = self._exports.write(view)
         self._exports.prune(index)
@@ -198,7 +200,7 @@ class _Workload:
 
 
 class MemoryLog:
-    """As much of a log store as the recovery of keys asks for."""
+    """The subset of ``LogStore`` that KV recovery needs."""
 
     def __init__(self, entries: list[LogEntry], first_index: int) -> None:
         self._entries = entries
@@ -206,12 +208,11 @@ class MemoryLog:
         self.last_index = len(entries)
 
     def read_entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
-        """See ``LogStore.read_entries``."""
         assert self.first_index <= first <= last <= self.last_index
         return self._entries[first - 1 : last]
 
     def start_over_next(self, reason: str) -> bool:
-        """See ``LogStore.start_over_next``: this node is alone."""
+        """Refuse, as a standalone node does."""
         return False
 
 
@@ -224,9 +225,9 @@ def record_kv(disk: RecordedDisk, seed: int, turns: int) -> KvRecording:
     return KvRecording(disk.operations(), begin, workload.moments, workload.log.entries)
 
 
-# -- the judge --------------------------------------------------------------------------------------------------------
+# -- the checker ------------------------------------------------------------------------------------------------------
 class KvJudge:
-    """Opens what crashes left, and counts how. ``directory`` may be taken away and made again."""
+    """Opens and checks crash images, and counts the outcomes. It may delete and recreate ``directory``."""
 
     def __init__(self, recording: KvRecording, directory: Path) -> None:
         self._recording = recording
@@ -235,7 +236,7 @@ class KvJudge:
         self.images = self.believed = self.rebuilt = 0
 
     def judge(self, done: int, tree: Tree, *, lmdb_lost: bool = False) -> None:
-        """The store in a tree that a crash left. ``lmdb_lost``: somebody harmed LMDB too. Raises whatever is wrong."""
+        """Check the store in one crash image. ``lmdb_lost`` means that LMDB was also damaged on purpose."""
         path = put_tree(tree, self._directory)
         moment = self._recording.at(done)
         self.images += 1
@@ -246,12 +247,12 @@ class KvJudge:
             assert index >= moment.synced and not (rebuilt and moment.synced), f"synced at {moment.synced}, found at {index}"
 
     def open_and_check(self, path: Path, moment: KvMoment) -> tuple[int, bool]:
-        """Twice. Where the store stood before the log was applied to it, and whether that was not LMDB's own doing."""
+        """Open the store twice. Returns its index before replay and whether it had to be rebuilt."""
         with self._opened(path, moment) as (store, found):
             rebuilt = (path / "kv.aside").exists()
             self._check(store, found)
             catch_up(store, self._log(moment), moment.last_index)
-            assert store.facts == self._truths[moment.last_index].facts
+            assert store.stats == self._truths[moment.last_index].stats
             self._check(store, moment.last_index)
         with self._opened(path, moment) as (store, index):
             assert index == moment.last_index and not store.dirty_bytes, "the first start left something to do"
@@ -265,7 +266,7 @@ class KvJudge:
         assert {entry[:2] for entry in backend.due(1 << 62, 10_000)} == due
 
     def open_only(self, path: Path, done: int) -> None:
-        """What a start does, where it can be watched."""
+        """Perform the startup steps in a way that the test can observe."""
         moment = self._recording.at(done)
         with self._opened(path, moment) as (store, _):
             catch_up(store, self._log(moment), moment.last_index)
@@ -277,13 +278,13 @@ class KvJudge:
     def _opened(self, path: Path, moment: KvMoment) -> Iterator[tuple[KvStateMachine, int]]:
         store = open_kv(CONFIG, str(path / "kv"), self._log(moment), KvExports(str(path / "checkpoints")))
         try:
-            yield store, store.backend.facts.applied_index
+            yield store, store.backend.stats.applied_index
         finally:
             store.backend.close()
 
 
 def crash_everywhere(recording: KvRecording, place: Path, *, seed: int = 1, share: float = 1.0) -> KvJudge:
-    """Every crash of the recording, and every one of them again without LMDB."""
+    """Check every crash image of the recording, both with and without LMDB."""
     judge = KvJudge(recording, place)
     for lost in (False, True):
         crashes = crash_trees(

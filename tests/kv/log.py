@@ -1,4 +1,4 @@
-"""A log of key-value commands in memory, for tests: entries are made, kept and applied."""
+"""An in-memory log of KV commands, for tests."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def delete(key: bytes, expected: int = -1, namespace: str = "ns") -> tuple[int, 
 
 
 def expire(*due: tuple[bytes, int]) -> tuple[int, bytes]:
-    """``due``: stored keys with their versions."""
+    """Return an expire command for ``due``, a list of (stored key, version) pairs."""
     return KV_EXPIRE, encode_expire(due)
 
 
@@ -27,7 +27,7 @@ TICK = (KV_CLOCK_TICK, b"")
 
 
 class KvLog:
-    """Makes entries with an index and a log time, applies each to the store in hand, and keeps them for replays."""
+    """Creates log entries, applies each to the current store, and keeps them for replay."""
 
     def __init__(self, store: KvStateMachine, log_time_ms: int = 1_000) -> None:
         self.store = store
@@ -41,7 +41,7 @@ class KvLog:
         return entry
 
     def apply(self, *commands: tuple[int, bytes], after_ms: int = 0) -> list[KvResult]:
-        """One entry; the results of its commands."""
+        """Append one entry and return the results of its commands."""
         entry = self.entry(*commands, after_ms=after_ms)
         results = []
         position = 8
@@ -53,5 +53,5 @@ class KvLog:
         return results
 
     def one(self, command: tuple[int, bytes], after_ms: int = 0) -> KvResult:
-        """One entry with one command."""
+        """Append an entry with a single command."""
         return self.apply(command, after_ms=after_ms)[0]

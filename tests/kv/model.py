@@ -1,4 +1,4 @@
-"""What the key-value store promises, as a dictionary."""
+"""A reference model of the KV store, based on a dict."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ayder.kv.items import ChangeKind
 
 
 class Held(NamedTuple):
-    """What the model knows of a key."""
+    """The model's state for one key."""
 
     value: bytes
     version: int
@@ -17,7 +17,7 @@ class Held(NamedTuple):
 
 
 class Model:
-    """The promises, in a dictionary."""
+    """The reference model."""
 
     def __init__(self) -> None:
         self.held: dict[bytes, Held] = {}

@@ -1,4 +1,4 @@
-"""What a store of keys promises, kept by LMDB and by its memory twin alike; and what only the one on disk can show."""
+"""Conformance tests for the LMDB and in-memory KV backends, and tests specific to LMDB."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ayder.kv.backend import NO_FACTS, Expiry, KvBackend, KvBatch, KvDamaged
+from ayder.kv.backend import EMPTY_STATS, Expiry, KvBackend, KvBatch, KvDamaged
 from ayder.kv.lmdb_backend import CONDEMNED, LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.storage.interface import StorageFull
@@ -44,22 +44,22 @@ def batch(
 ) -> KvBatch:
     revision = history[-1][0] if history else index
     return KvBatch(
-        items or {}, expiries or [], ended or [], history or [], NO_FACTS._replace(applied_index=index, revision=revision)
+        items or {}, expiries or [], ended or [], history or [], EMPTY_STATS._replace(applied_index=index, revision=revision)
     )
 
 
 def test_an_empty_store(store: KvBackend) -> None:
-    assert store.facts == NO_FACTS
+    assert store.stats == EMPTY_STATS
     assert store.get(b"a") is None
     assert (store.scan(b"", None, 10), store.due(1 << 62, 10), store.changes(0, 1000)) == ([], [], [])
     assert (store.history_first, store.history_bytes) == (1, 0)
 
 
-def test_items_and_facts_come_together(store: KvBackend) -> None:
+def test_items_and_stats_are_written_together(store: KvBackend) -> None:
     store.write(batch(7, {b"a": b"1", b"b": b"2"}))
     store.write(batch(9, {b"a": b"3", b"b": None, b"never there": None}))
     assert (store.get(b"a"), store.get(b"b")) == (b"3", None)
-    assert store.facts.applied_index == 9
+    assert store.stats.applied_index == 9
 
 
 def test_keys_are_any_bytes_up_to_511(store: KvBackend) -> None:
@@ -82,7 +82,7 @@ def test_scans_have_bounds(store: KvBackend) -> None:
     assert [key for key, _ in store.scan(b"19\x00", None, 2)] == []
 
 
-def test_the_expiry_index_is_in_order_of_time(store: KvBackend) -> None:
+def test_the_expiry_index_is_ordered_by_time(store: KvBackend) -> None:
     entries = [Expiry(300, 1, b"c"), Expiry(100, 2, b"a"), Expiry(200, 3, b"b"), Expiry(1 << 40, 4, b"far")]
     store.write(batch(1, expiries=entries))
     assert store.due(200, 10) == [entries[1], entries[2]]
@@ -103,12 +103,12 @@ def test_the_history_is_kept_up_to_its_bounds(store: KvBackend) -> None:
     assert store.history_first == 302 and store.history_bytes == 20_000, "the newest stays, however large"
 
 
-def test_a_record_of_several_changes_is_found_by_any_of_them_and_leaves_whole(store: KvBackend) -> None:
-    """Here each tells of ten: 1 to 10, 11 to 20, …"""
+def test_a_multi_change_record_is_found_by_any_revision_and_trimmed_as_a_unit(store: KvBackend) -> None:
+    """Each record covers ten revisions: 1 to 10, 11 to 20, and so on."""
 
     def write(first: int, last: int) -> None:
         history = [(revision, b"ten from %d" % revision) for revision in range(first, last, 10)]
-        store.write(batch(last, history=history)._replace(facts=NO_FACTS._replace(applied_index=last, revision=last)))
+        store.write(batch(last, history=history)._replace(stats=EMPTY_STATS._replace(applied_index=last, revision=last)))
 
     write(1, 50)
     for after, expected in ((0, 1), (1, 1), (9, 1), (10, 11), (11, 11), (39, 31), (49, 41)):
@@ -123,32 +123,32 @@ def test_a_record_of_several_changes_is_found_by_any_of_them_and_leaves_whole(st
     assert store.history_first == 51
 
 
-def test_a_view_stays_as_it_is_while_the_store_goes_on(store: KvBackend) -> None:
+def test_a_view_is_isolated_from_later_writes(store: KvBackend) -> None:
     store.write(batch(1, {b"a": b"1"}, history=[(1, b"one")]))
     with store.view() as view:
         items = view.items()
         store.write(batch(2, {b"a": b"2", b"b": b"2"}, history=[(2, b"two")]))
-        assert (view.facts.applied_index, list(items), list(view.history())) == (1, [(b"a", b"1")], [(1, b"one")])
+        assert (view.stats.applied_index, list(items), list(view.history())) == (1, [(b"a", b"1")], [(1, b"one")])
 
 
-def test_it_says_how_full_it_is_and_deletion_makes_room(store: KvBackend) -> None:
+def test_fill_ratio_rises_with_writes_and_falls_with_deletes(store: KvBackend) -> None:
     items: dict[bytes, bytes | None] = {b"%04d" % number: b"x" * 4000 for number in range(1000)}
-    facts = NO_FACTS._replace(applied_index=1, live_bytes=4_004_000)
-    store.write(batch(1, items)._replace(facts=facts))
+    stats = EMPTY_STATS._replace(applied_index=1, live_bytes=4_004_000)
+    store.write(batch(1, items)._replace(stats=stats))
     full = store.fill_ratio()
     assert 0.2 < full < 0.6
-    store.write(batch(2, dict.fromkeys(items))._replace(facts=NO_FACTS._replace(applied_index=2)))
+    store.write(batch(2, dict.fromkeys(items))._replace(stats=EMPTY_STATS._replace(applied_index=2)))
     assert store.fill_ratio() < 0.01
 
 
 # -- on disk --------------------------------------------------------------------------------------------------------
-def test_what_was_written_is_there_when_it_is_opened_again(tmp_path: Path) -> None:
+def test_written_data_survives_reopening(tmp_path: Path) -> None:
     store = lmdb_at(tmp_path)
     store.write(batch(5, {b"a": b"1"}, [Expiry(9, 1, b"a")], history=[(1, b"one")]))
     store.sync()
     store.close()
     again = lmdb_at(tmp_path)
-    assert (again.get(b"a"), again.facts.applied_index, again.due(9, 1), again.changes(0, 9)) == (
+    assert (again.get(b"a"), again.stats.applied_index, again.due(9, 1), again.changes(0, 9)) == (
         b"1",
         5,
         [Expiry(9, 1, b"a")],
@@ -157,20 +157,20 @@ def test_what_was_written_is_there_when_it_is_opened_again(tmp_path: Path) -> No
     again.close()
 
 
-def test_a_batch_that_finds_no_room_changes_nothing_and_can_be_tried_again(tmp_path: Path) -> None:
+def test_a_batch_that_runs_out_of_space_changes_nothing_and_can_be_retried(tmp_path: Path) -> None:
     store = lmdb_at(tmp_path, map_bytes=1 << 20)
     store.write(batch(1, {b"a": b"before"}))
     too_much: dict[bytes, bytes | None] = {b"%d" % number: b"x" * 100_000 for number in range(1000)}
     for _ in range(3):
         with pytest.raises(StorageFull, match=r"kv\.map_bytes"):
             store.write(batch(2, too_much))
-    assert (store.facts.applied_index, store.get(b"a"), store.get(b"1")) == (1, b"before", None)
+    assert (store.stats.applied_index, store.get(b"a"), store.get(b"1")) == (1, b"before", None)
     store.write(batch(2, {b"a": b"after"}))
     assert store.get(b"a") == b"after"
     store.close()
 
 
-def test_a_condemned_store_is_not_opened(tmp_path: Path) -> None:
+def test_a_store_marked_as_damaged_is_not_opened(tmp_path: Path) -> None:
     store = lmdb_at(tmp_path)
     store.condemn("its checksums are wrong")
     store.close()
@@ -189,7 +189,7 @@ def filled(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("keep", [0, 1, 100, 4095, 4096, 4200, 8191, 8192, 20_000, 400_000])
-def test_a_file_that_was_cut_is_refused_and_kills_nobody(tmp_path: Path, keep: int) -> None:
+def test_a_truncated_file_is_rejected_without_crashing(tmp_path: Path, keep: int) -> None:
     file = filled(tmp_path)
     data = file.read_bytes()
     assert keep < len(data)
@@ -209,7 +209,7 @@ def test_a_file_that_was_cut_is_refused_and_kills_nobody(tmp_path: Path, keep: i
     ],
     ids=["zeros", "noise", "no meta pages", "another magic", "no magic"],
 )
-def test_a_file_that_is_no_store_is_refused(tmp_path: Path, spoil: Callable[[bytes], bytes]) -> None:
+def test_a_file_that_is_not_an_lmdb_store_is_rejected(tmp_path: Path, spoil: Callable[[bytes], bytes]) -> None:
     file = filled(tmp_path)
     file.write_bytes(spoil(file.read_bytes()))
     with pytest.raises(KvDamaged):
@@ -219,20 +219,20 @@ def test_a_file_that_is_no_store_is_refused(tmp_path: Path, spoil: Callable[[byt
 WRITER = """
 import sys
 sys.path.insert(0, sys.argv[2])
-from ayder.kv.backend import NO_FACTS, KvBatch
+from ayder.kv.backend import EMPTY_STATS, KvBatch
 from ayder.kv.lmdb_backend import LmdbKv
 store = LmdbKv.open(sys.argv[1], map_bytes=1 << 24, history_revisions=50, history_bytes=1 << 20)
-index = store.facts.applied_index
+index = store.stats.applied_index
 while True:
     index += 1
     items = {b"%d" % slot: b"%d" % index * 50 for slot in range(20)}
     items[b"gone %d" % (index % 7)] = None if index % 2 else b"here"
-    store.write(KvBatch(items, [], [], [(index, b"%d" % index)], NO_FACTS._replace(applied_index=index, revision=index)))
+    store.write(KvBatch(items, [], [], [(index, b"%d" % index)], EMPTY_STATS._replace(applied_index=index, revision=index)))
     print(index, flush=True)
 """
 
 
-def test_killed_at_any_moment_it_holds_whole_batches_and_all_that_returned(tmp_path: Path) -> None:
+def test_a_kill_at_any_point_leaves_whole_batches_including_all_acknowledged_ones(tmp_path: Path) -> None:
     choose = random.Random(7)
     for _ in range(6):
         root = str(Path(__file__).parents[2])
@@ -244,7 +244,7 @@ def test_killed_at_any_moment_it_holds_whole_batches_and_all_that_returned(tmp_p
                 told = int(process.stdout.readline())
             os.kill(process.pid, signal.SIGKILL)
         store = lmdb_at(tmp_path)
-        index = store.facts.applied_index
+        index = store.stats.applied_index
         assert index >= told
         assert {store.get(b"%d" % slot) for slot in range(20)} == {b"%d" % index * 50}
         assert store.changes(index - 1, 100) == [(index, b"%d" % index)]

@@ -1,4 +1,4 @@
-"""The commands of the key-value store as bytes: what is in a log stays readable, what is not exactly that is refused."""
+"""The binary encoding of KV commands: the format is stable, and malformed commands are rejected."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ versions = st.integers(0, (1 << 63) - 1)
 
 
 def test_golden_bytes() -> None:
-    """Written once: a log of this version is read by every later one."""
+    """These bytes must never change, because later releases must read existing logs."""
     assert (KV_PUT, KV_DELETE, KV_EXPIRE, KV_CLOCK_TICK) == (8, 9, 10, 11)
     assert stored_key("ns", b"k") == b"n\xf3k"
     put = "0700000000000000e80300000000000003000000000000006ef36b76616c7565"
@@ -43,9 +43,7 @@ def test_golden_bytes() -> None:
 
 
 @given(names, keys, st.binary(max_size=50), st.integers(-1, (1 << 63) - 1), versions)
-def test_what_is_encoded_is_decoded_wherever_it_lies(
-    namespace: str, key: bytes, value: bytes, expected: int, ttl_ms: int
-) -> None:
+def test_commands_round_trip_at_any_position(namespace: str, key: bytes, value: bytes, expected: int, ttl_ms: int) -> None:
     stored = stored_key(namespace, key)
     assert split_key(stored) == (namespace, key)
     due = [(stored, 7), (stored + b"x", ttl_ms)]
@@ -69,7 +67,7 @@ def test_distinct_pairs_are_distinct_keys(one: str, key: bytes, other: str, othe
     assert (stored_key(one, key) == stored_key(other, other_key)) == ((one, key) == (other, other_key))
 
 
-def test_a_body_that_ends_too_soon_is_refused() -> None:
+def test_a_truncated_body_is_rejected() -> None:
     put, delete = encode_put(b"n\xf3k", b"", 0, 0), encode_delete(b"n\xf3k", 0)
     expire = encode_expire([(b"n\xf3k", 9), (b"n\xf3l", 9)])
     for length in range(len(put)):
@@ -85,7 +83,7 @@ def test_a_body_that_ends_too_soon_is_refused() -> None:
         decode_delete(delete + b"?", 0, len(delete) + 1)
 
 
-def test_an_item_is_its_key_s_and_every_flipped_bit_is_noticed() -> None:
+def test_an_item_checksum_covers_the_key_and_every_bit() -> None:
     item = encode_item(b"n\xf3k", 9, 1000, b"value")
     verify_item(b"n\xf3k", item)
     with pytest.raises(KvDamaged):
@@ -98,7 +96,7 @@ def test_an_item_is_its_key_s_and_every_flipped_bit_is_noticed() -> None:
             verify_item(b"n\xf3k", item[:length])
 
 
-def test_a_change_is_its_revision_s_and_every_flipped_bit_is_noticed() -> None:
+def test_a_change_checksum_covers_the_revision_and_every_bit() -> None:
     change = Change(5, ChangeKind.PUT, b"n\xf3k", encode_item(b"n\xf3k", 5, 1000, b"v"), 77, 900)
     record = encode_change(change)
     assert list(decode_changes(5, record)) == [change]

@@ -1,4 +1,4 @@
-"""An export that rots or finds no room: the node goes on, nothing leaves the log on its word, no key vanishes in silence."""
+"""Corrupt or unwritable exports: the node keeps running, retains the log, and never loses keys silently."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def flip(path: Path, position: int) -> None:
 
 
 async def collected(client: Client) -> None:
-    """Everything behind an export left the log."""
+    """All log entries covered by an export have been removed."""
     await fill_and_trim(client, 20)
     await client.node.cleaner.collect()
     await live(client, 23, 60)
@@ -46,10 +46,10 @@ async def collected(client: Client) -> None:
 
 
 @pytest.mark.parametrize("position", [20, -1], ids=["head", "body"])
-async def test_a_set_never_carries_a_damaged_export_and_another_one_is_made(
+async def test_a_snapshot_never_includes_a_damaged_export_and_a_new_one_is_written(
     tmp_path: Path, position: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(ayder.kv.flusher, "_MEND_INTERVAL_S", 0.01)
+    monkeypatch.setattr(ayder.kv.flusher, "_EXPORT_CHECK_INTERVAL_S", 0.01)
     async with living(tmp_path) as client:
         await collected(client)
         (bad,) = exports(tmp_path)
@@ -57,7 +57,7 @@ async def test_a_set_never_carries_a_damaged_export_and_another_one_is_made(
         parts = companion(client, tmp_path)
         newest = client.node.broker.store.last_index
         await put(client, b"later", b"1")
-        with pytest.raises(LookupError, match="another one is going to be made"):
+        with pytest.raises(LookupError, match="a new export will be written"):
             parts.names(newest)
         with trio.fail_after(20):
             while len(exports(tmp_path)) < 2:
@@ -69,7 +69,7 @@ async def test_a_set_never_carries_a_damaged_export_and_another_one_is_made(
 
 
 @pytest.mark.parametrize("known", [False, True], ids=["found now", "known"])
-async def test_nothing_leaves_the_log_on_the_word_of_a_damaged_export(tmp_path: Path, known: bool) -> None:
+async def test_a_damaged_export_does_not_allow_log_removal(tmp_path: Path, known: bool) -> None:
     async with living(tmp_path) as client:
         await collected(client)
         (bad,) = exports(tmp_path)
@@ -82,8 +82,8 @@ async def test_nothing_leaves_the_log_on_the_word_of_a_damaged_export(tmp_path: 
         assert await flusher.release(behind, store.last_index) == []
 
 
-async def test_a_segment_without_entries_does_not_leave_before_what_is_in_front_of_it(tmp_path: Path) -> None:
-    """The log begins behind whatever left it: gone alone, it would have taken the entries before it, which no export holds."""
+async def test_an_empty_segment_is_not_removed_before_earlier_segments(tmp_path: Path) -> None:
+    """The log starts after the last removed segment, so removing this one would hide earlier entries that no export has."""
     async with living(tmp_path) as client:
         await put(client, b"k", b"v")
         await sealed(client)
@@ -96,7 +96,7 @@ async def test_a_segment_without_entries_does_not_leave_before_what_is_in_front_
         assert await flusher.release(behind, store.last_index) == behind
 
 
-async def test_a_damaged_export_at_the_index_where_the_store_stands_is_written_again(tmp_path: Path) -> None:
+async def test_a_damaged_export_at_the_current_index_is_rewritten(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await put(client, b"k", b"v")
         flusher = client.node.kv_flusher
@@ -105,13 +105,13 @@ async def test_a_damaged_export_at_the_index_where_the_store_stands_is_written_a
         good = file.read_bytes()
         flip(file, -1)
         assert flusher._exports is not None and not flusher._exports.verifies(index)
-        assert flusher._exports.lacks_newest()
+        assert flusher._exports.is_newest_damaged()
         assert await flusher.export(None) == index
-        assert file.read_bytes() == good and not flusher._exports.lacks_newest() and flusher._exports.verifies(index)
+        assert file.read_bytes() == good and not flusher._exports.is_newest_damaged() and flusher._exports.verifies(index)
 
 
-async def test_keys_of_which_nothing_is_left_are_missed(tmp_path: Path) -> None:
-    """LMDB and all exports are deleted, and the log behind them is gone: what the log still says would be fewer keys."""
+async def test_losing_every_copy_of_the_kv_store_is_detected(tmp_path: Path) -> None:
+    """LMDB, all exports and the log that they covered are gone, so replaying the remaining log would yield too few keys."""
     async with living(tmp_path) as client:
         await put(client, b"k", b"v")
         await collected(client)
@@ -130,8 +130,8 @@ async def test_keys_of_which_nothing_is_left_are_missed(tmp_path: Path) -> None:
     await assert_goes_on(tmp_path, before)
 
 
-async def test_an_older_export_is_not_taken_where_the_log_behind_it_is_gone(tmp_path: Path) -> None:
-    """The newest is damaged: keys changed between the two, and those entries left the log on the word of the newest."""
+async def test_an_older_export_is_not_used_if_the_log_after_it_is_gone(tmp_path: Path) -> None:
+    """The newest export is damaged, and the entries that changed keys between the two exports were removed because of it."""
     async with living(tmp_path) as client:
         await put(client, b"k", b"old")
         old = await client.node.kv_flusher.export(None)
@@ -153,7 +153,7 @@ async def test_an_older_export_is_not_taken_where_the_log_behind_it_is_gone(tmp_
     await assert_goes_on(tmp_path, before)
 
 
-async def test_an_older_export_will_do_where_the_log_goes_on_behind_it(tmp_path: Path) -> None:
+async def test_an_older_export_is_used_if_the_log_continues_from_it(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await put(client, b"k", b"old")
         old = await client.node.kv_flusher.export(None)
@@ -168,7 +168,7 @@ async def test_an_older_export_will_do_where_the_log_goes_on_behind_it(tmp_path:
     await assert_goes_on(tmp_path, before)
 
 
-async def test_no_room_for_an_export_does_not_end_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_no_space_for_an_export_does_not_stop_the_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with living(tmp_path) as client:
         await fill_and_trim(client, 40)
         cleaner: LogCleaner = client.node.cleaner

@@ -1,4 +1,4 @@
-"""A store whose erased keys have other names goes on as the old one did, and has nothing of them."""
+"""A store with anonymised keys behaves like the original and contains no trace of the erased keys."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def store() -> KvStateMachine:
 
 @drawn(100)
 @given(seed=st.integers(0, 1 << 32), exported_at=st.integers(0, 12))
-def test_an_export_without_erased_keys_is_continued_by_the_log_without_them(seed: int, exported_at: int) -> None:
+def test_an_anonymised_export_is_continued_by_the_anonymised_log(seed: int, exported_at: int) -> None:
     chance, log, view = random.Random(seed), KvLog(store()), None
     for number in range(13):
         key = chance.choice((SECRET, b"bob", b"eve"))
@@ -62,4 +62,4 @@ def test_an_export_without_erased_keys_is_continued_by_the_log_without_them(seed
     for entry in entries:
         whole.replay(entry)
         continued.replay(entry)
-    assert continued.facts[:6] == whole.facts[:6] and continued.facts[:4] == log.store.facts[:4]
+    assert continued.stats[:6] == whole.stats[:6] and continued.stats[:4] == log.store.stats[:4]

@@ -1,10 +1,10 @@
-"""When a key has expired, and which keys expire next: void entries are passed over, wherever they are."""
+"""The expiry rule and the expiry queue, which skips obsolete entries."""
 
 from __future__ import annotations
 
 import pytest
 
-from ayder.kv.backend import NO_FACTS, Expiry, KvBatch
+from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch
 from ayder.kv.expiry import ExpiryQueue, has_expired
 from ayder.kv.memory_backend import MemoryKv
 
@@ -25,7 +25,7 @@ def test_the_queue_merges_unwritten_expiries_with_those_of_the_backend() -> None
         queue.push(expiry)
     assert queue.next_ms() == 200, "b was written again: its expiry is void"
     assert queue.due(299, 10) == [(b"c", 3)] and queue.due(300, 10) == [(b"c", 3), (b"a", 1)]
-    backend.write(KvBatch({}, (Expiry(100, 2, b"b"), Expiry(200, 3, b"c")), (), (), NO_FACTS))
+    backend.write(KvBatch({}, (Expiry(100, 2, b"b"), Expiry(200, 3, b"c")), (), (), EMPTY_STATS))
     queue.written([Expiry(300, 1, b"a")])
     assert queue.due(1 << 62, 10) == [(b"a", 1), (b"c", 3)] and queue.due(1 << 62, 1) == [(b"a", 1)]
     assert queue.next_ms() == 100, "the backend's index may name a void one"

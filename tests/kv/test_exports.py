@@ -1,4 +1,4 @@
-"""Exports of the key-value store: whole or not there, whatever happens in between; no wrong byte is ever given out."""
+"""KV exports are written atomically, and corrupt data is never returned from one."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from ayder.kv.backend import NO_FACTS, KvBatch
+from ayder.kv.backend import EMPTY_STATS, KvBatch
 from ayder.kv.exports import ExportReader, KvExports
 from ayder.kv.memory_backend import MemoryKv
 from ayder.model.errors import CorruptLog, StoragePoisoned
@@ -22,8 +22,8 @@ HISTORY = [(revision, b"change %d" % revision) for revision in range(41, 61)]
 def store(index: int, items: dict[bytes, bytes | None] | None = None) -> MemoryKv:
     held = ITEMS if items is None else items
     backend = MemoryKv()
-    facts = NO_FACTS._replace(applied_index=index, revision=60, keys=len(held), state_hash=b"%08d" % index)
-    backend.write(KvBatch(held, (), (), HISTORY, facts))
+    stats = EMPTY_STATS._replace(applied_index=index, revision=60, keys=len(held), state_hash=b"%08d" % index)
+    backend.write(KvBatch(held, (), (), HISTORY, stats))
     return backend
 
 
@@ -32,23 +32,23 @@ def export(exports: KvExports, index: int, items: dict[bytes, bytes | None] | No
         return exports.write(view)
 
 
-def test_an_export_gives_back_what_the_view_showed() -> None:
+def test_an_export_round_trips_the_view() -> None:
     exports = KvExports("/c", RecordingFiles())
     assert export(exports, 70) == 70
     with closing(exports.open(70)) as reader:
         reader.verify()
         assert dict(reader.items()) == ITEMS
         assert list(reader.history()) == HISTORY
-        assert (reader.facts.applied_index, reader.facts.state_hash) == (70, b"00000070")
+        assert (reader.stats.applied_index, reader.stats.state_hash) == (70, b"00000070")
 
 
-def test_an_export_that_the_disk_cannot_read_is_a_damaged_one() -> None:
-    """Another one is made then, and a start passes it over; a node that lacks descriptors says so instead."""
+def test_an_unreadable_export_counts_as_damaged() -> None:
+    """It is then replaced, and skipped at startup. Running out of descriptors is reported as an error instead."""
     files = FaultFiles(RecordingFiles())
     exports = KvExports("/c", files)
     export(exports, 70)
     files.fail("pread", 2, errno.EIO)
-    assert not exports.verifies(70) and exports.lacks_newest()
+    assert not exports.verifies(70) and exports.is_newest_damaged()
     files.fail("pread", 1, errno.EIO)
     with pytest.raises(CorruptLog):
         exports.open(70)
@@ -57,7 +57,7 @@ def test_an_export_that_the_disk_cannot_read_is_a_damaged_one() -> None:
         exports.verifies(70)
 
 
-def test_large_stores_go_in_pieces_and_the_writer_may_rest_between_them() -> None:
+def test_large_stores_are_written_in_chunks_with_pauses() -> None:
     dice = random.Random(3)
     items: dict[bytes, bytes | None] = {b"%05d" % number: dice.randbytes(3000) for number in range(700)}
     files, rests = RecordingFiles(), []
@@ -80,7 +80,7 @@ def test_an_empty_store_has_an_export_too() -> None:
         assert list(reader.items()) == []
 
 
-def test_which_are_kept() -> None:
+def test_pruning_keeps_the_newest_and_the_needed_exports() -> None:
     exports = KvExports("/c", RecordingFiles())
     for index in (10, 20, 30, 40):
         export(exports, index)
@@ -94,7 +94,7 @@ def test_which_are_kept() -> None:
     assert exports.indexes() == [40, 30]
 
 
-def test_every_flipped_bit_and_every_cut_is_noticed() -> None:
+def test_every_bit_flip_and_truncation_is_detected() -> None:
     files = RecordingFiles()
     exports = KvExports("/c", files)
     export(exports, 7, {b"a": b"1", b"bb": b"22"})
@@ -109,8 +109,8 @@ def test_every_flipped_bit_and_every_cut_is_noticed() -> None:
     assert files.open_descriptors == 0
 
 
-def test_frames_of_another_export_are_not_taken() -> None:
-    """The chain begins with the header, which says what the store was."""
+def test_frames_from_another_export_are_rejected() -> None:
+    """The checksum chain starts at the header, which identifies the store's state."""
     files = RecordingFiles()
     exports = KvExports("/c", files)
     export(exports, 7)
@@ -121,16 +121,16 @@ def test_frames_of_another_export_are_not_taken() -> None:
         reader.verify()
 
 
-def test_a_renamed_export_is_not_another_one() -> None:
+def test_a_renamed_export_is_rejected() -> None:
     files = RecordingFiles()
     exports = KvExports("/c", files)
     export(exports, 7)
     files.rename(exports.path(7), exports.path(9))
-    with pytest.raises(CorruptLog, match="its name says"):
+    with pytest.raises(CorruptLog, match="does not match its name"):
         exports.open(9)
 
 
-def test_after_a_power_cut_at_any_moment_every_export_there_is_whole() -> None:
+def test_a_power_failure_at_any_point_leaves_only_intact_exports() -> None:
     files = RecordingFiles()
     exports = KvExports("/c", files)
     export(exports, 1, {b"a": b"old"})
@@ -146,12 +146,12 @@ def test_after_a_power_cut_at_any_moment_every_export_there_is_whole() -> None:
         for index in found:
             with closing(after.open(index)) as reader:
                 reader.verify()
-                assert reader.facts.applied_index == index
+                assert reader.stats.applied_index == index
         assert not [name for name in image.names if name.endswith(".tmp")]
     assert seen == {(), (1,), (2, 1), (3, 2, 1), (3, 2)}
 
 
-def test_killed_before_any_step_the_older_exports_stand_and_the_next_attempt_succeeds() -> None:
+def test_a_kill_at_any_step_keeps_older_exports_and_the_next_attempt_succeeds() -> None:
     files = KillSwitch(RecordingFiles())
     exports = KvExports("/c", files)
     export(exports, 1)
@@ -170,7 +170,7 @@ def test_killed_before_any_step_the_older_exports_stand_and_the_next_attempt_suc
 
 
 @pytest.mark.parametrize("kind", ["pwrite", "fsync"])
-def test_a_full_disk_leaves_nothing_behind_and_another_error_ends_it(kind: str) -> None:
+def test_a_full_disk_leaves_no_file_and_other_errors_poison(kind: str) -> None:
     files = FaultFiles(RecordingFiles())
     exports = KvExports("/c", files)
     export(exports, 1)
@@ -186,8 +186,8 @@ def test_a_full_disk_leaves_nothing_behind_and_another_error_ends_it(kind: str) 
         export(exports, 3)
 
 
-def test_what_reads_back_wrong_gets_no_name() -> None:
-    """A disk that loses a bit: the log must not be dropped on the word of such a file."""
+def test_an_export_that_reads_back_wrong_is_not_published() -> None:
+    """The disk flips a bit. The log must not be removed in reliance on such a file."""
 
     class Rotting(RecordingFiles):
         def pread(self, fd: int, length: int, position: int) -> bytes:

@@ -1,4 +1,4 @@
-"""The newest changes in memory: runs of one entry come and go as a whole, and reading may begin inside one."""
+"""The in-memory change buffer: an entry's changes are added and evicted together, and reads may start among them."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ayder.kv.items import Change, ChangeKind, ChangeRun, decode_changes, encode
 
 
 def run_of(first: int, *keys: bytes, removed: bytes = b"") -> ChangeRun:
-    """A run of puts, one a key, that began at revision ``first``, at an entry of the same number."""
+    """Return a run with one put per key, whose first revision and log index are both ``first``."""
     items = [(key, b"" if key == removed else encode_item(key, at, 7, b"v")) for at, key in enumerate(keys, first)]
     changes = [(ChangeKind.PUT.value if item else ChangeKind.DELETE.value, key, item) for key, item in items]
     return ChangeRun(changes, first + len(keys) - 1, log_index=first, log_time_ms=first * 10)
@@ -24,7 +24,7 @@ def told(ring: ChangeRing, revision: int) -> list[tuple[int, bytes]] | None:
     return None if found is None else [(change.revision, change.key) for change in found]
 
 
-def test_reading_may_begin_anywhere_also_inside_a_run() -> None:
+def test_reading_can_start_at_any_revision_including_inside_a_run() -> None:
     ring = ChangeRing(1 << 20)
     assert ring.oldest_revision is None and told(ring, 0) is None
     ring.append(run_of(5, b"a", b"b", b"c"), 0)
@@ -37,7 +37,7 @@ def test_reading_may_begin_anywhere_also_inside_a_run() -> None:
         assert told(ring, revision) == everything[revision - 4 :], revision
 
 
-def test_only_what_the_backend_has_leaves_and_a_run_leaves_whole() -> None:
+def test_only_flushed_runs_are_evicted_and_only_as_a_whole() -> None:
     ring = ChangeRing(0)
     ring.append(run_of(1, b"a", b"b"), 0)
     ring.append(run_of(3, b"c"), 1)
@@ -53,7 +53,7 @@ def test_only_what_the_backend_has_leaves_and_a_run_leaves_whole() -> None:
     assert ring.oldest_revision == 6
 
 
-def test_a_change_says_where_it_stands_and_is_recorded_as_such() -> None:
+def test_a_change_carries_its_log_position_into_its_record() -> None:
     run = run_of(5, b"a", b"b", removed=b"b")
     first, second = run.changes_from(0)
     assert first == Change(5, ChangeKind.PUT, b"a", encode_item(b"a", 5, 7, b"v"), 5, 50)
@@ -63,7 +63,7 @@ def test_a_change_says_where_it_stands_and_is_recorded_as_such() -> None:
     assert list(run.changes_from(6)) == [second]
 
 
-def test_records_are_few_and_bounded_and_one_change_is_written_as_ever() -> None:
+def test_records_are_packed_and_bounded_and_a_single_change_keeps_its_format() -> None:
     many = run_of(5, *(b"%04d" % number for number in range(2500)))
     large = ChangeRun([(1, b"k%d" % number, b"x" * 20_000) for number in range(5)], 5, 1, 1)
     for run, starts in ((many, [5, 1029, 2053]), (large, [1, 3, 5]), (run_of(9, b"a"), [9])):
@@ -73,7 +73,7 @@ def test_records_are_few_and_bounded_and_one_change_is_written_as_ever() -> None
     assert list(run_of(9, b"a").records()) == [(9, encode_change(next(run_of(9, b"a").changes_from(0))))]
 
 
-def test_every_flipped_bit_of_a_record_is_noticed() -> None:
+def test_every_bit_flip_in_a_record_is_detected() -> None:
     ((revision, record),) = run_of(5, b"a", b"b").records()
     for bit in range(8 * len(record)):
         flipped = int.from_bytes(record, "little") ^ 1 << bit
@@ -83,7 +83,7 @@ def test_every_flipped_bit_of_a_record_is_noticed() -> None:
         decode_changes(revision + 1, record)
 
 
-def test_the_hash_of_the_state_takes_the_same_bytes_as_ever() -> None:
+def test_the_state_hash_input_is_stable() -> None:
     """Nodes of two releases must agree."""
     run = run_of(5, b"a", b"b", removed=b"b")
     item = encode_item(b"a", 5, 7, b"v")

@@ -1,4 +1,4 @@
-"""Idempotency keys of puts and deletes: one verdict a key, the same on every node, as long as the window lasts (I-1 … I-7)."""
+"""Idempotency keys for puts and deletes: each key has one result, on every node, for the whole window (I-1 to I-7)."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ def get(log: KvLog, key: bytes) -> KvEntry | None:
 
 @pytest.fixture(params=["overlay", "backend", "restarted"])
 def log(request: pytest.FixtureRequest) -> KvLog:
-    """Where what is remembered lies when it is asked for: between any two entries it is moved there."""
+    """Where the deduplication state is held when it is read. It is moved there after every entry."""
 
     class Moving(KvLog):
         def entry(self, *commands: tuple[int, bytes], after_ms: int = 0) -> LogEntry:
@@ -51,18 +51,18 @@ def log(request: pytest.FixtureRequest) -> KvLog:
     return Moving(KvStateMachine(MemoryKv()))
 
 
-def test_a_repeated_put_changes_nothing_and_gets_the_first_answer(log: KvLog) -> None:
+def test_a_retried_put_changes_nothing_and_returns_the_original_result(log: KvLog) -> None:
     command = once(b"r1", put(b"k", b"v", expected=0))
     assert log.one(command) == KvStored(1, 0)
     assert log.one(put(b"k", b"other")) == KvStored(2, 0)
-    before = log.store.facts[2:]
+    before = log.store.stats[2:]
     assert log.one(command) == KvRepeated(KvStored(1, 0), 1)
-    assert log.store.facts[2:] == before
+    assert log.store.stats[2:] == before
     found = get(log, b"k")
     assert found is not None and (found.value, found.version) == (b"other", 2)
 
 
-def test_a_repeated_delete_does_not_delete_what_came_later(log: KvLog) -> None:
+def test_a_retried_delete_does_not_delete_a_later_value(log: KvLog) -> None:
     log.one(put(b"k"))
     assert log.one(once(b"r", delete(b"k"))) == KvDeleted(True, 2)
     log.one(put(b"k"))
@@ -70,15 +70,15 @@ def test_a_repeated_delete_does_not_delete_what_came_later(log: KvLog) -> None:
     assert get(log, b"k") is not None
 
 
-def test_a_time_to_live_begins_once(log: KvLog) -> None:
+def test_a_retry_does_not_restart_the_ttl(log: KvLog) -> None:
     log.one(once(b"r", put(b"k", ttl_ms=500)))
     assert log.one(once(b"r", put(b"k", ttl_ms=500)), after_ms=499) == KvRepeated(KvStored(1, 1_500), 1)
     log.one(put(b"other"), after_ms=1)
     assert get(log, b"k") is None
 
 
-def test_a_refusal_is_the_verdict_too(log: KvLog) -> None:
-    """Its client was told that it never will happen: a copy that comes late must not make it happen."""
+def test_a_rejection_is_recorded_too(log: KvLog) -> None:
+    """The client was told that the request failed, so a delayed duplicate must not succeed."""
     log.one(put(b"k"))
     assert refusal(log.one(once(b"r", put(b"k", b"late", expected=0))), ErrorCode.CAS_MISMATCH) == {"expected": 0, "current": 1}
     log.one(delete(b"k"))
@@ -104,12 +104,12 @@ def test_a_refusal_is_the_verdict_too(log: KvLog) -> None:
 )
 def test_another_request_with_the_same_key_is_refused(log: KvLog, other: tuple[int, bytes]) -> None:
     log.one(once(b"r", put(b"k", b"v")))
-    before = log.store.facts[2:]
+    before = log.store.stats[2:]
     assert refusal(log.one(once(b"r", other)), ErrorCode.IDEMPOTENCY_KEY_REUSED) == {"batch_id": 1}
-    assert log.store.facts[2:] == before
+    assert log.store.stats[2:] == before
 
 
-def test_keys_are_of_their_namespace(log: KvLog) -> None:
+def test_idempotency_keys_are_scoped_to_their_namespace(log: KvLog) -> None:
     assert log.one(once(b"r", put(b"k"))) == KvStored(1, 0)
     assert log.one(once(b"r", put(b"k", namespace="n"), namespace="n")) == KvStored(2, 0)
     assert log.one(once(b"sr", put(b"k", namespace="n"), namespace="n")) == KvStored(3, 0)
@@ -122,7 +122,7 @@ def test_two_first_sends_in_one_block_have_one_effect(log: KvLog) -> None:
 
 
 def test_keys_that_only_share_a_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
-    """I-1: what would be another's answer is refused."""
+    """Guarantee I-1: a request never receives another request's result."""
     monkeypatch.setattr(idempotency, "_hash", lambda identity: b"the same for all")
     log = KvLog(KvStateMachine(MemoryKv()))
     log.one(once(b"r", put(b"k")))
@@ -130,14 +130,14 @@ def test_keys_that_only_share_a_hash_are_told_apart(monkeypatch: pytest.MonkeyPa
 
 
 # -- the window ---------------------------------------------------------------------------------------------------
-def test_the_oldest_key_is_forgotten_when_there_are_too_many(log: KvLog) -> None:
+def test_the_oldest_key_is_evicted_when_the_window_is_full(log: KvLog) -> None:
     for at in range(4):
         log.one(once(b"%d" % at, put(b"k"), entries=3))
     assert type(log.one(once(b"1", put(b"k"), entries=3))) is KvRepeated
     assert type(log.one(once(b"0", put(b"k"), entries=3))) is KvStored
 
 
-def test_a_key_is_forgotten_after_its_time_and_not_before(log: KvLog) -> None:
+def test_a_key_is_evicted_after_the_window_and_not_before(log: KvLog) -> None:
     command = once(b"r", put(b"k"), window_ms=100)
     log.one(command)
     assert type(log.one(command, after_ms=100)) is KvRepeated
@@ -145,9 +145,9 @@ def test_a_key_is_forgotten_after_its_time_and_not_before(log: KvLog) -> None:
     assert log.one(command, after_ms=100) == KvRepeated(KvStored(2, 0), 3)
 
 
-def test_a_key_that_is_used_again_after_its_time_is_not_forgotten_in_its_old_place(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whoever drops the first use later must leave the second alone."""
-    monkeypatch.setattr(idempotency, "FORGOTTEN_AT_ONCE", 1)
+def test_a_key_reused_after_expiry_is_not_evicted_with_its_first_use(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Evicting the first use must not remove the second."""
+    monkeypatch.setattr(idempotency, "MAX_EVICTIONS", 1)
     log = KvLog(KvStateMachine(MemoryKv()))
 
     def send(key: bytes, after_ms: int = 0) -> KvResult:
@@ -155,17 +155,17 @@ def test_a_key_that_is_used_again_after_its_time_is_not_forgotten_in_its_old_pla
 
     send(b"a")
     send(b"b")
-    assert type(send(b"b", after_ms=101)) is KvStored  # drops the place of a alone
-    assert type(send(b"c")) is KvStored  # drops the old place of b
+    assert type(send(b"b", after_ms=101)) is KvStored  # evicts only the slot of a
+    assert type(send(b"c")) is KvStored  # evicts the old slot of b
     assert type(send(b"d")) is KvStored
     assert [type(send(key)) for key in (b"b", b"c", b"d")] == [KvRepeated] * 3
 
 
-def test_a_window_is_bounded_whatever_comes() -> None:
+def test_the_window_size_is_always_bounded() -> None:
     log = KvLog(KvStateMachine(MemoryKv()))
     for at in range(500):
         log.one(once(b"%d" % at, put(b"k"), entries=50))
-    assert log.store.keys == 1 + 2 * 50 + 1  # the key, two items a request, the window's own
+    assert log.store.keys == 1 + 2 * 50 + 1  # the key, two items per request, and the window's bounds
     for at in range(500, 520):
         log.one(once(b"%d" % at, put(b"k"), entries=5))
     assert log.store.keys == 1 + 2 * 5 + 1
@@ -174,7 +174,7 @@ def test_a_window_is_bounded_whatever_comes() -> None:
     assert log.store.keys == 1 + 2 * 1 + 1
 
 
-# -- the same everywhere ------------------------------------------------------------------------------------------
+# -- determinism --------------------------------------------------------------------------------------------------
 def random_commands(seed: int, count: int) -> list[tuple[int, bytes]]:
     rng = random.Random(seed)
     commands = []
@@ -190,7 +190,7 @@ def random_commands(seed: int, count: int) -> list[tuple[int, bytes]]:
 
 @pytest.mark.parametrize("seed", range(8))
 def test_replays_flushes_and_copies_agree(seed: int) -> None:
-    """However the overlay was flushed, wherever a restart or a copy came between, the state is a function of the log."""
+    """The state depends only on the log, regardless of flushes, restarts and copies."""
     rng = random.Random(seed)
     one, other = KvLog(KvStateMachine(MemoryKv())), KvLog(KvStateMachine(MemoryKv()))
     for command in random_commands(seed, 300):
@@ -198,8 +198,8 @@ def test_replays_flushes_and_copies_agree(seed: int) -> None:
         assert repr(one.one(command, after_ms=after_ms)) == repr(other.one(command, after_ms=after_ms))
         if rng.random() < 0.1:
             other.store.flush()
-        if rng.random() < 0.05:  # a node that had not written it all
-            at = other.store.backend.facts.applied_index
+        if rng.random() < 0.05:  # a node that had not flushed everything
+            at = other.store.backend.stats.applied_index
             other.store = KvStateMachine(other.store.backend)
             for entry in other.entries[at:]:
                 other.store.replay(entry)
@@ -209,14 +209,14 @@ def test_replays_flushes_and_copies_agree(seed: int) -> None:
             with other.store.backend.view() as view:
                 fill(copy, view)
             other.store = KvStateMachine(copy)
-        assert one.store.facts == other.store.facts
+        assert one.store.stats == other.store.stats
     one.store.flush()
     other.store.flush()
     assert one.store.backend.scan(b"", None, 10_000) == other.store.backend.scan(b"", None, 10_000)
 
 
-def test_what_is_remembered_is_part_of_the_hash() -> None:
-    """I-6: two nodes that remember differently are found out, although every key is the same."""
+def test_deduplication_state_is_part_of_the_state_hash() -> None:
+    """Guarantee I-6: a difference in deduplication state is detected even if all visible keys are equal."""
     plain, keyed = KvLog(KvStateMachine(MemoryKv())), KvLog(KvStateMachine(MemoryKv()))
     plain.one(delete(b"k"))
     keyed.one(once(b"r", delete(b"k")))
@@ -228,11 +228,11 @@ def test_what_is_remembered_is_part_of_the_hash() -> None:
     assert short.store.state_hash != long.store.state_hash
 
 
-def test_a_command_that_ends_too_soon_stops_the_node() -> None:
+def test_a_truncated_command_stops_the_node() -> None:
     _, body = once(b"r", put(b"k"))
     for length in range(len(body)):
         if length == len(body) - 1:
-            continue  # one byte less of the value is another value
+            continue  # dropping a byte of the value only gives a different value
         payload = encode_block([(KV_ONCE, body[:length])])
         entry = LogEntry(1, 1, EntryKind.BLOCK, 0, payload)
         with pytest.raises(CorruptLog):
@@ -240,7 +240,7 @@ def test_a_command_that_ends_too_soon_stops_the_node() -> None:
 
 
 def test_golden_bytes() -> None:
-    """Written once: a log of this version is read by every later one."""
+    """These bytes must never change, because later releases must read existing logs."""
     tag, body = once(b"r", delete(b"k"), entries=3, window_ms=100)
     digest = "fe6712fc7893ddc3a8d32b5efdc31430"
     head = "6400000000000000" + "03000000" + "0300" + "09" + "00"

@@ -1,4 +1,4 @@
-"""A whole node with keys, several lives: whatever happens to LMDB in between, no key is lost and none comes back."""
+"""A whole node with a KV store across restarts: whatever happens to LMDB, no key is lost or resurrected."""
 
 from __future__ import annotations
 
@@ -73,7 +73,9 @@ def lose_both(path: Path) -> None:
     ids=["none", "removed", "flipped", "cut", "condemned", "no checkpoints", "neither"],
 )  # fmt: skip
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_a_restart_finds_every_key_whatever_became_of_lmdb(tmp_path: Path, harm: Callable[[Path], None], seed: int) -> None:
+async def test_a_restart_recovers_every_key_whatever_happened_to_lmdb(
+    tmp_path: Path, harm: Callable[[Path], None], seed: int
+) -> None:
     before = await one_life(tmp_path, seed)
     harm(tmp_path)
     await assert_goes_on(tmp_path, before)
@@ -81,7 +83,7 @@ async def test_a_restart_finds_every_key_whatever_became_of_lmdb(tmp_path: Path,
 
 @pytest.mark.parametrize("copied", ["lmdb", "checkpoints"])
 async def test_a_restart_from_an_older_lmdb_or_an_older_checkpoint(tmp_path: Path, copied: str) -> None:
-    """K < C and C < K: the one that is behind is brought up to the other, nothing is applied twice."""
+    """Whichever of LMDB and the checkpoint is older is brought level with the other, and nothing is applied twice."""
     await one_life(tmp_path, 3)
     part = "kv" if copied == "lmdb" else "checkpoints"
     shutil.copytree(tmp_path / part, tmp_path / "copy")
@@ -92,7 +94,7 @@ async def test_a_restart_from_an_older_lmdb_or_an_older_checkpoint(tmp_path: Pat
 
 
 async def test_lmdb_of_another_log_is_moved_aside(tmp_path: Path) -> None:
-    """It stands at an entry that the log does not have: whatever it holds did not come from there."""
+    """LMDB is at an index that the log does not have, so its contents cannot have come from this log."""
     await one_life(tmp_path / "one", 5)
     await one_life(tmp_path / "one", 6)
     async with living(tmp_path / "two") as client:
@@ -117,7 +119,7 @@ async def test_segments_with_keys_stay_until_an_export_covers_them(tmp_path: Pat
 
 
 @pytest.mark.parametrize("harm", [lambda path: None, remove_lmdb, flip_lmdb], ids=["none", "removed", "flipped"])
-async def test_an_export_lets_the_log_go_and_lmdb_is_rebuilt_from_it(tmp_path: Path, harm: Callable[[Path], None]) -> None:
+async def test_an_export_allows_log_removal_and_lmdb_is_rebuilt_from_it(tmp_path: Path, harm: Callable[[Path], None]) -> None:
     async with living(tmp_path) as client:
         await fill_and_trim(client, 20)
         await client.node.cleaner.collect()
@@ -138,7 +140,7 @@ async def test_an_export_lets_the_log_go_and_lmdb_is_rebuilt_from_it(tmp_path: P
 
 
 async def test_an_export_does_not_cover_idempotency_keys_that_came_after_it(tmp_path: Path) -> None:
-    """A refused write changes no key, and yet it is remembered: the log that says so stays until an export has it."""
+    """A rejected write changes no key but is still recorded, so its entry is retained until an export covers it."""
     async with living(tmp_path, topics__idempotency_window_entries=500) as client:
         await fill_and_trim(client, 50)
         await client.node.cleaner.collect()
@@ -158,19 +160,19 @@ async def test_an_export_does_not_cover_idempotency_keys_that_came_after_it(tmp_
             assert type(told) is KvRepeated and told.first == KvDeleted(False, 0)
 
 
-async def test_without_a_whole_export_and_the_log_behind_it_the_node_refuses(tmp_path: Path) -> None:
+async def test_the_node_refuses_to_start_without_an_intact_export_or_the_log_it_covered(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await fill_and_trim(client, 30)
         await client.node.cleaner.collect()
         await live(client, 33, 60)
         await sealed(client)
-        await client.node.cleaner.collect()  # unless the cleaner did by itself
+        await client.node.cleaner.collect()  # unless the log cleaner already did
         assert client.node.broker.store.first_index > 1
         before = seen(client)
     (export,) = (tmp_path / "checkpoints").glob("*.kvx")
     good = export.read_bytes()
     export.write_bytes(good[:-1] + b"?")
-    await assert_goes_on(tmp_path, before)  # LMDB is whole: nobody looks at the export
+    await assert_goes_on(tmp_path, before)  # LMDB is intact, so the export is not read
     remove_lmdb(tmp_path)
     with pytest.raises(CorruptLog, match="restore a backup"):
         async with living(tmp_path):
@@ -180,8 +182,8 @@ async def test_without_a_whole_export_and_the_log_behind_it_the_node_refuses(tmp
         assert seen(client).listed == before.listed
 
 
-# -- damage that a reader meets ---------------------------------------------------------------------------------------
-async def test_a_wrong_byte_is_reported_never_served_and_the_next_start_rebuilds(tmp_path: Path) -> None:
+# -- corruption found by a read ---------------------------------------------------------------------------------------
+async def test_corruption_is_reported_never_served_and_repaired_at_the_next_start(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await put(client, b"k", b"precious" * 50)
         await client.node.kv_flusher.flush_durably()
@@ -197,8 +199,8 @@ async def test_a_wrong_byte_is_reported_never_served_and_the_next_start_rebuilds
         assert keys_of(client).get("ns", b"k").value == b"precious" * 50
 
 
-# -- the verbs --------------------------------------------------------------------------------------------------------
-async def test_limits_are_judged_before_the_log(tmp_path: Path) -> None:
+# -- operations -------------------------------------------------------------------------------------------------------
+async def test_limits_are_checked_before_the_log(tmp_path: Path) -> None:
     async with living(tmp_path, kv__max_value_bytes=1000) as client:
         index = client.node.broker.store.last_index
         keys = keys_of(client)
@@ -225,7 +227,7 @@ async def test_limits_are_judged_before_the_log(tmp_path: Path) -> None:
 
 
 async def until_refused(client: Client, size: int) -> tuple[ErrorCode, int]:
-    """Put values of this size until one is refused: why, and how many there are."""
+    """Put values of this size until one is rejected. Returns the error and the number stored."""
     for count in range(1000):
         try:
             await put(client, b"%d" % count, bytes(size))
@@ -234,7 +236,7 @@ async def until_refused(client: Client, size: int) -> tuple[ErrorCode, int]:
     raise AssertionError("nothing was refused")
 
 
-async def test_a_full_store_refuses_puts_and_takes_deletes(tmp_path: Path) -> None:
+async def test_a_full_store_rejects_puts_and_accepts_deletes(tmp_path: Path) -> None:
     async with living(tmp_path, kv__map_bytes=16 << 20, kv__history_bytes=1 << 20, kv__history_revisions=4) as client:
         refusal, count = await until_refused(client, 1_000_000)
         assert refusal is ErrorCode.KV_FULL
@@ -246,7 +248,7 @@ async def test_a_full_store_refuses_puts_and_takes_deletes(tmp_path: Path) -> No
         assert isinstance(await put(client, b"again", bytes(1_000_000)), KvStored)
 
 
-async def test_too_much_that_is_not_written_yet_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_writes_are_rejected_when_too_much_is_unflushed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with living(tmp_path, kv__max_overlay_bytes=1 << 20) as client:
         keys = keys_of(client)
         backend = keys.store.backend
@@ -331,7 +333,7 @@ async def test_a_clock_that_jumps_an_hour_ahead_expires_nothing_early(tmp_path: 
         assert keys_of(client).get("ns", b"k").ttl_ms > 50_000
 
 
-async def test_the_time_left_is_fresh_though_nobody_writes(tmp_path: Path) -> None:
+async def test_the_remaining_ttl_is_current_on_an_idle_node(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await put(client, b"k", b"v", ttl_ms=30_000)
         with trio.fail_after(20):
@@ -340,7 +342,7 @@ async def test_the_time_left_is_fresh_though_nobody_writes(tmp_path: Path) -> No
 
 
 async def test_a_restart_of_a_node_without_keys_does_not_read_the_log_for_them(tmp_path: Path) -> None:
-    """The store is brought up before each checkpoint is written: what a restart reads for it is what it reads anyway."""
+    """The KV store is flushed before each checkpoint, so a restart reads no extra log entries for it."""
     async with living(tmp_path, kv__flush_interval_ms=60_000) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         checkpoints = client.node.cleaner._checkpoints
@@ -349,11 +351,11 @@ async def test_a_restart_of_a_node_without_keys_does_not_read_the_log_for_them(t
                 await client.produce("t", b"v" * 100)
         store = keys_of(client).store
         assert not store.revision, "no key was ever written"
-        assert store.backend.facts.applied_index >= checkpoints.newest()[0]
+        assert store.backend.stats.applied_index >= checkpoints.newest()[0]
 
 
-async def test_a_full_disk_still_gives_log_space_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """LMDB needs room for any batch, even one that only says where it stands; without changes the log can go without it."""
+async def test_log_space_is_reclaimed_on_a_full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Even an empty LMDB batch needs space, so the log must be removable without one when no key has changed."""
 
     def full(_batch: object) -> None:
         raise StorageFull("no room")
@@ -377,7 +379,7 @@ async def test_a_full_disk_still_gives_log_space_back(tmp_path: Path, monkeypatc
 
 
 async def test_the_history_of_a_few_keys_does_not_fill_a_small_store(tmp_path: Path) -> None:
-    """Whoever is told to delete keys could do nothing about it: changes are kept for watchers, not for him."""
+    """Deleting keys would not help with that, because the history is kept for watchers."""
     async with living(tmp_path, kv__map_bytes=16 << 20) as client:
         for turn in range(100):
             await put(client, b"k", b"%d" % turn * 100_000)
@@ -387,8 +389,8 @@ async def test_the_history_of_a_few_keys_does_not_fill_a_small_store(tmp_path: P
 
 
 @pytest.mark.parametrize("harm", [lambda path: None, remove_lmdb], ids=["kept", "rebuilt from the export"])
-async def test_a_watcher_goes_on_inside_a_block_after_a_restart(tmp_path: Path, harm: Callable[[Path], None]) -> None:
-    """The changes of a block are one record on disk, and any of them may have been the last that somebody saw."""
+async def test_a_watcher_resumes_inside_a_block_after_a_restart(tmp_path: Path, harm: Callable[[Path], None]) -> None:
+    """A block's changes are one record on disk, and a watcher may have stopped at any of them."""
     async with living(tmp_path) as client:
         for block in range(3):
             told = [Told() for _ in range(20)]

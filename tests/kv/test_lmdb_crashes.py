@@ -1,7 +1,7 @@
-"""LMDB does its own I/O: what it does to a disk is recorded below the kernel, and every disk a power cut may leave is opened.
+"""Power-failure tests for LMDB, whose I/O is recorded below the kernel because it does not go through ``Files``.
 
-One recording of batches, syncs, exports and restarts, then a thousand crashes of it on an ordinary directory; LMDB harmed or gone
-on top of that; the power going again while a start rebuilds it. And mutants: the judge is shown to say no.
+One recording of batches, syncs, exports and restarts yields about a thousand crash images. They are also checked with LMDB
+damaged or missing, and with a second power failure during the rebuild. Mutation tests show that the checker can fail.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ def place() -> Iterator[Path]:
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-def test_lmdb_holds_the_state_at_the_index_it_names_after_every_crash(disk: RecordedDisk, place: Path, seed: int) -> None:
+def test_lmdb_matches_its_applied_index_after_every_crash(disk: RecordedDisk, place: Path, seed: int) -> None:
     judge = crash_everywhere(record_kv(disk, seed, 45), place, share=0.4)
     print(f"{judge.images} images: LMDB believed {judge.believed} times, rebuilt {judge.rebuilt} times")
     assert judge.images > 300 and judge.believed > 150 and judge.rebuilt > 5
 
 
-# -- a store that takes the place of another ------------------------------------------------------------------------------
-def test_a_store_that_took_the_place_of_another_is_there_for_good(disk: RecordedDisk, place: Path) -> None:
-    """What ``sync`` promises holds for it too: a name that a rename gave is as durable as the bytes."""
+# -- replacing a store ----------------------------------------------------------------------------------------------------
+def test_a_replacement_store_is_durable(disk: RecordedDisk, place: Path) -> None:
+    """``sync`` must also hold for a renamed store, so the rename has to be as durable as the data."""
     disk.begin({})
     directory = str(disk.path / "kv")
     log = KvLog(KvStateMachine(MemoryKv()))
@@ -83,14 +83,14 @@ def test_a_store_that_took_the_place_of_another_is_there_for_good(disk: Recorded
         (path / "kv" / CONDEMNED).unlink(missing_ok=True)
         whole: Any = MemoryLog(log.entries, 1)
         store = open_kv(CONFIG, str(path / "kv"), whole, KvExports(str(path / "checkpoints")))
-        there = store.backend.facts.applied_index == 9
+        there = store.backend.stats.applied_index == 9
         store.backend.close()
         assert there or done < after, "it was in place, and is not"
         found[there] += 1
     assert found[False] and found[True] > 3, found
 
 
-# -- LMDB harmed ------------------------------------------------------------------------------------------------------
+# -- damaged LMDB -----------------------------------------------------------------------------------------------------
 def cut_short(tree: Tree, choose: random.Random) -> None:
     data = tree["kv/data.mdb"]
     assert data is not None
@@ -113,7 +113,7 @@ FACTS = b"facts"
 
 
 @pytest.mark.parametrize("harm", HARMS)
-def test_a_harmed_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
+def test_a_damaged_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
     disk: RecordedDisk, place: Path, harm: Callable[[Tree, random.Random], None]
 ) -> None:
     recording, choose = record_kv(disk, 3, 45), random.Random(1)
@@ -128,8 +128,8 @@ def test_a_harmed_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
 
 
 @pytest.mark.parametrize("harm", [*HARMS, None])
-def test_the_power_goes_again_while_a_start_rebuilds(disk: RecordedDisk, place: Path, harm: Any) -> None:
-    """The start is recorded too, and what any crash of it left must be as good as what the first one did."""
+def test_a_second_power_failure_during_the_rebuild(disk: RecordedDisk, place: Path, harm: Any) -> None:
+    """The startup is recorded too, and each of its crash images must pass the same checks."""
     recording, choose = record_kv(disk, 4, 45), random.Random(2)
     crashes = list(crash_trees(recording.operations, choose, begin=recording.begin, share=0.3, demanded=recording.at))
     judge = KvJudge(recording, place)
@@ -153,7 +153,7 @@ def test_the_power_goes_again_while_a_start_rebuilds(disk: RecordedDisk, place: 
 
 # -- mutants ------------------------------------------------------------------------------------------------------------
 def assert_red(disk: RecordedDisk, place: Path) -> None:
-    for seed in (4, 2, 5):  # the first one finds all that are made here, and soon
+    for seed in (4, 2, 5):  # the first seed catches all these mutants quickly
         try:
             crash_everywhere(record_kv(disk, seed, 45), place, share=0.6)
         except WRONG:
@@ -170,8 +170,8 @@ def test_an_applied_index_outside_the_transaction_is_noticed(
             self._write_expiries(txn, batch)
             first, size = self._write_history(txn, batch)
         with self._env.begin(write=True) as txn:
-            self._write_meta(txn, batch.facts, first, size)
-        self._meta_state = (batch.facts, first, size)
+            self._write_meta(txn, batch.stats, first, size)
+        self._meta_state = (batch.stats, first, size)
 
     monkeypatch.setattr(LmdbKv, "write", write)
     assert_red(disk, place)
@@ -194,7 +194,7 @@ def test_a_store_whose_name_is_not_made_durable_is_noticed(
 def test_an_export_the_log_relies_on_before_it_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """``fsync``: renamed before its bytes are on disk. ``fsync_dir``: its name is not."""
+    """Without ``fsync``, the file is renamed before its data is durable. Without ``fsync_dir``, the rename is not durable."""
     real = exports.KvExports.write
 
     class NoSync:

@@ -1,4 +1,4 @@
-"""Which LMDB stores are used at a start: only damage that is proven keeps one from it, any other trouble leaves it alone."""
+"""Opening LMDB at startup: only proven corruption causes a rebuild, and any other failure leaves the store unchanged."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ import lmdb
 import pytest
 
 from ayder.kv import lmdb_backend
-from ayder.kv.backend import NO_FACTS, KvBatch, KvDamaged, KvNotOpened
+from ayder.kv.backend import EMPTY_STATS, KvBatch, KvDamaged, KvNotOpened
 from ayder.kv.exports import KvExports
 from ayder.kv.items import encode_item
 from ayder.kv.lmdb_backend import LmdbKv
@@ -37,7 +37,7 @@ def lmdb_at(path: Path) -> LmdbKv:
 def filled(tmp_path: Path) -> Path:
     """The file of a closed store with ``ITEMS``."""
     store = lmdb_at(tmp_path)
-    store.write(KvBatch(dict(ITEMS), [], [], [], NO_FACTS._replace(applied_index=5)))
+    store.write(KvBatch(dict(ITEMS), [], [], [], EMPTY_STATS._replace(applied_index=5)))
     store.close()
     return tmp_path / "kv" / "data.mdb"
 
@@ -53,7 +53,7 @@ def check_whole(path: Path) -> None:
 
 
 def leaf_with(file: Path, key: bytes) -> int:
-    """Where the newest page begins that has the item of this key."""
+    """Return the position of the newest page that contains this key's item."""
     return file.read_bytes().rindex(ITEMS[key]) // PAGE * PAGE
 
 
@@ -63,16 +63,16 @@ def overwrite(file: Path, at: int, data: bytes) -> None:
         opened.write(data)
 
 
-# -- what is no proof -------------------------------------------------------------------------------------------------
-def test_processes_that_died_early_prove_nothing(filled: Path, tmp_path: Path) -> None:
-    """Whoever killed them, the store is read first, and used when it is whole."""
+# -- not evidence of corruption ---------------------------------------------------------------------------------------
+def test_early_crashes_alone_do_not_mark_the_store_as_damaged(filled: Path, tmp_path: Path) -> None:
+    """The store is verified first, and used if it is intact."""
     starts = filled.with_name("starts")
     starts.write_text("......")
     check_whole(tmp_path)
     assert not starts.exists(), "closed in order"
 
 
-def test_a_start_is_counted_until_it_has_lasted(tmp_path: Path) -> None:
+def test_a_start_counts_as_a_crash_until_the_process_has_survived(tmp_path: Path) -> None:
     store = lmdb_at(tmp_path)
     starts = tmp_path / "kv" / "starts"
     assert starts.read_text() == "."
@@ -82,7 +82,7 @@ def test_a_start_is_counted_until_it_has_lasted(tmp_path: Path) -> None:
 
 
 def test_a_file_may_end_before_its_last_page(filled: Path, tmp_path: Path) -> None:
-    """LMDB does not write pages that a transaction took and gave back, and it copies such a file as it is."""
+    """LMDB does not write pages that one transaction allocated and freed, and its copies preserve that length."""
     choose = random.Random(1)
     with lmdb.open(str(filled.parent), map_size=64 << 20, max_dbs=4) as environment:
         items = environment.open_db(b"items")
@@ -103,7 +103,7 @@ def last_page_end(file: Path) -> int:
         return PageReader(opened.fileno(), str(file)).newest_meta().end
 
 
-def test_a_damaged_page_harms_no_later_read(filled: Path, tmp_path: Path) -> None:
+def test_a_damaged_page_does_not_affect_later_reads(filled: Path, tmp_path: Path) -> None:
     store = lmdb_at(tmp_path)
     overwrite(filled, leaf_with(filled, b"150"), bytes(PAGE))
     for _ in range(3):
@@ -113,7 +113,7 @@ def test_a_damaged_page_harms_no_later_read(filled: Path, tmp_path: Path) -> Non
     store.close()
 
 
-# -- what is missing at a start --------------------------------------------------------------------------------------------
+# -- resource shortages at startup -----------------------------------------------------------------------------------------
 MISSING = [errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EAGAIN, errno.EACCES, errno.EPERM, errno.EROFS, errno.EIO]
 
 
@@ -142,10 +142,10 @@ def refuse_file(name: str) -> Callable[[pytest.MonkeyPatch, int], None]:
 
 @pytest.mark.parametrize("number", MISSING, ids=errno.errorcode.get)
 @pytest.mark.parametrize("harm", [refuse_lmdb, refuse_file("data.mdb")], ids=["LMDB", "data.mdb"])
-def test_a_start_that_lacks_something_leaves_the_store_as_it_is(
+def test_a_resource_shortage_at_startup_leaves_the_store_unchanged(
     harm: Callable[[pytest.MonkeyPatch, int], None], number: int, filled: Path, tmp_path: Path
 ) -> None:
-    """Also the next starts: a process that could not open it says nothing about it."""
+    """Later starts are unaffected too, because failing to open the store is not counted as a crash."""
     before = files_in(tmp_path)
     empty: Any = MemoryLog([], 1)
     for _ in range(7):
@@ -159,7 +159,7 @@ def test_a_start_that_lacks_something_leaves_the_store_as_it_is(
     check_whole(tmp_path)
 
 
-def test_a_start_on_a_full_disk_without_room_for_lmdb_says_so(
+def test_a_start_without_space_for_lmdb_reports_a_full_disk(
     filled: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = files_in(tmp_path)
@@ -170,7 +170,7 @@ def test_a_start_on_a_full_disk_without_room_for_lmdb_says_so(
 
 
 def test_the_advice_names_the_limit_and_the_setting(filled: Path, tmp_path: Path) -> None:
-    """A real limit, in a process of its own."""
+    """Uses a real resource limit in a subprocess."""
     code = (
         "import resource, sys; from tests.kv.test_lmdb_trust import lmdb_at; from pathlib import Path\n"
         "resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))\n"
@@ -183,7 +183,7 @@ def test_the_advice_names_the_limit_and_the_setting(filled: Path, tmp_path: Path
     assert "KvNotOpened" in done.stderr and "ulimit -v" in done.stderr and "kv.map_bytes" in done.stderr, done.stderr
 
 
-# -- proofs --------------------------------------------------------------------------------------------------------------
+# -- proven corruption ---------------------------------------------------------------------------------------------------
 def zeros(file: Path) -> None:
     overwrite(file, leaf_with(file, b"100"), bytes(PAGE))
 
@@ -198,7 +198,7 @@ def cut(file: Path) -> None:
 
 @pytest.mark.parametrize("harm", [zeros, another_value, cut])
 @pytest.mark.parametrize("sign", ["starts", "crash"])
-def test_damage_is_proven_where_there_is_a_sign_of_it(
+def test_a_suspect_store_is_verified_and_its_corruption_detected(
     harm: Callable[[Path], None], sign: str, filled: Path, tmp_path: Path
 ) -> None:
     harm(filled)
@@ -207,8 +207,8 @@ def test_damage_is_proven_where_there_is_a_sign_of_it(
         lmdb_at(tmp_path)
 
 
-def test_lmdb_that_cannot_say_why_it_does_not_open_is_read(filled: Path, tmp_path: Path) -> None:
-    """The page that lists the trees is noise: LMDB calls that an invalid argument."""
+def test_an_ambiguous_open_error_triggers_verification(filled: Path, tmp_path: Path) -> None:
+    """The page that lists the trees is garbage, which LMDB reports as an invalid argument."""
     with filled.open("rb") as opened:
         root = PageReader(opened.fileno(), str(filled)).newest_meta().main_root
     noise = random.Random(3)
@@ -218,8 +218,8 @@ def test_lmdb_that_cannot_say_why_it_does_not_open_is_read(filled: Path, tmp_pat
             lmdb_at(tmp_path)
 
 
-def test_a_signal_in_lmdb_leaves_word_for_the_next_start(filled: Path, tmp_path: Path) -> None:
-    """The page is read by whoever looks a key up: here the file is shorter than it was when it was opened."""
+def test_a_signal_in_lmdb_leaves_a_traceback_for_the_next_start(filled: Path, tmp_path: Path) -> None:
+    """The file is truncated after it was opened, so a lookup reads a mapped page past its end."""
     code = (
         "import os, sys; from pathlib import Path; from tests.kv.test_lmdb_trust import lmdb_at\n"
         "store = lmdb_at(Path(sys.argv[1])); store.trace_crashes()\n"
@@ -231,8 +231,8 @@ def test_a_signal_in_lmdb_leaves_word_for_the_next_start(filled: Path, tmp_path:
     assert "lmdb_backend.py" in filled.with_name("crash").read_text()
 
 
-def test_what_was_moved_aside_is_there_after_more_damage(tmp_path: Path) -> None:
-    """The first store stays for good: it was perhaps the one that was whole."""
+def test_the_first_store_moved_aside_survives_later_damage(tmp_path: Path) -> None:
+    """The first store is always kept, because it may have been the intact one."""
     empty: Any = MemoryLog([], 1)
     for number in range(1, 8):
         store = open_kv(CONFIG, str(tmp_path / "kv"), empty, KvExports(str(tmp_path / "checkpoints")))

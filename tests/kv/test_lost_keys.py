@@ -1,5 +1,8 @@
-"""LMDB and every export of the keys are lost, and the log behind them is gone: a node alone refuses and says what to do; a member
-of a cluster begins anew with an empty log, damaged, and the others fill it again."""
+"""LMDB, every export and the log that they covered are lost.
+
+A standalone node refuses to start and says what to do. A cluster member restarts with an empty log and is repaired by the
+others.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,7 @@ from ayder.model.entries import HardState, LogEntry
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage.aof import AofLogStore
 from ayder.storage.files import Files
-from ayder.storage.meta import USELESS_FILE
+from ayder.storage.meta import UNUSABLE_MARKER
 from tests.kv.crashes import CONFIG, MemoryLog
 from tests.kv.log import KvLog, put
 from tests.storage.followers import SMALL
@@ -55,13 +58,13 @@ def collected(files: Files, incarnation: int) -> AofLogStore:
 
 
 def rotten_export(directory: Path) -> KvExports:
-    """There was one, and it does not verify."""
+    """Leave one export, which is corrupt."""
     exports = KvExports(str(directory / "checkpoints"))
     (directory / "checkpoints" / "kv-0000000000000003.kvx").write_bytes(b"rot")
     return exports
 
 
-def test_a_node_alone_refuses_and_changes_nothing(tmp_path: Path) -> None:
+def test_a_standalone_node_refuses_to_start_and_changes_nothing(tmp_path: Path) -> None:
     files = RecordingFiles()
     store = collected(files, 0)
     store.close()
@@ -75,7 +78,7 @@ def test_a_node_alone_refuses_and_changes_nothing(tmp_path: Path) -> None:
         assert files.tree() == before
 
 
-def test_a_member_begins_anew_and_says_that_it_is_damaged(tmp_path: Path) -> None:
+def test_a_member_restarts_empty_and_marked_as_damaged(tmp_path: Path) -> None:
     files = RecordingFiles()
     store = collected(files, 7)
     last = store.last_index
@@ -97,8 +100,8 @@ def test_a_member_begins_anew_and_says_that_it_is_damaged(tmp_path: Path) -> Non
     assert not any(name.endswith((".lost", "useless")) for name in files.names)
 
 
-def test_the_power_goes_while_it_begins_anew(tmp_path: Path) -> None:
-    """Until the mark is gone the log is as it was or empty; whoever starts then finds it empty, and damaged."""
+def test_a_power_failure_while_the_log_is_being_reset(tmp_path: Path) -> None:
+    """Until the marker is removed, the log is either unchanged or empty. The next start finds it empty and damaged."""
     files = RecordingFiles()
     store = collected(files, 7)
     last = store.last_index
@@ -126,7 +129,7 @@ def test_the_power_goes_while_it_begins_anew(tmp_path: Path) -> None:
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.parametrize("lost", ["rotten", "deleted"])
-def test_the_other_nodes_give_a_member_its_keys_back(tmp_path: Path, lost: str) -> None:
+def test_the_other_nodes_restore_a_members_kv_store(tmp_path: Path, lost: str) -> None:
     with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         create(cluster)
@@ -158,11 +161,11 @@ def test_the_other_nodes_give_a_member_its_keys_back(tmp_path: Path, lost: str) 
         keys.write(5)
         cluster.wait_agreed()
         assert found and keys.on(harmed) == keys.held
-        assert not (data / "log" / USELESS_FILE).exists()
+        assert not (data / "log" / UNUSABLE_MARKER).exists()
 
 
-def test_time_that_passed_in_entries_that_left_the_log_is_not_forgotten(tmp_path: Path) -> None:
-    """Between an export and the checkpoint nobody changed a key, so those entries may be gone; what expired has expired."""
+def test_log_time_from_removed_entries_is_preserved(tmp_path: Path) -> None:
+    """No key changed between the export and the checkpoint, so those entries may be gone. Expired keys must stay expired."""
     log = KvLog(KvStateMachine(MemoryKv()), log_time_ms=1_000)
     log.one(put(b"short", ttl_ms=50))
     log.store.flush()

@@ -1,4 +1,4 @@
-"""State machine and key-value store together against a dictionary, with flushes, exports and restarts from any two indexes."""
+"""Model-based test of the state machine and KV store, with flushes, exports and restarts from any pair of indexes."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def plain(result: Result) -> object:
 
 
 class Machine(RuleBasedStateMachine):
-    """One node, several lives."""
+    """One node across several restarts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -130,7 +130,7 @@ class Machine(RuleBasedStateMachine):
         rebuilt = MemoryKv()
         with closing(exports.open(index)) as reader:
             fill(rebuilt, reader)
-        assert rebuilt.facts == self.backend.facts
+        assert rebuilt.stats == self.backend.stats
         self.backends = [*self.backends, rebuilt][-3:]
 
     @rule(at=st.integers(0, 2), kept=st.integers(0, 2))
@@ -155,10 +155,10 @@ class Machine(RuleBasedStateMachine):
 
     def compare(self, again: StateMachine) -> None:
         assert again.state_hash == self.state.state_hash
-        assert again.kv.facts == self.kv.facts
+        assert again.kv.stats == self.kv.stats
         assert again.capture() == self.state.capture()
 
-    # -- what holds -----------------------------------------------------------------------------------------------------
+    # -- invariants -----------------------------------------------------------------------------------------------------
     @invariant()
     def what_is_read_is_what_the_model_holds(self) -> None:
         for key in KEYS:

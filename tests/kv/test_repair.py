@@ -1,4 +1,4 @@
-"""LMDB's file is damaged under a running node: whole keys are served, and soon all are again, without a restart."""
+"""LMDB is corrupted under a running node: intact keys are still served, and the rest are repaired without a restart."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ VALUES = {b"%04d" % number: b"value %04d " % number * 30 for number in range(600
 
 
 async def filled(client: Client) -> None:
-    """``VALUES`` in LMDB, with nothing of them left in memory."""
+    """Store ``VALUES`` in LMDB and evict them from memory."""
     async with trio.open_nursery() as nursery:
         for key, value in VALUES.items():
             nursery.start_soon(put, client, key, value)
@@ -35,13 +35,13 @@ async def filled(client: Client) -> None:
 
 
 def pages_with(path: Path, text: bytes) -> list[int]:
-    """Where the pages of LMDB's file begin that hold this."""
+    """Return the positions of the LMDB pages that contain these bytes."""
     data = (path / "kv" / "data.mdb").read_bytes()
     return [at for at in range(2 * PAGE, len(data), PAGE) if text in data[at : at + PAGE]]
 
 
 def overwrite(path: Path, at: int, data: bytes) -> None:
-    """As a disk does that gives other bytes than were written: LMDB's map shows them at once."""
+    """Corrupt the file as a faulty disk would. LMDB's memory map shows the change immediately."""
     fd = os.open(path / "kv" / "data.mdb", os.O_WRONLY)
     os.pwrite(fd, data, at)
     os.close(fd)
@@ -105,7 +105,7 @@ async def test_a_damaged_page_is_repaired_while_the_node_serves(
         assert ready["ready"] and "damaged" in ready["warnings"][0], ready
         await whole_again(client)
         assert [record.message for record in caplog.records if "damaged" in record.message] == [
-            "the key-value store is damaged: it is built again while the node goes on"
+            "the KV store is damaged; rebuilding it while the node keeps running"
         ]
         assert seen(client) == before
         assert (await client.get("/ready"))["warnings"] == []
@@ -118,7 +118,7 @@ async def test_a_damaged_page_is_repaired_while_the_node_serves(
 
 @pytest.mark.parametrize("harm", HARMS)
 async def test_an_entry_that_needs_a_damaged_key_waits_for_it(tmp_path: Path, harm: Callable[[Path], None]) -> None:
-    """Nobody knew of the damage when the request was admitted. Its condition is judged by what the key really was."""
+    """The damage was unknown when the request was admitted. Its condition is evaluated against the key's true version."""
     async with living(tmp_path) as client:
         await filled(client)
         version = keys_of(client).get("ns", b"0300").version
@@ -134,8 +134,10 @@ async def test_an_entry_that_needs_a_damaged_key_waits_for_it(tmp_path: Path, ha
 
 @pytest.mark.parametrize("harm", HARMS)
 @pytest.mark.parametrize("finder", ["list", "export", "flush"])
-async def test_whoever_finds_the_damage_has_it_repaired(tmp_path: Path, harm: Callable[[Path], None], finder: str) -> None:
-    """A cursor that moved onto such a page would end the process."""
+async def test_any_operation_that_finds_damage_triggers_a_repair(
+    tmp_path: Path, harm: Callable[[Path], None], finder: str
+) -> None:
+    """A cursor that moved onto such a page would abort the process."""
     async with living(tmp_path, kv__flush_interval_ms=60_000) as client:
         await filled(client)
         before = seen(client)
@@ -154,7 +156,7 @@ async def test_whoever_finds_the_damage_has_it_repaired(tmp_path: Path, harm: Ca
         else:
             with suppress(StorageFull):
                 await flusher.flush()
-                await flusher.export(None)  # what the flush has not met is in the history
+                await flusher.export(None)  # the damage that the flush did not hit is in the history
         await whole_again(client)
         assert seen(client) == before
         await flusher.flush()
@@ -164,7 +166,7 @@ async def test_whoever_finds_the_damage_has_it_repaired(tmp_path: Path, harm: Ca
 
 
 async def keys_that_outlived_their_entries(client: Client) -> None:
-    """Keys that only an export can give back: the log no longer starts at its first entry."""
+    """Create keys that only an export can restore, because the start of the log has been removed."""
     await fill_and_trim(client, 20)
     await client.node.cleaner.collect()
     await live(client, 23, 60)
@@ -184,8 +186,8 @@ async def test_keys_whose_entries_left_the_log_come_from_an_export(tmp_path: Pat
     await assert_goes_on(tmp_path, before)
 
 
-async def test_without_any_whole_copy_the_node_serves_what_is_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It says so, goes on trying, and succeeds once the copy is back."""
+async def test_without_an_intact_copy_the_node_serves_the_undamaged_keys(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It reports the problem, keeps retrying, and succeeds once the copy is restored."""
     monkeypatch.setattr(repair_loop, "_RETRY_S", 0.01)
     async with living(tmp_path) as client:
         await keys_that_outlived_their_entries(client)
@@ -210,7 +212,7 @@ async def test_without_any_whole_copy_the_node_serves_what_is_whole(tmp_path: Pa
         assert [entry[:2] for entry in changed] == [(b"0000", b"still")]
 
 
-async def test_a_repair_waits_for_room(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_repair_waits_for_disk_space(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repair_loop, "_RETRY_S", 0.01)
     async with living(tmp_path) as client:
         await filled(client)
@@ -231,8 +233,8 @@ async def test_a_repair_waits_for_room(tmp_path: Path, monkeypatch: pytest.Monke
         assert seen(client) == before
 
 
-async def test_a_log_that_is_collected_while_it_is_read_is_not_lost(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member of a cluster would throw it away, with all its records, and begin anew."""
+async def test_log_cleaning_during_a_repair_is_not_treated_as_data_loss(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise a cluster member would discard its log, with all its records, and start empty."""
     monkeypatch.setattr(repair_loop, "_RETRY_S", 0.01)
     given_up: list[str] = []
 
@@ -250,10 +252,10 @@ async def test_a_log_that_is_collected_while_it_is_read_is_not_lost(tmp_path: Pa
         assert repair.prepare_kv is prepare_kv and given_up == []
 
 
-async def test_another_node_leads_while_a_repair_takes_long(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It has the keys whole."""
+async def test_leadership_is_transferred_during_a_long_repair(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The new leader has an intact KV store."""
     monkeypatch.setattr(repair_loop, "_RETRY_S", 0.01)
-    monkeypatch.setattr(repair_loop, "_HAND_OVER_AFTER_S", 0.0)
+    monkeypatch.setattr(repair_loop, "_TRANSFER_LEADERSHIP_AFTER_S", 0.0)
     handed_over = trio.Event()
 
     async def hand_over() -> None:

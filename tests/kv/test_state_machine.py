@@ -1,4 +1,4 @@
-"""The key-value store's core: what each command means and what a read sees (K-1 … K-8, TTL-1 … TTL-8)."""
+"""The KV state machine: the effect of each command and what reads see (K-1 to K-8, TTL-1 to TTL-8)."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_put_get_delete(log: KvLog, flush: bool) -> None:
 
 
 @pytest.mark.parametrize("flush", [False, True], ids=["overlay", "backend"])
-def test_the_next_key_is_one_that_can_be_seen(log: KvLog, flush: bool) -> None:
+def test_key_from_returns_only_visible_keys(log: KvLog, flush: bool) -> None:
     for key in (b"a", b"c", b"e"):
         log.one(put(key))
     if flush:
@@ -113,7 +113,7 @@ def test_k6_distinct_pairs_are_distinct_keys() -> None:
     assert not stored_key("ab", b"c").startswith(namespace_prefix("a"))
 
 
-def test_k6_sixty_thousand_keys_do_not_meet(log: KvLog) -> None:
+def test_k6_sixty_thousand_keys_do_not_collide(log: KvLog) -> None:
     names = [(f"n{i % 7}", f"user:{i}".encode()) for i in range(60_000)]
     for at in range(0, len(names), 1000):
         log.apply(*(put(key, f"{namespace}/{key!r}".encode(), namespace=namespace) for namespace, key in names[at : at + 1000]))
@@ -186,7 +186,7 @@ def test_a_put_without_ttl_clears_it(log: KvLog) -> None:
 
 
 @pytest.mark.parametrize("flush", [False, True], ids=["overlay", "backend"])
-def test_what_is_due_is_found_soonest_first_whether_written_or_not(log: KvLog, flush: bool) -> None:
+def test_due_keys_are_found_earliest_first_whether_flushed_or_not(log: KvLog, flush: bool) -> None:
     for number in (5, 3, 9, 1, 7):
         log.one(put(b"%d" % number, ttl_ms=number * 10))
     if flush:
@@ -200,7 +200,7 @@ def test_what_is_due_is_found_soonest_first_whether_written_or_not(log: KvLog, f
         assert log.store.next_expiry_ms() == 1_020
 
 
-def test_what_was_put_while_a_batch_was_written_is_due_too(log: KvLog) -> None:
+def test_keys_put_during_a_flush_become_due_too(log: KvLog) -> None:
     log.one(put(b"before", ttl_ms=10))
     log.store.backend.write(log.store.freeze())
     log.one(put(b"meanwhile", ttl_ms=5))
@@ -215,7 +215,7 @@ def test_a_listing_is_in_order_and_has_the_newest_of_each_key(log: KvLog) -> Non
     log.store.flush()
     log.one(put(b"b/2", b"new"))
     log.one(delete(b"b/1"))
-    log.store.backend.write(log.store.freeze())  # frozen, not yet said to be flushed
+    log.store.backend.write(log.store.freeze())  # frozen, but not yet reported as flushed
     log.one(put(b"b/0", b"new"))
     log.one(put(b"b/3", b"soon gone", ttl_ms=5))
     log.one(put(b"b/9", b"last", namespace="other"))
@@ -251,7 +251,7 @@ def test_a_listing_is_bounded_in_bytes_but_never_empty(log: KvLog) -> None:
     assert [entry.key[len(NS) :] for entry in page.entries] == [b"0"] and page.next_after == NS + b"0"
 
 
-def test_every_change_is_told_in_order_of_revisions(log: KvLog) -> None:
+def test_every_change_is_reported_in_revision_order(log: KvLog) -> None:
     log.one(put(b"a", b"1", ttl_ms=10))
     log.apply(put(b"b", b"2"), put(b"b", b"3", expected=99), delete(b"b"))
     log.one(expire((NS + b"a", 1)), after_ms=10)
@@ -282,7 +282,7 @@ def test_changes_come_from_memory_and_from_the_backend_alike() -> None:
     assert seen == list(range(1, 41))
 
 
-def test_a_revision_that_is_compacted_is_refused_with_the_oldest_there_is() -> None:
+def test_a_compacted_revision_is_rejected_with_the_oldest_available() -> None:
     log = KvLog(KvStateMachine(MemoryKv(history_revisions=5), ring_bytes=0))
     for number in range(20):
         log.one(put(b"%d" % number))
@@ -297,7 +297,7 @@ def test_a_revision_that_is_compacted_is_refused_with_the_oldest_there_is() -> N
     assert refused.value.code is ErrorCode.INVALID_REQUEST
 
 
-def test_a_store_opened_again_replays_what_it_lacks_and_skips_what_it_has() -> None:
+def test_a_reopened_store_replays_missing_entries_and_skips_applied_ones() -> None:
     backend = MemoryKv()
     log = KvLog(KvStateMachine(backend))
     for number in range(10):
@@ -308,7 +308,7 @@ def test_a_store_opened_again_replays_what_it_lacks_and_skips_what_it_has() -> N
     assert again.applied_index == 6
     for entry in log.entries:
         again.replay(entry)
-    assert again.facts == log.store.facts
+    assert again.stats == log.store.stats
     assert all_changes(again) == all_changes(log.store) and len(all_changes(again)) == again.revision
 
 
@@ -322,7 +322,7 @@ def all_changes(store: KvStateMachine) -> list[Change]:
 
 
 class Counting(MemoryKv):
-    """Says how often it was asked for an item."""
+    """A backend that counts item lookups."""
 
     asked = 0
 
@@ -331,7 +331,7 @@ class Counting(MemoryKv):
         return super().get(key)
 
 
-def test_what_was_written_last_is_read_from_memory_and_what_was_written_before_from_the_backend() -> None:
+def test_the_last_batch_is_read_from_memory_and_older_ones_from_the_backend() -> None:
     backend = Counting()
     log = KvLog(KvStateMachine(backend))
     log.apply(put(b"a", b"1"), put(b"b", b"1"), put(b"gone"))
@@ -356,7 +356,7 @@ def test_a_large_batch_does_not_stay_in_memory() -> None:
     assert value(log, b"0") is not None and backend.asked == 1
 
 
-def test_a_batch_that_cannot_be_written_waits_as_before() -> None:
+def test_a_batch_that_cannot_be_written_stays_in_the_overlay() -> None:
     class Full(MemoryKv):
         full = True
 

@@ -1,4 +1,4 @@
-"""Waits for changes of keys: exactly those end that a change concerns, and they know where it is."""
+"""KV watches: a change fires exactly the matching watches and tells them its revision."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def run_of(first: int, keys: list[bytes]) -> ChangeRun:
 
 
 @given(st.lists(st.tuples(PLACES, st.booleans()), max_size=6), RUNS)
-def test_a_wait_ends_with_the_first_change_that_it_is_for(asked: list[tuple[bytes, bool]], runs: list[list[bytes]]) -> None:
+def test_a_watch_fires_on_the_first_matching_change(asked: list[tuple[bytes, bool]], runs: list[list[bytes]]) -> None:
     watches = Watches()
     joined = [(stored, is_key, watches.join(stored, is_key=is_key)) for stored, is_key in asked]
     changed: list[bytes] = []
@@ -32,7 +32,7 @@ def test_a_wait_ends_with_the_first_change_that_it_is_for(asked: list[tuple[byte
     assert not len(watches) and not watches._lengths
 
 
-def test_equal_waits_are_one_until_the_last_user_leaves() -> None:
+def test_identical_watches_are_shared_until_the_last_user_leaves() -> None:
     watches = Watches()
     first, second = watches.join(b"ab", is_key=False), watches.join(b"ab", is_key=False)
     assert first is second and watches.join(b"ab", is_key=True) is not first
@@ -45,7 +45,7 @@ def test_equal_waits_are_one_until_the_last_user_leaves() -> None:
     assert len(watches) == 2, "the old one no longer counts"
 
 
-def test_who_is_woken_without_a_change_knows_nothing() -> None:
+def test_a_watch_woken_without_a_change_reports_no_quiet_revision() -> None:
     watches = Watches()
     watch = watches.join(b"a", is_key=False)
     watches.end_all()

@@ -1,7 +1,8 @@
-"""``python -m tests.storage --minutes M``: crash enumeration as long as wanted, every moment of every recording, a seed a turn.
+"""Exhaustive crash enumeration for a given time: ``python -m tests.storage --minutes M``.
 
-Four in turn: a store of keys, a node, a follower that installs a snapshot, each with LMDB and without it; and a log store. Prints
-one line a turn; exits with 1 at the first disk that is not as it should be, and says which crash left it.
+Each round uses a new seed and one of four scenarios: a KV store, a node, a follower installing a snapshot (each with and
+without LMDB), and a log store. Prints one line per round. At the first invalid crash image, it names the crash and exits with
+status 1.
 """
 
 import argparse
@@ -25,24 +26,24 @@ from tests.system.chaos.disks import missing
 
 
 def keys(disk: RecordedDisk, place: Path, seed: int, share: float) -> int:
-    """A store of keys; how many images."""
+    """Crash a KV store, and return the number of images checked."""
     return crash_everywhere(record_kv(disk, seed, 60), place / "image", seed=seed, share=share).images
 
 
 def node(disk: RecordedDisk, place: Path, seed: int, share: float) -> int:
-    """A node that is alone; how many images."""
+    """Crash a standalone node, and return the number of images checked."""
     recording = trio.run(lambda: record_node(disk, seed, 60))
     return sum(crash(recording, place, share=share, lmdb_lost=lost, seed=seed)[0].images for lost in (False, True))
 
 
 def follower(disk: RecordedDisk, place: Path, seed: int, share: float) -> int:
-    """A follower that installs a snapshot; how many images."""
+    """Crash a follower that is installing a snapshot, and return the number of images checked."""
     recording = trio.run(lambda: record_follower(disk, place, seed, 40))
     return sum(crash(recording, place, share=share, lmdb_lost=lost, seed=seed)[0].images for lost in (False, True))
 
 
 def log(_disk: RecordedDisk, _place: Path, seed: int, share: float) -> int:
-    """A log store on a disk in memory, a hundred workloads; how many images."""
+    """Crash a log store in 100 workloads on a simulated disk, and return the number of images checked."""
     return sum(judge_all(100 * seed + number, images=int(200 * share)) for number in range(100))
 
 

@@ -1,4 +1,4 @@
-"""Archives of a snapshot set, and the check of a log that was restored from one."""
+"""Helpers that make backup archives and check a log restored from one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 from ayder.storage.aof import AofLogStore
 from ayder.storage.files import Files
 from ayder.storage.meta import MetaState
-from ayder.storage.snapshots.archive import archive_pieces, facts_of
+from ayder.storage.snapshots.archive import archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.snapshots.snapshot_set import PinnedSet
@@ -16,8 +16,8 @@ from tests.storage.model import Applied, check_runs, make_entry, simple_run
 
 
 def write_archive(path: Path, pinned: PinnedSet) -> Path:
-    facts = facts_of(pinned.manifest, release="test", created_ms=1_700_000_000_123, node_id="l", clustered=False)
-    path.write_bytes(b"".join(archive_pieces(facts, pinned.read)))
+    manifest = make_backup_manifest(pinned.manifest, release="test", created_ms=1_700_000_000_123, node_id="l", clustered=False)
+    path.write_bytes(b"".join(archive_pieces(manifest, pinned.read)))
     return path
 
 
@@ -26,7 +26,7 @@ def identity(leader: Leader, cluster: str | None = None) -> MetaState:
 
 
 def check_restored(files: Files, leader: Leader, cluster: str) -> None:
-    """It opens through the ordinary recovery, holds the records, and goes on."""
+    """Assert that the log opens through normal recovery, has the records and accepts appends."""
     refuse_unfinished("/r", files)
     store = AofLogStore.open("/r/log", SMALL, monotonic_ns=lambda: 0, files=files, node_id="r", cluster_id=cluster)
     assert (store.last_index, store.cluster_id) == (leader.index, cluster)

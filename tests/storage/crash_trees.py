@@ -1,10 +1,8 @@
-"""Every disk that a power cut may leave of a recorded one, as trees of files, and these as directories to be opened.
+"""Enumerates the file trees that a power failure can leave on a recorded disk, and writes them to directories.
 
-Owns: which crashes are looked at. Must not know: what is stored, what is right.
-
-At each operation of the recording: all that was done is there (a killed process), nothing unsynced is, any one file or directory
-lost what was not synced while all others kept it, any one kept it while all others lost it, subsets by chance, and of a write
-tears at its sectors' edges (all of them, or some by chance). The same tree is given once for each thing that is demanded of it.
+For each recorded operation, the images are: everything persisted (a killed process); nothing unsynced persisted; exactly one
+file or directory lost its unsynced changes; exactly one kept them; random subsets; and writes torn at all or random sector
+boundaries. Identical trees are yielded once per distinct expectation.
 """
 
 from __future__ import annotations
@@ -27,10 +25,10 @@ _SHARED_MEMORY = Path("/dev/shm")
 
 
 class Crash(NamedTuple):
-    """One disk after a cut."""
+    """One crash image."""
 
     done: int
-    """How many operations had been done."""
+    """Number of operations done before the crash."""
     how: str
     tree: Tree
 
@@ -45,9 +43,10 @@ def crash_trees(
     demanded: Callable[[int], object] = lambda done: None,
     wanted: Callable[[str], bool] = lambda path: True,
 ) -> Iterator[Crash]:
-    """Crashes from operation ``begin`` on, at a ``share`` of all moments; ``demanded`` of a tree is what its judge goes by.
+    """Yield crash images from operation ``begin`` onwards, at a fraction ``share`` of all crash points.
 
-    At most ``tears`` of each write. Paths that are not ``wanted`` are left out.
+    ``demanded`` gives the checker's expectation for a tree. Each write is torn in at most ``tears`` ways. Paths that are not
+    ``wanted`` are omitted.
     """
     disk = RecordingDisk()
     seen: set[bytes] = set()
@@ -95,14 +94,14 @@ def _digest(tree: Tree, demand: bytes) -> bytes:
 # -- as a directory ---------------------------------------------------------------------------------------------------
 @contextmanager
 def quick_directory() -> Iterator[Path]:
-    """A directory where a sync costs nothing, if there is one: what is opened there has lost its power already."""
+    """Return a directory where syncs are free, if there is one. Crash images need no real durability."""
     base = _SHARED_MEMORY if os.access(_SHARED_MEMORY, os.W_OK) else None
     with tempfile.TemporaryDirectory(prefix="crash-", dir=base) as directory:
         yield Path(directory)
 
 
 def put_tree(tree: Tree, directory: Path) -> Path:
-    """Have exactly these files below ``directory``."""
+    """Make ``directory`` contain exactly these files."""
     shutil.rmtree(directory, ignore_errors=True)
     directory.mkdir()
     for path, data in sorted(tree.items()):

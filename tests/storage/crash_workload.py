@@ -1,11 +1,11 @@
-"""Random work on a store and its checkpoints, written down so that every disk a power cut leaves can be judged.
+"""A random workload on a log store and its checkpoints, recorded so that every crash image can be checked.
 
-Owns: the workload, its history (what was acknowledged after how many disk operations, what was under way), and the judgement of
-a recovered disk. Must not know: how images are made (``tests/support/disks.py``).
+After a crash (``tests/support/disks.py`` makes the images):
 
-Judgement: the recovered log is an acknowledged state, or that plus a prefix of the one append under way; every run of it is found
-and read back except those below a log start that some drop or rewrite had been given; the checkpoint is the newest acknowledged
-one or the one under way; opening once more changes nothing; the log goes on.
+* The recovered log is an acknowledged state, optionally plus a prefix of the append in progress.
+* Every run can be found and read, except those below a log start offset that was passed to a drop or rewrite.
+* The checkpoint is the newest acknowledged one or the one being written.
+* Opening the store again changes nothing, and the log accepts further appends.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STEPS = 40
 
 
 def options_for(seed: int) -> AofOptions:
-    """Small segments, each seed its own mixture; the watermark is written after every sync, now and then or hardly ever."""
+    """Return options with small segments. The seed decides whether the watermark is saved always, sometimes or rarely."""
     choose = random.Random(seed)
     return AofOptions(
         segment_bytes=choose.choice((200, 400, 900, 2000)), segment_blocks=choose.choice((3, 1000)),
@@ -45,7 +45,7 @@ class State:
 
 @attrs.define
 class Moment:
-    """From ``operations`` disk operations on, this is acknowledged and that is under way."""
+    """The acknowledged and in-progress state once ``operations`` disk operations have been done."""
 
     operations: int
     acknowledged: State
@@ -53,7 +53,7 @@ class Moment:
     checkpoints: list[tuple[int, bytes] | None]
     """Which checkpoint may be the newest."""
     log_starts: dict[int, int]
-    """Runs below may be gone."""
+    """Runs below these offsets may have been removed."""
 
 
 class Workload:
@@ -76,7 +76,7 @@ class Workload:
         self._open()
 
     def run(self, steps: int) -> None:
-        """Do that many random things."""
+        """Perform the given number of random operations."""
         for _ in range(steps):
             self._now_ns += self._choose.randrange(4_000_000)
             if self._choose.random() < 0.06:
@@ -110,7 +110,10 @@ class Workload:
             self._open()
 
     def _start_again(self) -> None:
-        """The process was killed and starts again, perhaps killed while it does: what it then shows has to last."""
+        """Kill and restart the process, possibly killing it again during startup.
+
+        The state that it then shows must be durable.
+        """
         self.kills += 1
         self._files.countdown = self._choose.choice((-1, 3, 10))
         possible = self.moments[-1]
@@ -216,9 +219,9 @@ class Workload:
         self.checkpoint = new
         self._mark()
 
-    # -- judging --------------------------------------------------------------------------------------------------
+    # -- checking -------------------------------------------------------------------------------------------------
     def at(self, operations: int) -> Moment:
-        """What held when that many operations had been done. Several marks at one number: the last one is it."""
+        """Return the last mark recorded at or before this number of operations."""
         return max((m for m in self.moments if m.operations <= operations), key=lambda m: m.operations)
 
     def moments_at(self, operations: int) -> list[Moment]:
@@ -227,9 +230,10 @@ class Workload:
         return [moment for moment in self.moments if moment.operations == last]
 
     def judge(self, operations: int, disk: RecordingFiles) -> int:
-        """Open the disk and check it against the record. Raises whatever is wrong. Returns the operations opening took."""
+        """Open the disk and check it against the recording. Returns the disk operations that opening took."""
         candidates = self.moments_at(operations)
-        # The last mark at this point tells what was acknowledged; the ones before it at the same point, what could be under way.
+        # The last mark at this point gives the acknowledged state, and earlier marks at the same point give what may be in
+        # progress.
         newest = candidates[-1]
         allowed = [newest.acknowledged, *newest.under_way]
         checkpoint = FileCheckpointStore(CHECKPOINTS, disk)
@@ -275,7 +279,7 @@ class Workload:
 
 
 def judge_all(seed: int, *, images: int = IMAGES, deaf: tuple[str, ...] = (), steps: int = STEPS) -> int:
-    """Run a workload, judge the disks of about ``images`` crashes; how many there were."""
+    """Run a workload, check about ``images`` crash images, and return the actual number."""
     files = RecordingFiles(deaf=deaf)
     workload = Workload(seed, files)
     workload.run(steps)

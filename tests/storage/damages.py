@@ -1,4 +1,4 @@
-"""Log directories of a cluster, and damage done to their segments."""
+"""Helpers that create a cluster member's log directory and corrupt its segments."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def everything(store: AofLogStore) -> list[LogEntry]:
 
 
 def damage(files: RecordingFiles, path: str, *positions: int) -> None:
-    """Turn a bit over at each position."""
+    """Flip one bit at each position."""
     for position in positions:
         fd = files.open(path)
         byte = files.pread(fd, 1, position)[0]

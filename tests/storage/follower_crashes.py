@@ -1,9 +1,8 @@
-"""A follower on a recorded disk: a snapshot arrives, takes the place of its log, its state and its keys, and the log goes on.
+"""A follower on a recorded disk that installs a snapshot, replacing its log, state and KV store, and then continues.
 
-Owns: the two nodes, of which only the follower's disk is recorded. Must not know: what is right (``node_crashes.py``).
-
-The follower is what the other node was when it stopped for the first time; then the other one went on, let go of the log behind
-an export, and pinned a set. What the follower has afterwards lives on alone, and drops segments.
+The follower starts as a copy of the sender from the sender's first shutdown. The sender then continues, removes the log
+covered by an export, and pins a snapshot set. After installing it, the follower runs standalone and drops segments. Only the
+follower's disk is recorded, and ``node_crashes.py`` checks the results.
 """
 
 from __future__ import annotations
@@ -63,7 +62,7 @@ async def record_follower(disk: RecordedDisk, other: Path, seed: int, turns: int
                 take_in(pinned, found, snapshots)
                 marks.append((disk.count(), pinned.manifest.index))
         for index in [index for index in entries if index > pinned.manifest.index]:
-            del entries[index]  # the other node went on, and is not heard of any more
+            del entries[index]  # the sender has moved on and is not contacted again
         async with running("", **settings(disk.path / "node")) as client:
             life = Life(client, disk, dice, marks)
             await life.live(turns // 3)
@@ -73,7 +72,7 @@ async def record_follower(disk: RecordedDisk, other: Path, seed: int, turns: int
 
 @contextmanager
 def _follower(directory: Path) -> Iterator[tuple[Opened, NodeSnapshots]]:
-    """The parts that take in a snapshot, without tasks."""
+    """The components that install a snapshot, without their tasks."""
     config = config_of(directory)
     with opened(config) as found:
         exports = KvExports(f"{directory}/checkpoints")
@@ -92,7 +91,7 @@ def _follower(directory: Path) -> Iterator[tuple[Opened, NodeSnapshots]]:
 
 
 def take_in(pinned: PinnedSet, found: Opened, snapshots: NodeSnapshots) -> None:
-    """As ``raft.snapshot_stream`` does it, a piece at a time."""
+    """Transfer the set in chunks, as ``raft.snapshot_stream`` does."""
     incoming = IncomingSet(found.broker.config.storage.data_dir)
     manifest = pinned.manifest
     for number, (part, here) in enumerate(zip(manifest.parts, incoming.begin(manifest), strict=True)):

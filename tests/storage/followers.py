@@ -62,7 +62,7 @@ class Leader:
 
 
 def receive(pinned: PinnedSet, files: Files, *, step: int = 100, directory: str = "/f") -> IncomingSet:
-    """All of it, in pieces."""
+    """Transfer the whole set in chunks."""
     incoming = IncomingSet(directory, files)
     for number, (part, here) in enumerate(zip(pinned.manifest.parts, incoming.begin(pinned.manifest), strict=True)):
         if not incoming.is_complete(part):
@@ -96,7 +96,7 @@ def switch(store: AofLogStore, manifest: Manifest, files: Files) -> None:
 
 
 def check_installed(store: AofLogStore, leader: Leader, files: Files) -> None:
-    """The leader's log up to the checkpoint, our own vote, and the log goes on."""
+    """Assert that the store has the leader's log up to the checkpoint and its own vote, and accepts appends."""
     assert (store.last_index, store.hard_state, store.node_id, store.cluster_id) == (leader.index, VOTE, "f", LEADER)
     assert store.first_index == leader.store.first_index
     if store.first_index <= store.last_index:
@@ -114,7 +114,7 @@ def check_installed(store: AofLogStore, leader: Leader, files: Files) -> None:
 
 
 def node_that_voted(term: int) -> Leader:
-    """The same entries on every node, behind a vote of its own: each frame has another checksum. Two segments are dead."""
+    """Write the same entries after a node-specific vote, so that frame checksums differ. Two segments have no retained runs."""
     files = RecordingFiles()
     store = open_log(files, "/l", LEADER)
     store.append([], HardState(term, "n2"))
@@ -129,7 +129,7 @@ def node_that_voted(term: int) -> Leader:
 
 
 def judge(leader: Leader, disk: RecordingFiles, old_last: int) -> str:
-    """What a start finds on this disk: all of the old log or all of the new one, with the vote. Says which."""
+    """Assert that a start finds either the whole old log or the whole new one, with the vote, and return which."""
     finish_switch("/f", disk)
     store = open_log(disk)
     try:

@@ -1,10 +1,10 @@
-"""A log store as somebody else may write one: one file with every change of the log, which is replayed into memory at start.
+"""An example third-party log store: a single journal of all changes, which is replayed into memory at startup.
 
-Owns: the file, whose log it is, damage and repair. Look-ups are those of ``MemoryLogStore``. It serves a node alone and a member
-of a cluster. It has no segment files, so it makes no snapshots, and the file never shrinks.
+Lookups are delegated to ``MemoryLogStore``. It supports standalone nodes and cluster members. It has no segment files, so it
+cannot make snapshots, and the journal never shrinks.
 
-A record is ``u32 length | u32 crc32c | pickled change``. A last one that is cut short was never acknowledged. One that fails its
-checksum had been synced: a node alone refuses to start, a member cuts its log there and is repaired.
+A record is ``u32 length | u32 crc32c | pickled change``. A truncated last record was never acknowledged. A record that fails
+its checksum had been synced, so a standalone node refuses to start, while a member truncates its log there and is repaired.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class JournalLogStore:
         self._disk = MemoryDisk()
         self._memory = MemoryLogStore(self._disk, MemoryOptions())
         self._runs: dict[int, list[tuple[int, RunEntry]]] = {}
-        """Of the segments that are not sealed, with their partitions."""
+        """The runs of the unsealed segments, with their partitions."""
         self.cluster_id, self.incarnation, self.damaged = cluster_id, max(1, incarnation), self._is_member
         self.founders = ""
         self.opening_warnings: list[str] = []
@@ -86,7 +86,7 @@ class JournalLogStore:
         os.ftruncate(self._file, at)
 
     def _write(self, *change: Any) -> Any:
-        """Make a change durable, then make it."""
+        """Make a change durable, then apply it."""
         with self._lock:
             self._memory.idle()  # refuses when the store is closed
             record = pickle.dumps(change)
@@ -98,31 +98,31 @@ class JournalLogStore:
                 raise StoragePoisoned(f"{self._path}: {error}") from error
             return self._apply(*change)
 
-    def _apply(self, kind: str, *facts: Any, replayed: bool = False) -> Any:
+    def _apply(self, kind: str, *args: Any, replayed: bool = False) -> Any:
         match kind:
             case "life":
-                self.cluster_id, self.incarnation, self.damaged, options = facts
+                self.cluster_id, self.incarnation, self.damaged, options = args
                 self._memory = MemoryLogStore(self._disk, MemoryOptions(**options))
             case "append":
-                return self._memory.append(*facts)
+                return self._memory.append(*args)
             case "seal":
-                segment_id, end_offsets, runs = facts
+                segment_id, end_offsets, runs = args
                 for uid, entry in runs if replayed else ():
                     self._memory.note_run(segment_id, uid, entry)
                 self._memory.seal(segment_id, end_offsets)
                 self._runs.pop(segment_id, None)
             case "drop":
-                return self._memory.drop_segment(*facts)
+                return self._memory.drop_segment(*args)
             case "rewrite":
-                return self._memory.rewrite_segment(*facts)
+                return self._memory.rewrite_segment(*args)
             case "founders":
-                (self.founders,) = facts
+                (self.founders,) = args
             case "repaired":
                 self.damaged = False
         return None
 
     def __getattr__(self, name: str) -> Any:
-        """Everything that changes nothing."""
+        """Delegate all read-only operations."""
         return getattr(self._memory, name)
 
     # -- changes --------------------------------------------------------------------------------------------------
@@ -169,4 +169,4 @@ class JournalLogStore:
         return self._is_member
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """What is read comes from memory."""
+        """Do nothing: all reads are served from memory."""

@@ -1,7 +1,4 @@
-"""A naive log: what a store must hold, worked out from the entries alone, and blocks of runs to fill it with.
-
-Owns: building blocks, the model of offsets and runs, and the checks of a store against it. Must not know: any backend.
-"""
+"""A naive reference model of a log store, helpers that build blocks of runs, and checks of a store against the model."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ class Placed(NamedTuple):
     bytes_before: int
     log_time_ms: int
     start: int
-    """Of the run inside its block."""
+    """The run's position within its block."""
     data: bytes
 
 
@@ -112,7 +109,7 @@ def replay(store: Any, entries: Sequence[LogEntry]) -> Applied:
 
 
 def entry_of(run: Placed, found: RunEntry) -> bool:
-    """Whether an index entry describes this run (its position is the store's own business)."""
+    """Return whether an index entry describes this run, ignoring its position, which is up to the store."""
     return (found.base_offset, found.count, found.bytes_before, found.log_time_ms, found.length) == (
         run.base_offset, run.count, run.bytes_before, run.log_time_ms, len(run.data),
     )  # fmt: skip

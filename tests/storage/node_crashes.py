@@ -1,11 +1,13 @@
-"""A whole node on a recorded disk, log, keys, checkpoints, exports and pins together, and the judge of what a power cut leaves.
+"""A whole node on a recorded disk (log, KV store, checkpoints, exports and pins), and the checker for its crash images.
 
-Owns: the lives that are recorded, what the log said, the demands on a node that opens again. Must not know: how crashes are made.
+The expected state comes from replaying the originally applied entries into an in-memory state machine and a dict of keys.
+Each crash image is opened as a node would open it, and must satisfy the following:
 
-The truth is the entries, as they were applied the first time, told again to a state machine in memory and to a dictionary of
-keys. Demands on a directory that a crash left, opened as a node opens it: every entry that was applied before the crash is there
-and every entry that is there was proposed; LMDB is the dictionary at the index it names; state, keys, both hashes and all
-retained records are those of the log's end; nothing is pinned; a second opening finds the same and changes no file of the log.
+* Every entry applied before the crash is present, and every entry present was proposed.
+* LMDB matches the dict at its applied index.
+* The state, the KV store, both hashes and all retained records match the end of the log.
+* Nothing is pinned.
+* Opening it again gives the same result and changes no log file.
 """
 
 from __future__ import annotations
@@ -27,9 +29,9 @@ from ayder.broker.broker import Broker
 from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import load_config
 from ayder.config.settings import Config
-from ayder.kv.backend import KvFacts
+from ayder.kv.backend import KvStats
 from ayder.kv.memory_backend import MemoryKv
-from ayder.kv.recovery import catch_up, demand_keys
+from ayder.kv.recovery import catch_up, require_matching_kv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.node import data_directory
@@ -59,19 +61,19 @@ _SETTINGS: dict[str, object] = {
 
 
 def settings(path: Path) -> dict[str, object]:
-    """Of the node at ``path``, for ``running``."""
+    """Return the settings of the node at ``path``, for ``running``."""
     return {**_SETTINGS, "storage__data_dir": str(path)}
 
 
 def config_of(path: Path) -> Config:
-    """The same as the node reads them."""
+    """Return the same settings, parsed as the node parses them."""
     return load_config({name.replace("__", "."): str(value) for name, value in settings(path).items()}, {}, "")
 
 
-# -- what is right ----------------------------------------------------------------------------------------------------
+# -- expected state ---------------------------------------------------------------------------------------------------
 @contextmanager
 def heard(entries: dict[LogIndex, LogEntry]) -> Iterator[None]:
-    """Inside, every entry that any state machine applies is kept; an index has one entry for ever."""
+    """Record every entry that any state machine applies within the context. An index must always have the same entry."""
     real = StateMachine.apply
 
     def apply(self: StateMachine, entry: LogEntry, placement: Placement) -> Any:
@@ -84,17 +86,17 @@ def heard(entries: dict[LogIndex, LogEntry]) -> Iterator[None]:
 
 @attrs.frozen
 class Truth:
-    """The node after one entry."""
+    """The expected node state after one entry."""
 
     state: bytes
-    """As a checkpoint would hold it."""
+    """The state as a checkpoint would encode it."""
     ends: dict[int, int]
     """The next offset of each partition."""
     keys: KvTruth
 
 
 def all_truths(entries: list[LogEntry]) -> tuple[list[Truth], Sink]:
-    """The node after each number of entries, and every run there ever was."""
+    """Return the expected state after each entry, and every run that was ever written."""
     sink = Sink()
     machine = StateMachine(sink, KvStateMachine(MemoryKv()))
     keys = truths(entries)
@@ -108,12 +110,12 @@ def all_truths(entries: list[LogEntry]) -> tuple[list[Truth], Sink]:
 # -- recording --------------------------------------------------------------------------------------------------------
 @attrs.frozen
 class NodeRecording:
-    """What was done to the disk, and what had been answered when."""
+    """The recorded disk operations and the acknowledgements at each point."""
 
     operations: list[Done]
     begin: int
     marks: list[tuple[int, LogIndex]]
-    """From so many operations on, so many entries are acknowledged."""
+    """Pairs of a disk operation count and the number of entries acknowledged from then on."""
     entries: list[LogEntry]
 
     def at(self, done: int) -> LogIndex:
@@ -123,7 +125,7 @@ class NodeRecording:
 
 
 class Life:
-    """One life of a node on the disk; what it answered is written down with where the disk stood."""
+    """One run of a node on the disk, which records each acknowledgement with the disk operation count."""
 
     def __init__(self, client: Client, disk: RecordedDisk | None, dice: random.Random, marks: list[tuple[int, LogIndex]]) -> None:
         self._client = client
@@ -137,7 +139,7 @@ class Life:
             self._marks.append((self._disk.count(), self._client.node.broker.applied_index))
 
     async def live(self, turns: int) -> None:
-        """So many random things, and now and then housekeeping."""
+        """Perform the given number of random operations, with occasional housekeeping."""
         await self._client.post("/broker/topics", {"name": "t", "partitions": 2})
         self._mark()
         for _ in range(turns):
@@ -147,7 +149,7 @@ class Life:
         self._mark()
 
     async def let_go(self) -> None:
-        """Have what is trimmed leave the log, behind an export and two checkpoints."""
+        """Remove the trimmed data from the log, after writing an export and two checkpoints."""
         partition = self._client.node.broker.topic("t").partitions[0]
         for _ in range(3):
             body = {"topic": "t", "partition": 0, "before_offset": partition.next_offset}
@@ -203,7 +205,7 @@ class Life:
 
 
 async def record_node(disk: RecordedDisk, seed: int, turns: int, *, lives: int = 2) -> NodeRecording:
-    """A node lives and starts again on the disk."""
+    """Run and restart a node on the disk."""
     disk.begin({})
     begin = disk.count()
     entries: dict[LogIndex, LogEntry] = {}
@@ -216,7 +218,7 @@ async def record_node(disk: RecordedDisk, seed: int, turns: int, *, lives: int =
     return NodeRecording(disk.operations(), begin, marks, [entries[index] for index in sorted(entries)])
 
 
-# -- judging ----------------------------------------------------------------------------------------------------------
+# -- checking ---------------------------------------------------------------------------------------------------------
 @attrs.frozen
 class Opened:
     """A directory opened as a node opens it, with the log applied to its end."""
@@ -226,11 +228,11 @@ class Opened:
     keys: KvStateMachine
     broker: Broker
     lmdb_index: LogIndex
-    """Where LMDB stood."""
+    """LMDB's applied index before replay."""
 
 
 _backend = functools.cache(log_store_backend)
-"""Looking through what is installed for the name of a store takes longer than to open one."""
+"""Cache the backend lookup, because scanning entry points takes longer than opening a store."""
 
 
 @contextmanager
@@ -240,13 +242,13 @@ def opened(config: Config, truth: list[Truth] | None = None) -> Iterator[Opened]
         files.enter_context(patch.object(data_directory, "log_store_backend", _backend))
         data = data_directory.open_data_directory(config, files)
         store, checkpoints, keys = data.log, data.checkpoints, data.keys
-        lmdb_index = keys.backend.facts.applied_index
+        lmdb_index = keys.backend.stats.applied_index
         if truth is not None:
             check_keys(keys, truth[lmdb_index].keys)
         broker = Broker(config=config, store=store, kv=keys)
         checkpoint_index = data_directory.load_checkpoint(broker.state, store, checkpoints)
         catch_up(keys, store, checkpoint_index, broker.state.log_time_ms)
-        demand_keys(keys, store, checkpoints, checkpoint_index)
+        require_matching_kv(keys, store, checkpoints, checkpoint_index)
         if checkpoint_index < store.last_index:
             for entry in store.read_entries(checkpoint_index + 1, store.last_index, 1 << 40):
                 broker.apply(entry, _placement(store, entry.index))
@@ -263,20 +265,20 @@ def _placement(store: Any, index: LogIndex) -> Placement:
 
 
 def check_keys(keys: KvStateMachine, truth: KvTruth) -> None:
-    """What is in the backend. Entries that changed no key may be gone from the log: only the time they stood at is lost."""
-    facts = keys.backend.facts
-    assert lasting(facts) == lasting(truth.facts)
+    """Check the backend's contents. Entries that changed no key may be gone from the log, which loses only their log time."""
+    stats = keys.backend.stats
+    assert lasting(stats) == lasting(truth.stats)
     with keys.backend.view() as view:
-        check_view(view, attrs.evolve(truth, facts=facts), keys.backend.history_first)
+        check_view(view, attrs.evolve(truth, stats=stats), keys.backend.history_first)
 
 
-def lasting(facts: KvFacts) -> KvFacts:
-    """Without what an entry that changes nothing moves."""
-    return facts._replace(applied_index=0, log_time_ms=0)
+def lasting(stats: KvStats) -> KvStats:
+    """Return the stats without the fields that every entry advances."""
+    return stats._replace(applied_index=0, log_time_ms=0)
 
 
 class NodeJudge:
-    """Opens what crashes left, and counts how."""
+    """Opens and checks crash images, and counts the outcomes."""
 
     def __init__(self, recording: NodeRecording, directory: Path) -> None:
         self._recording = recording
@@ -286,15 +288,15 @@ class NodeJudge:
         self.images = self.empty = self.behind = self.collected = 0
 
     def judge(self, done: int, tree: Tree, *, again: bool = True) -> LogIndex:
-        """Where the log of a directory that a crash left ends; ``again``: and opened once more. Raises whatever is wrong."""
+        """Check one crash image and return its last log index. With ``again``, also check a second opening."""
         put_tree(tree, self._directory)
         self.images += 1
-        (self._directory / "node").mkdir(exist_ok=True)  # whoever starts a node makes its directory
+        (self._directory / "node").mkdir(exist_ok=True)  # the operator creates the data directory
         with opened(self._config, self._truths) as found:
             self._count(found)
             self._check(found, self._recording.at(done))
             last, logged = found.store.last_index, self._log_files()
-            applied = found.keys.backend.facts.applied_index
+            applied = found.keys.backend.stats.applied_index
         if again:
             with opened(self._config, self._truths) as found:
                 assert found.store.report.warnings == [] and not found.store.report.torn_bytes
@@ -318,7 +320,7 @@ class NodeJudge:
         assert found.checkpoints.damaged == []
         truth = self._truths[last]
         assert found.broker.state.capture() == truth.state
-        assert lasting(found.keys.facts) == lasting(truth.keys.facts)
+        assert lasting(found.keys.stats) == lasting(truth.keys.stats)
         found.keys.flush()
         check_keys(found.keys, truth.keys)
         self._check_records(found, truth)
@@ -339,7 +341,7 @@ class NodeJudge:
 
 
 def is_wanted(path: str) -> bool:
-    """LMDB begins its lock file anew when nobody has it open."""
+    """LMDB reinitialises its lock file when no process has it open."""
     return not path.endswith("lock.mdb")
 
 
@@ -350,7 +352,7 @@ def is_not_lmdb(path: str) -> bool:
 def crash(
     recording: NodeRecording, place: Path, *, share: float, lmdb_lost: bool = False, again: bool = True, seed: int = 1
 ) -> tuple[NodeJudge, Counter[int]]:
-    """The judge after all of them, and how often each entry was the last one."""
+    """Check all crash images. Returns the checker and how often each entry was the last one."""
     judge, ends = NodeJudge(recording, place / "image"), Counter[int]()
     crashes = crash_trees(
         recording.operations,

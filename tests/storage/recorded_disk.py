@@ -1,13 +1,11 @@
-"""A mounted disk that remembers everything done to it: ``python -m tests.storage.recorded_disk MOUNTPOINT`` serves it.
+"""A mounted file system that records every operation. ``python -m tests.storage.recorded_disk MOUNTPOINT`` serves it.
 
-Owns: the process that serves the mount, from both sides, and what was done to a disk between two moments. Must not know: who
-stores what, which crashes are looked at (``crash_trees.py``).
+Recording below the kernel captures code that does its own I/O, above all LMDB. One mount is enough for thousands of crashes,
+because the crash images are built from the recording on an ordinary file system.
 
-Whatever does its own I/O, LMDB above all, is recorded where it cannot help being seen: below the kernel. One mount is enough for
-thousands of crashes, because the disks they leave are made from the recording, on an ordinary file system.
-
-The server is another process: LMDB reads mapped pages while it holds the interpreter, so a thread here could not answer it.
-Commands are one word a line, answers and what is loaded are pickles of known size between these two processes only.
+The server must be a separate process: LMDB reads mapped pages while holding the GIL, so a thread could not serve them.
+Commands are one word per line. Responses and loaded data are length-prefixed pickles, exchanged only between these two
+processes.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ _ROOT = Path(__file__).parents[2]
 
 
 class RecordedDisk:
-    """One mount at ``path``, which is made. A context manager: nothing is mounted after it."""
+    """A context manager that creates ``path``, mounts the disk there and unmounts it on exit."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -56,7 +54,7 @@ class RecordedDisk:
             unmount(self.path)
 
     def begin(self, tree: Tree) -> None:
-        """Hold this and nothing else, all of it durable, and forget what was done. Nobody has anything open."""
+        """Reset the disk to these durable contents and clear the recording. No file may be open."""
         data = pickle.dumps(tree)
         self._ask(b"begin %d\n" % len(data) + data)
 
@@ -67,7 +65,7 @@ class RecordedDisk:
         return number
 
     def operations(self) -> list[Done]:
-        """All of them, on an empty disk; what ``begin`` did comes first."""
+        """Return all operations, starting from an empty disk with those made by ``begin``."""
         done: list[Done] = self._ask(b"operations\n")
         return done
 
@@ -104,7 +102,7 @@ def main() -> NoReturn:
                 answer = _obey(disk, word, sys.stdin.buffer.read(int(more[0])) if more else b"")
     finally:
         unmount(path)
-        os._exit(0)  # the thread that serves has nobody to answer any more
+        os._exit(0)  # the serving thread has no client left
 
 
 def _obey(disk: RecordingDisk, word: bytes, data: bytes) -> object:

@@ -1,4 +1,4 @@
-"""What the writer thread does between two calls may fail; the next call tells it, and nothing hangs."""
+"""If the writer thread's work between two calls fails, the next call reports the error and nothing hangs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def result(writer: LogWriter) -> object:
     return writer.result()
 
 
-def test_what_fails_between_two_calls_is_raised_by_the_next_one_which_is_not_made() -> None:
+def test_a_failure_between_calls_is_raised_instead_of_running_the_next_call() -> None:
     made: list[int] = []
 
     def afterwards() -> None:

@@ -1,5 +1,4 @@
-"""An archive is whole or refused: every length it could be cut to, every byte that could be another; and a restore that is killed
-at any moment, by a process's death or by a power cut, leaves nothing that opens."""
+"""Backup archives: every truncation and changed byte is rejected, and an interrupted restore leaves nothing that opens."""
 
 from __future__ import annotations
 
@@ -16,7 +15,7 @@ import pytest
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
 from ayder.node.restore import restore
-from ayder.storage.snapshots.archive import Archive, archive_pieces, facts_of
+from ayder.storage.snapshots.archive import Archive, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.restore import RESTORING, NotEmpty, refuse_unfinished, restore_archive, write_directory
 from ayder.storage.snapshots.snapshot_set import SnapshotSets
 from tests.storage.archives import check_restored, identity, write_archive
@@ -49,7 +48,7 @@ def test_every_truncation_is_refused_and_nothing_is_touched(archive_path: Path, 
     assert not (tmp_path / "r").exists()
 
 
-def test_a_compressed_archive_is_told_from_a_damaged_one(archive_path: Path, tmp_path: Path) -> None:
+def test_a_compressed_archive_is_distinguished_from_a_damaged_one(archive_path: Path, tmp_path: Path) -> None:
     packed = tmp_path / "a.tar.gz"
     packed.write_bytes(gzip.compress(archive_path.read_bytes()))
     with pytest.raises(CorruptLog, match="uncompress it first"):
@@ -69,7 +68,7 @@ def test_every_changed_byte_is_refused_and_nothing_is_touched(archive_path: Path
     assert not (tmp_path / "r").exists()
 
 
-def test_tar_looks_inside(archive_path: Path, leader: Leader, tmp_path: Path) -> None:
+def test_the_archive_is_readable_by_tar(archive_path: Path, leader: Leader, tmp_path: Path) -> None:
     listed = subprocess.run(["tar", "tf", str(archive_path)], capture_output=True, text=True, timeout=30)
     assert listed.returncode == 0 and not listed.stderr
     parts = [part.name for part in leader.pin().manifest.parts]
@@ -81,9 +80,9 @@ def test_tar_looks_inside(archive_path: Path, leader: Leader, tmp_path: Path) ->
     assert (facts["format"], facts["index"]) == (1, leader.index)
 
 
-def test_a_part_that_rots_while_it_is_read_ends_the_archive(leader: Leader) -> None:
+def test_a_part_corrupted_during_the_backup_aborts_the_archive(leader: Leader) -> None:
     pinned = leader.pin()
-    facts = facts_of(pinned.manifest, release="test", created_ms=0, node_id="l", clustered=False)
+    facts = make_backup_manifest(pinned.manifest, release="test", created_ms=0, node_id="l", clustered=False)
 
     def read(part: int, offset: int, length: int) -> bytes:
         data = bytearray(pinned.read(part, offset, length))
@@ -95,7 +94,7 @@ def test_a_part_that_rots_while_it_is_read_ends_the_archive(leader: Leader) -> N
         b"".join(archive_pieces(facts, read))
 
 
-def test_a_part_of_many_pieces_and_one_of_none(tmp_path: Path) -> None:
+def test_multi_chunk_and_empty_parts(tmp_path: Path) -> None:
     leader = Leader.make(12, collected=False)
     leader.files.names["/l/checkpoints/extra-0000000000000001.bin"] = 1_000_000
     leader.files.inodes[1_000_000] = bytearray(random.Random(2).randbytes(700_001))
@@ -111,7 +110,7 @@ def test_a_part_of_many_pieces_and_one_of_none(tmp_path: Path) -> None:
 
 # -- the directory ----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("cluster", ["", NEW], ids=["as itself", "new cluster"])
-def test_what_is_restored_opens_as_any_log_does(archive_path: Path, leader: Leader, cluster: str) -> None:
+def test_a_restored_log_opens_normally(archive_path: Path, leader: Leader, cluster: str) -> None:
     files = RecordingFiles()
     with closing(Archive(str(archive_path))) as archive:
         archive.check()

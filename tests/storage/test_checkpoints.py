@@ -1,4 +1,4 @@
-"""Checkpoints: newest first, two kept, a damaged one passed over and reported."""
+"""Checkpoints: the newest is used, two are kept, and a corrupt one is skipped and reported."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def two_checkpoints() -> tuple[RecordingFiles, str]:
     return files, "/c/checkpoint-0000000000000002.ckp"
 
 
-def test_every_flipped_bit_is_noticed_and_the_older_one_stands_in() -> None:
+def test_every_bit_flip_is_detected_and_the_older_checkpoint_is_used() -> None:
     files, name = two_checkpoints()
     inode = files.names[name]
     good = bytes(files.inodes[inode])
@@ -55,7 +55,7 @@ def test_every_flipped_bit_is_noticed_and_the_older_one_stands_in() -> None:
         assert "checkpoint-0000000000000002.ckp" in store.damaged[0]
 
 
-def test_every_cut_is_noticed() -> None:
+def test_every_truncation_is_detected() -> None:
     files, name = two_checkpoints()
     inode = files.names[name]
     good = bytes(files.inodes[inode])
@@ -64,15 +64,15 @@ def test_every_cut_is_noticed() -> None:
         assert FileCheckpointStore("/c", files).newest() == (1, b"old")
 
 
-def test_a_renamed_checkpoint_is_not_another_one() -> None:
+def test_a_renamed_checkpoint_is_rejected() -> None:
     files, name = two_checkpoints()
     files.rename(name, "/c/checkpoint-0000000000000009.ckp")
     store = FileCheckpointStore("/c", files)
     assert store.newest() == (1, b"old")
-    assert "not the checkpoint its name says" in store.damaged[0]
+    assert "does not contain the checkpoint" in store.damaged[0]
 
 
-def test_a_newer_format_stops_the_release() -> None:
+def test_a_newer_format_is_rejected() -> None:
     from crc32c import crc32c
 
     files, name = two_checkpoints()
@@ -84,7 +84,7 @@ def test_a_newer_format_stops_the_release() -> None:
 
 
 def test_a_checkpoint_seen_after_a_kill_outlasts_a_power_cut() -> None:
-    """Killed between rename and fsync of the directory, started again (the log behind it is dropped), then a power cut."""
+    """The process is killed between the rename and the directory fsync, restarts and drops the old log, then loses power."""
     files = KillSwitch(RecordingFiles())
     store = FileCheckpointStore("/c", files)
     store.write(1, b"old")
@@ -100,7 +100,7 @@ def test_a_checkpoint_seen_after_a_kill_outlasts_a_power_cut() -> None:
     assert seen == (2, b"new")
 
 
-def test_leftovers_go_and_strangers_stay() -> None:
+def test_temporary_files_are_removed_and_unknown_files_are_kept() -> None:
     files, _ = two_checkpoints()
     for name in ("/c/checkpoint-0000000000000003.ckp.tmp", "/c/README", "/c/checkpoint-xyz.ckp"):
         files.close(files.open(name, create=True))
@@ -111,8 +111,8 @@ def test_leftovers_go_and_strangers_stay() -> None:
 
 
 @pytest.mark.parametrize("newest", ["whole", "damaged"])
-def test_on_a_full_disk_a_new_one_takes_the_room_of_the_older(newest: str) -> None:
-    """It covers a deletion, so it is what lets the log free more; the newest must be there as long as the new one is not."""
+def test_on_a_full_disk_the_older_checkpoint_is_removed_to_fit_a_new_one(newest: str) -> None:
+    """The new checkpoint lets more of the log be freed. The newest existing one must be kept until it is written."""
     disk = RecordingFiles()
     files = FaultFiles(disk)
     store = FileCheckpointStore("/c", files)

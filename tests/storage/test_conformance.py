@@ -1,4 +1,4 @@
-"""One contract, every backend: what ``LogStore`` promises, checked against a naive model."""
+"""The ``LogStore`` conformance suite, which checks every backend against a naive model."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ SMALL = 600
 
 
 class Backend:
-    """Opens one kind of store on one kind of disk, again and again."""
+    """Opens and reopens one kind of store on one kind of disk."""
 
     def __init__(self, kind: str, path: Path | None) -> None:
         self.kind = kind
@@ -108,7 +108,7 @@ def test_a_new_store_is_empty(store: Any) -> None:
         store.placement(1)
 
 
-def test_entries_of_every_kind_come_back_also_after_opening_again(backend: Backend) -> None:
+def test_entries_of_every_kind_are_read_back_before_and_after_reopening(backend: Backend) -> None:
     store = backend.open()
     entries = [
         LogEntry(1, 1, EntryKind.NOOP, 5, b""),
@@ -164,7 +164,7 @@ def test_segments_roll_by_bytes_and_by_blocks(backend: Backend) -> None:
     store.close()
 
 
-def test_reading_stops_at_max_bytes_but_gives_one(store: Any) -> None:
+def test_reading_stops_at_max_bytes_but_returns_at_least_one_entry(store: Any) -> None:
     entries = fill(store, 40)
     size = len(entries[9].payload)
     assert store.read_entries(10, 40, 1) == entries[9:10]
@@ -214,7 +214,7 @@ def test_a_suffix_is_replaced_again_and_again(backend: Backend) -> None:
     check_entries(backend.open(), expected)
 
 
-def test_what_cannot_follow_is_refused_and_changes_nothing(store: Any) -> None:
+def test_entries_that_cannot_follow_the_log_are_rejected_and_change_nothing(store: Any) -> None:
     entries = fill(store, 30)
     applied = replay(store, entries)
     for wrong in ([make_entry(32, 1, [])], [make_entry(0, 1, [])], [make_entry(31, 1, []), make_entry(33, 1, [])]):
@@ -271,7 +271,7 @@ def test_runs_noted_for_a_sealed_segment_are_ignored(store: Any) -> None:
     check_runs(store, applied)
 
 
-def test_dropping_and_rewriting_keep_what_is_retained(backend: Backend) -> None:
+def test_dropping_and_rewriting_keep_the_retained_runs(backend: Backend) -> None:
     store = backend.open()
     choose = random.Random(7)
     entries = []
@@ -325,7 +325,7 @@ def _index_in(store: Any, index: int, segment_id: int) -> bool:
     return any(info.segment_id == segment_id and info.first_index <= index <= info.last_index for info in store.segments())
 
 
-def test_everything_may_be_dropped_and_the_log_goes_on(backend: Backend) -> None:
+def test_the_log_continues_after_all_sealed_segments_are_dropped(backend: Backend) -> None:
     store = backend.open()
     entries = fill(store, 50)
     for _ in range(2):
@@ -366,7 +366,7 @@ def test_a_gap_in_the_middle_is_known_after_opening_again(backend: Backend) -> N
     store.close()
 
 
-def test_reading_runs_stops_where_told(store: Any) -> None:
+def test_reading_runs_respects_its_limits(store: Any) -> None:
     entries = [make_entry(i, 1, [simple_run(0, *(b"%d-%d" % (i, n) for n in range(5)))]) for i in range(1, 21)]
     for entry in entries:
         store.append([entry], None)
@@ -419,8 +419,8 @@ def test_empty_segments_after_a_replaced_suffix_are_sealed_and_read_past(backend
     store.close()
 
 
-def test_void_entries_between_a_sealed_segment_and_the_ones_that_replace_them(backend: Backend) -> None:
-    """The oldest segment is sealed with one entry; the next segments still begin with what stood after its void ones."""
+def test_replaced_entries_between_a_sealed_segment_and_their_replacements(backend: Backend) -> None:
+    """The oldest segment is sealed with one entry, but the next segments still start after the entries that were replaced."""
     store = backend.open(segment_bytes=1 << 20, segment_blocks=5)
     old = fill(store, 18)
     entries = [old[0], *fill(store, 9, first=2, term=2)]
@@ -491,7 +491,7 @@ def test_opening_twice_gives_the_same(backend: Backend) -> None:
     _open_twice(backend, lambda store: check_entries(store, entries))
 
 
-# -- the memory twin's own failures -----------------------------------------------------------------------------------
+# -- fault injection in the memory store ------------------------------------------------------------------------------
 @pytest.mark.parametrize("keep", [0, 1, 2])
 def test_the_memory_disk_loses_what_was_not_synced(keep: int) -> None:
     disk = MemoryDisk()

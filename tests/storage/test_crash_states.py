@@ -1,4 +1,4 @@
-"""Every disk that a power cut may leave behind is opened and judged, and the judge is shown to say no."""
+"""Opens and checks every disk state that a power failure can leave. Mutation tests show that the checker can fail."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from tests.support.disks import Killed, KillSwitch, RecordingFiles, crash_images
 
 BATCHES = 4
 WORKLOADS = 40
-"""More are a search of ``make soak``."""
+"""``make soak`` runs more seeds."""
 
 
 @pytest.mark.parametrize("batch", range(BATCHES))
-def test_every_crash_leaves_a_disk_that_holds_what_was_acknowledged_and_nothing_else(batch: int) -> None:
+def test_every_crash_preserves_acknowledged_data_and_invents_none(batch: int) -> None:
     workloads = range(batch, WORKLOADS, BATCHES)
     judged = sum(judge_all(seed) for seed in workloads)
     assert judged > 60 * len(workloads)  # not vacuous
 
 
-def test_the_workloads_do_everything_there_is_to_do() -> None:
+def test_the_workloads_cover_every_operation() -> None:
     """Kills, rolls, seals, drops, rewrites, replaced suffixes and checkpoints all happen, many times."""
     kinds: Counter[str] = Counter()
     for seed in range(40):
@@ -54,7 +54,7 @@ def test_the_workloads_do_everything_there_is_to_do() -> None:
 
 
 def test_a_crash_during_recovery_is_recovered_from() -> None:
-    """The disk after a crash is opened, the power goes again on the way, and again the judge must agree."""
+    """A second power failure occurs while a crash image is being opened, and the result must still be valid."""
     judged = 0
     for seed in range(1000, 1000 + 8):
         files = RecordingFiles()
@@ -80,8 +80,8 @@ WORK: dict[str, Callable[[AofLogStore, Applied], Any]] = {
 
 
 @pytest.mark.parametrize("work", list(WORK))
-def test_killed_anywhere_in_a_piece_of_work_then_more_work_then_a_power_cut(work: str) -> None:
-    """What a restart believes it must also make last: the next seal or drop relies on it."""
+def test_a_kill_during_any_operation_then_more_work_then_a_power_failure(work: str) -> None:
+    """A restart must make the state that it recovers durable, because the next seal or drop relies on it."""
     options = AofOptions(segment_bytes=300, preallocate_bytes=256, reserve_bytes=0)
     points = 0
     while True:
@@ -121,9 +121,9 @@ def test_killed_anywhere_in_a_piece_of_work_then_more_work_then_a_power_cut(work
     assert points > 3
 
 
-# -- the judge must be able to say no ---------------------------------------------------------------------------------
+# -- mutation tests ---------------------------------------------------------------------------------------------------
 def assert_red(images: int = 150, workloads: int = 12, likely: int = 0, **how: Any) -> None:
-    """``likely`` is the workload that noticed when this was written; after a change of the log another one may."""
+    """Assert that some workload catches the mutation. ``likely`` is tried first, but a change to the log may shift it."""
     for seed in (likely, *range(workloads)):
         try:
             judge_all(seed, images=images, steps=60, **how)
@@ -211,7 +211,7 @@ def test_a_rewrite_that_renames_before_its_sync_is_noticed(monkeypatch: pytest.M
     assert_red(images=600)
 
 
-def test_a_drop_that_does_not_write_down_what_it_drops_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_drop_that_is_not_recorded_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     def add(self: Any, segment_id: int) -> None:
         self._ranges.append((segment_id, segment_id))
 
@@ -221,7 +221,7 @@ def test_a_drop_that_does_not_write_down_what_it_drops_is_noticed(monkeypatch: p
 
 @pytest.mark.parametrize(("call", "likely"), [("fsync", 5), ("fsync_dir", 6)])
 def test_a_recovery_that_trusts_the_page_cache_is_noticed(call: str, likely: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    """What a killed process left unsynced is shown after the restart, so the restart has to sync it."""
+    """Data that a killed process left unsynced is visible after the restart, so the restart has to sync it."""
     real = _Recovery._finish
 
     def finish(self: Any, leftovers: list[str]) -> None:

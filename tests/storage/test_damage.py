@@ -1,4 +1,4 @@
-"""A log of a cluster that lost synced bytes: cut where it is whole, confessed before anything else, never refused (R-16)."""
+"""A member that lost synced data marks itself as damaged, truncates its log to the valid prefix and starts (R-16)."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def frame_of(files: RecordingFiles, entries: list[LogEntry], index: int) -> int:
     return data.index(entries[index - 1].payload) + 3
 
 
-def test_a_new_directory_of_a_member_is_damaged_until_it_is_repaired_and_that_of_a_node_alone_is_not() -> None:
+def test_a_new_directory_is_damaged_until_repaired_only_on_a_member() -> None:
     files = RecordingFiles()
     store = open_store(files, incarnation=7)
     assert store.damaged and store.incarnation == 7
@@ -36,9 +36,9 @@ def test_a_new_directory_of_a_member_is_damaged_until_it_is_repaired_and_that_of
 
 
 @pytest.mark.parametrize("index", [1, 3, 9, 10])
-def test_rot_is_cut_at_the_entry_before_it(index: int) -> None:
+def test_the_log_is_truncated_before_a_corrupt_entry(index: int) -> None:
     files, entries = three_segments()
-    if index < 9:  # a sealed segment is believed by its trailer: somebody must read it first
+    if index < 9:  # recovery trusts a sealed segment's trailer, so a read must find the corruption first
         damage(files, segment((index - 1) // 4 + 1), frame_of(files, entries, index))
         store = open_store(files, incarnation=6)
         found: list[bool] = []
@@ -65,8 +65,8 @@ def test_rot_is_cut_at_the_entry_before_it(index: int) -> None:
     assert not open_store(files, incarnation=8).damaged
 
 
-def test_what_was_put_aside_goes_before_the_damage_is_forgotten() -> None:
-    """A process that is killed in between would leave it on the disk for ever, with records that may be erased later."""
+def test_lost_files_are_removed_before_the_damaged_flag_is_cleared() -> None:
+    """Otherwise a kill in between would leave them on disk forever, with records that may be erased later."""
     survived = 0
     for countdown in range(6):
         files, entries = three_segments()
@@ -84,8 +84,8 @@ def test_what_was_put_aside_goes_before_the_damage_is_forgotten() -> None:
     assert 2 < survived < 6
 
 
-def test_rot_in_a_footer_is_cut_too() -> None:
-    """Every frame is whole: a log that was only cut where frames break would be opened, read, and found rotten for ever."""
+def test_a_corrupt_footer_is_truncated_too() -> None:
+    """All frames are intact, so truncating only at broken frames would hit the same corruption after every restart."""
     files, entries = three_segments()
     trailer = Trailer.decode(files.tree()[segment(1)][-TRAILER_BYTES:])
     assert trailer is not None
@@ -103,7 +103,7 @@ def test_rot_in_a_footer_is_cut_too() -> None:
     assert everything(store) == entries[:4] + more
 
 
-def test_a_second_damage_is_another_incarnation_even_when_the_clock_stood() -> None:
+def test_a_second_loss_gets_a_new_incarnation_even_if_the_clock_has_not_advanced() -> None:
     files, entries = three_segments()
     for expected in (6, 7):
         damage(files, segment(3), frame_of(files, entries, 9))
@@ -136,7 +136,7 @@ def test_one_copy_of_the_meta_file_is_enough() -> None:
         store.close()
 
 
-def test_what_cannot_be_cut_starts_empty() -> None:
+def test_a_log_that_cannot_be_truncated_starts_empty() -> None:
     for path, position in ((segment(1), 10), (DROPPED, 12)):
         files, _ = three_segments()
         if path == DROPPED:
@@ -179,7 +179,7 @@ def test_a_crash_at_any_step_of_the_cut_leaves_a_damaged_log_that_opens() -> Non
     raise AssertionError("it does not end")
 
 
-def test_a_node_alone_refuses_and_changes_nothing() -> None:
+def test_a_standalone_node_refuses_to_start_and_changes_nothing() -> None:
     files = RecordingFiles()
     store = open_store(files)
     entries = fill(store, 3)
@@ -224,12 +224,12 @@ def test_founders_are_remembered() -> None:
     store.close()
     store = open_store(files, incarnation=6)
     assert store.founders == "n1,n2,n3" and not store.damaged
-    store.record_founders("n" * 400)  # too long to be kept: not known
+    store.record_founders("n" * 400)  # too long to store, so reported as unknown
     store.close()
     assert open_store(files, incarnation=6).founders == ""
 
 
-def test_checkpoints_beyond_the_cut_go_and_older_ones_stay() -> None:
+def test_checkpoints_after_the_truncation_are_removed_and_older_ones_kept() -> None:
     store = FileCheckpointStore("/c", RecordingFiles())
     store.write(4, b"four")
     store.write(8, b"eight")

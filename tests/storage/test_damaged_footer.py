@@ -1,4 +1,4 @@
-"""A page of an old footer that rots: the records in it cannot be found, and the log goes on behind it."""
+"""A corrupt page in an old footer hides the records that it indexes, but the log continues."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.storage.model import Applied, note, replay
 from tests.support.disks import RecordingFiles
 
 PARTITIONS = 200
-"""A page of a directory holds 85."""
+"""One directory page holds 85 partitions."""
 ENTRIES = 1000
 
 
@@ -21,9 +21,9 @@ def open_store(files: RecordingFiles, incarnation: int) -> AofLogStore:
 
 
 def rotten(incarnation: int = 0) -> tuple[RecordingFiles, AofLogStore, Applied]:
-    """Four segments, the first sealed, and of its directory the page damaged that has partitions 0 to 84.
+    """Build four segments, seal the first, and corrupt its directory page for partitions 0 to 84.
 
-    The second segment has records of three partitions only: how the others stand has to come from the one before.
+    The second segment has records of only three partitions, so the state of the others must come from the first.
     """
     files = RecordingFiles()
     store = open_store(files, incarnation)
@@ -43,7 +43,7 @@ def rotten(incarnation: int = 0) -> tuple[RecordingFiles, AofLogStore, Applied]:
     return files, store, applied
 
 
-def test_a_node_alone_seals_on_and_finds_what_the_damage_does_not_hide() -> None:
+def test_a_standalone_node_keeps_sealing_and_finds_the_unaffected_runs() -> None:
     files, store, applied = rotten()
     for number in (2, 3):
         store.seal(number, applied.ends_at[250 * number])
@@ -63,7 +63,7 @@ def test_a_node_alone_seals_on_and_finds_what_the_damage_does_not_hide() -> None
     assert hidden
 
 
-def test_a_member_leaves_the_mark_that_has_it_repaired() -> None:
+def test_a_member_writes_the_corruption_marker() -> None:
     files, store, applied = rotten(incarnation=5)
     told: list[bool] = []
     store.on_rot(lambda: told.append(True))

@@ -1,4 +1,4 @@
-"""Two nodes never work on one directory, and a dead one does not keep it."""
+"""The directory lock excludes a second node and is released when its holder dies."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ input()
 """
 
 
-def test_a_second_holder_is_refused_with_the_first_ones_number(tmp_path: Path) -> None:
+def test_a_second_holder_is_refused_with_the_first_ones_pid(tmp_path: Path) -> None:
     with DirectoryLock(tmp_path / "made"), pytest.raises(DirectoryInUse, match=f"in use by process {os.getpid()}"):
         DirectoryLock(tmp_path / "made")
     with DirectoryLock(tmp_path / "made") as lock:
@@ -43,7 +43,7 @@ def test_the_lock_of_a_killed_process_is_free(tmp_path: Path) -> None:
         DirectoryLock(tmp_path).close()
 
 
-def test_without_a_number_in_the_file_the_message_still_helps(tmp_path: Path) -> None:
+def test_the_message_is_useful_without_a_pid_in_the_file(tmp_path: Path) -> None:
     with DirectoryLock(tmp_path):
         (tmp_path / "lock").write_text("")
         with pytest.raises(DirectoryInUse, match="another process"):

@@ -1,4 +1,4 @@
-"""A failing disk: what surely did not happen is refused, and where nobody knows, the store stops for good (S-2)."""
+"""Disk faults: an operation that certainly did not happen is rejected, and an unknown outcome poisons the store (S-2)."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def all_calls(store: AofLogStore) -> list[Callable[[], Any]]:
 
 
 def assert_poisoned(store: AofLogStore, files: FaultFiles) -> None:
-    """Nothing is taken or answered any more, also when the disk is well again, and nothing is written."""
+    """Assert that the store rejects every call and writes nothing, even after the disk has recovered."""
     files.heal()
     state = (store.last_index, store.hard_state)
     before = len(files.inner.operations)
@@ -67,7 +67,8 @@ def test_after_the_first_failed_sync_nothing_is_acknowledged_any_more(error: int
     assert_poisoned(store, files)
     again = open_on(disk)
     assert again.read_entries(1, 4, 1 << 30) == entries
-    assert again.last_index == 5  # the page cache kept the fifth: allowed, nobody was told that it did not happen
+    # the page cache kept the fifth entry, which is allowed because its failure was never reported as definite
+    assert again.last_index == 5
     again.close()
 
 
@@ -80,7 +81,7 @@ def test_an_input_output_error_at_the_write_poisons() -> None:
 
 
 @pytest.mark.parametrize("error", NO_ROOM)
-def test_a_write_that_does_not_fit_is_taken_back_and_the_store_goes_on(error: int | str) -> None:
+def test_a_write_that_does_not_fit_is_undone_and_the_store_continues(error: int | str) -> None:
     disk, files, store, entries = a_disk(preallocate_bytes=0)
     for _ in range(3):
         files.fail("pwritev", 1, error)
@@ -98,11 +99,11 @@ def test_a_write_that_does_not_fit_is_taken_back_and_the_store_goes_on(error: in
 
 
 @pytest.mark.parametrize("kind", ["ftruncate", "fsync"])
-def test_when_taking_back_fails_too_the_store_is_poisoned(kind: str) -> None:
+def test_a_failed_undo_poisons_the_store(kind: str) -> None:
     _, files, store, _ = a_disk(preallocate_bytes=0)
     files.fail("pwritev", 1, "short")
     files.fail(kind, 1, errno.EIO)
-    with pytest.raises(StoragePoisoned, match="cutting"):
+    with pytest.raises(StoragePoisoned, match="truncating"):
         store.append([make_entry(5, 1, [])], None)
     assert_poisoned(store, files)
 
@@ -112,7 +113,7 @@ def test_a_full_disk_shows_at_preallocation_before_anything_is_written(error: in
     disk, files, store, entries = a_disk()
     files.fail_always("fallocate", error)
     writes = len([op for op in disk.operations if op.kind == "write"])
-    with pytest.raises(StorageFull, match="no room"):
+    with pytest.raises(StorageFull, match="no space"):
         store.append([make_entry(5, 1, [simple_run(0, b"x" * 3000)])], None)
     assert len([op for op in disk.operations if op.kind == "write"]) == writes
     check_entries(store, entries)
@@ -122,7 +123,7 @@ def test_a_full_disk_shows_at_preallocation_before_anything_is_written(error: in
     store.close()
 
 
-def test_a_nearly_full_disk_takes_what_fits_without_the_step() -> None:
+def test_a_nearly_full_disk_preallocates_only_what_is_needed() -> None:
     _, files, store, _ = a_disk(preallocate_bytes=1 << 16, segment_bytes=1 << 20)
     store.append([make_entry(5, 1, [simple_run(0, b"x" * 65_000)])], None)
     files.fail("fallocate", 1, errno.ENOSPC)
@@ -149,7 +150,7 @@ ROLL_FAULTS = [
 
 
 @pytest.mark.parametrize(("kind", "error"), ROLL_FAULTS)
-def test_a_roll_without_room_refuses_and_leaves_no_file(kind: str, error: Any) -> None:
+def test_a_roll_without_space_fails_and_leaves_no_file(kind: str, error: Any) -> None:
     disk, files, store, entries = a_disk(0)
     while store.segments()[-1].size_bytes < 600:
         entries += fill(store, 1, first=len(entries) + 1)
@@ -211,7 +212,7 @@ def test_sealing_on_a_full_disk_uses_the_reserve_and_else_leaves_the_segment_as_
     seal_all(store, applied)
     check_runs(store, applied)
     store.drop_segment(first.segment_id)
-    assert "/d/reserve" in disk.names  # room again: the reserve is made again
+    assert "/d/reserve" in disk.names  # with space available again, the reserve is refilled
     store.close()
 
 
@@ -304,8 +305,8 @@ def test_a_flipped_bit_on_the_way_from_the_disk_is_never_served() -> None:
     store.close()
 
 
-def test_every_failing_call_in_turn_never_loses_what_was_acknowledged() -> None:
-    """The nth call of any kind fails, for every n a short life of a store has: the acknowledged prefix is there afterwards."""
+def test_failing_each_call_in_turn_never_loses_acknowledged_data() -> None:
+    """For every n, the nth file operation of a short workload fails. The acknowledged entries must survive."""
     seen = 0
     for kind in ("open", "pwrite", "pwritev", "fsync", "fdatasync", "fsync_dir", "fallocate", "ftruncate", "rename", "unlink"):
         for error in (errno.EIO, errno.ENOSPC):
@@ -328,7 +329,7 @@ def test_every_failing_call_in_turn_never_loses_what_was_acknowledged() -> None:
 
 
 def _short_life(files: FaultFiles) -> list[Any]:
-    """Append, seal, rewrite until something is refused; the acknowledged entries."""
+    """Append, seal and rewrite until an operation fails. Returns the acknowledged entries."""
     entries: list[Any] = []
     try:
         store = open_on(files)
@@ -347,7 +348,7 @@ def _short_life(files: FaultFiles) -> list[Any]:
 
 
 # -- checkpoints ------------------------------------------------------------------------------------------------------
-def test_a_checkpoint_without_room_leaves_the_older_ones() -> None:
+def test_a_checkpoint_without_space_keeps_the_older_ones() -> None:
     files = FaultFiles(RecordingFiles())
     store = FileCheckpointStore("/c", files)
     store.write(5, b"five")
@@ -369,8 +370,8 @@ def test_a_checkpoint_without_room_leaves_the_older_ones() -> None:
     assert store.newest() == (6, b"six")
 
 
-def test_a_segment_that_was_to_end_goes_on_where_there_is_no_room_for_another() -> None:
-    """Whoever asked finds it as it was; a record that fits into it must not be refused for that."""
+def test_end_segment_is_ignored_if_there_is_no_space_for_a_new_segment() -> None:
+    """A record that fits in the open segment must not be rejected because of the request."""
     files = FaultFiles(RecordingFiles())
     store = AofLogStore.open("/d", AofOptions(preallocate_bytes=0, reserve_bytes=0), monotonic_ns=lambda: 0, files=files)
     entries = fill(store, 3)

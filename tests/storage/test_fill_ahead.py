@@ -1,4 +1,4 @@
-"""Between small appends the log writes zeros ahead, and nobody but the disk notices."""
+"""Between small appends the log writes zeros ahead, with no visible effect on its contents."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def zeros_written(disk: RecordingFiles) -> list[int]:
     return [len(done.data) for done in disk.operations if done.kind == "write" and done.data and not any(done.data)]
 
 
-def test_zeros_fill_the_room_ahead_once_and_the_next_entries_replace_them() -> None:
+def test_zeros_are_written_ahead_once_and_overwritten_by_later_entries() -> None:
     disk, _, store, entries = a_large_disk()
     size = len(disk.tree()["/d/seg-0000000000000001.log"])
     store.fill_ahead()
@@ -38,7 +38,7 @@ def test_zeros_fill_the_room_ahead_once_and_the_next_entries_replace_them() -> N
     check_entries(again, entries)
 
 
-def test_behind_a_large_append_nothing_is_written_ahead() -> None:
+def test_nothing_is_written_ahead_after_a_large_append() -> None:
     disk, _, store, _ = a_large_disk()
     store.append([make_entry(5, 1, [simple_run(0, b"x" * 300_000)])], None)
     store.fill_ahead()
@@ -46,7 +46,7 @@ def test_behind_a_large_append_nothing_is_written_ahead() -> None:
 
 
 @pytest.mark.parametrize(("kind", "error"), [("pwrite", errno.EIO), ("fdatasync", errno.EIO), ("fdatasync", errno.ENOSPC)])
-def test_an_error_met_meanwhile_is_raised_by_the_next_append(kind: str, error: int) -> None:
+def test_an_error_while_filling_is_raised_by_the_next_append(kind: str, error: int) -> None:
     _, files, store, _ = a_large_disk()
     files.fail(kind, 1, error)
     store.fill_ahead()
@@ -55,7 +55,7 @@ def test_an_error_met_meanwhile_is_raised_by_the_next_append(kind: str, error: i
         store.append([make_entry(5, 1, [])], None)
 
 
-def test_a_disk_without_room_for_zeros_goes_on() -> None:
+def test_no_space_for_zeros_is_ignored() -> None:
     disk, files, store, entries = a_large_disk()
     files.fail("pwrite", 1, errno.ENOSPC)
     store.fill_ahead()

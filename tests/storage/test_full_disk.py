@@ -1,4 +1,4 @@
-"""A real disk that is really full: refused cleanly, nothing acknowledged lost, a clean start afterwards (S-2, S-9)."""
+"""A real full disk: writes are rejected cleanly, no acknowledged data is lost, and the store reopens (S-2, S-9)."""
 
 from __future__ import annotations
 
@@ -91,7 +91,7 @@ def test_a_full_disk_refuses_writes_serves_reads_and_takes_writes_again_after_de
             store.append([entry], None)
             entries.append(entry)
     except StorageFull as error:
-        assert "no room" in str(error)
+        assert "no space" in str(error)
     assert len(entries) > 500
     with pytest.raises(StorageFull):
         checkpoints.write(2, b"new" * 100_000)
@@ -118,7 +118,7 @@ def test_a_full_disk_refuses_writes_serves_reads_and_takes_writes_again_after_de
 
 
 def _fill_up(disk: Path) -> None:
-    """Take every byte that is left."""
+    """Fill the disk completely."""
     with (disk / "ballast").open("wb", buffering=0) as ballast:
         for size in (4096, 1):
             try:
@@ -129,7 +129,7 @@ def _fill_up(disk: Path) -> None:
 
 
 @pytest.mark.chaos
-def test_a_log_begun_on_a_full_disk_is_refused_and_begun_later(small_disk: Path) -> None:
+def test_creating_a_log_on_a_full_disk_fails_and_succeeds_later(small_disk: Path) -> None:
     _fill_up(small_disk)
     options = AofOptions(reserve_bytes=0, preallocate_bytes=0)
     for _ in range(2):
@@ -141,8 +141,8 @@ def test_a_log_begun_on_a_full_disk_is_refused_and_begun_later(small_disk: Path)
     store.close()
 
 
-def test_a_store_of_keys_opens_where_not_even_its_starts_can_be_counted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that had lived for a while, killed on a disk that is full to the last byte."""
+def test_the_kv_store_opens_without_space_for_its_start_counter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node that had been running for a while is killed on a completely full disk."""
 
     def opened() -> LmdbKv:
         return LmdbKv.open(str(tmp_path / "kv"), map_bytes=1 << 20, history_revisions=10, history_bytes=1 << 20)

@@ -1,4 +1,4 @@
-"""What is left of neighbouring segments in one file: the same answers before, during and after, and for those who read it."""
+"""Merged segments: reads return the same results before, during and after a merge."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def check_searches(store: AofLogStore, applied: Applied, starts: dict[int, int])
                 assert by_bytes is not None and by_bytes.base_offset == run.base_offset
 
 
-def test_one_file_answers_as_the_many_did_also_after_a_restart() -> None:
+def test_a_merged_segment_reads_like_its_sources_including_after_a_restart() -> None:
     disk, _, store, entries, applied, starts = sealed_store()
     ids = sealed_ids(store)
     assert store.join_segments(ids[1:6], starts) > 0
@@ -60,8 +60,8 @@ def test_one_file_answers_as_the_many_did_also_after_a_restart() -> None:
 
 
 @pytest.mark.parametrize("removed", [0, 1, 2])
-def test_a_disk_that_is_full_in_between_shows_each_record_once(removed: int) -> None:
-    """The joined file is there, and some of the old ones are too. They go like any segment that holds nothing."""
+def test_a_merge_interrupted_by_a_full_disk_returns_each_record_once(removed: int) -> None:
+    """The merged file exists alongside some of its sources, which are then removed like any segment without retained runs."""
     disk, files, store, entries, applied, starts = sealed_store()
     ids = sealed_ids(store)
     files.fail("rename", 2 + removed, errno.ENOSPC)  # after the joined file, one for each that is removed
@@ -73,7 +73,7 @@ def test_a_disk_that_is_full_in_between_shows_each_record_once(removed: int) -> 
         assert sealed_ids(store) == [*ids[:2], *left, *ids[6:]]
         check_searches(store, applied, starts)
         assert [store.live_bytes(segment_id, starts) for segment_id in left] == [0] * len(left)
-        with pytest.raises(ValueError, match="to be removed"):
+        with pytest.raises(ValueError, match="awaiting removal"):
             store.join_segments(left, starts)
         store.close()
         store = AofLogStore.open("/d", OPTIONS, monotonic_ns=lambda: 0, files=disk)
@@ -103,7 +103,7 @@ def test_a_reader_of_an_old_segment_finishes() -> None:
 def test_segments_with_others_in_between_are_not_joined() -> None:
     _, _, store, _, _, starts = sealed_store()
     ids = sealed_ids(store)
-    with pytest.raises(ValueError, match="do not follow"):
+    with pytest.raises(ValueError, match="not adjacent"):
         store.join_segments([ids[0], ids[2]], starts)
 
 

@@ -1,4 +1,4 @@
-"""A log takes the id of the cluster that its node joins, and keeps it; the file ``member`` is read as it was written."""
+"""A log durably adopts the ID of the cluster that its node joins, and the ``member`` file round-trips."""
 
 from __future__ import annotations
 
@@ -77,7 +77,7 @@ def test_a_crash_while_it_takes_the_id_leaves_a_blank_log_that_can_take_it_again
     assert steps > 2
 
 
-def test_the_file_member_is_read_as_it_was_written_and_refused_when_it_is_not(tmp_path: Path) -> None:
+def test_the_member_file_round_trips_and_is_rejected_if_corrupt(tmp_path: Path) -> None:
     assert load_member(str(tmp_path)) is None
     kept = MemberFile(
         cluster_id=JOINED, advertise_addr="10.0.0.1:7000", http_url="https://a:1109", tls_ca="/ca", others_vote=True

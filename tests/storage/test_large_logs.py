@@ -92,7 +92,7 @@ def test_a_log_of_many_segments_opens_by_its_trailers(tmp_path: Path) -> None:
     store.close()
 
 
-def test_a_segment_is_weighed_once_and_then_only_where_records_went() -> None:
+def test_a_segment_is_measured_once_and_then_only_where_records_were_trimmed() -> None:
     files = RecordingFiles()
     store = AofLogStore.open("/d", AofOptions(segment_blocks=2000, preallocate_bytes=0), monotonic_ns=lambda: 0, files=files)
     entries = fill(store, 4001, partitions=2)
@@ -116,7 +116,7 @@ def test_a_segment_is_weighed_once_and_then_only_where_records_went() -> None:
     assert read[0] < 2000 * 48 + 5 * 4096, "then a page a partition tells that nothing in it went"
 
 
-def test_where_the_log_begins_is_known_without_a_search() -> None:
+def test_the_first_index_is_known_without_a_search() -> None:
     """It is asked for each append to a follower."""
     store = AofLogStore.open("/d", AofOptions(segment_bytes=1), monotonic_ns=lambda: 0, files=RecordingFiles())
     seal_all(store, replay(store, fill(store, 10)))
@@ -147,7 +147,7 @@ def test_an_entry_larger_than_a_segment_and_than_the_scan_reads_at_once(tmp_path
     store.close()
 
 
-def test_more_entries_in_one_append_than_a_gathering_write_takes(tmp_path: Path) -> None:
+def test_an_append_with_more_entries_than_pwritev_accepts(tmp_path: Path) -> None:
     store = AofLogStore.open(tmp_path / "log", AofOptions(segment_bytes=1), monotonic_ns=lambda: 0)
     entries = [make_entry(n, 1, [simple_run(0, b"%d" % n)]) for n in range(1, 3001)]
     store.append(entries[:1], None)
@@ -158,7 +158,7 @@ def test_more_entries_in_one_append_than_a_gathering_write_takes(tmp_path: Path)
 
 
 def test_readers_in_threads_while_segments_are_sealed_rewritten_and_dropped(tmp_path: Path) -> None:
-    """Workers read while the writer appends and another worker does upkeep: always the right bytes, no descriptor lost."""
+    """Concurrent reads, appends and compaction always return the right bytes and leak no descriptors."""
     store = AofLogStore.open(tmp_path / "log", AofOptions(segment_bytes=1500, preallocate_bytes=4096), monotonic_ns=lambda: 0)
     entries = fill(store, 400)
     applied = replay(store, entries)

@@ -1,4 +1,4 @@
-"""Half a year of a log in seconds: a few records that are kept hold no old segment each, so files and starts stay as few."""
+"""Simulates six months of a log: a few long-lived records must not each keep an old segment alive."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ HOUR_MS = 3_600_000
 STEP_HOURS = 4
 HOURS = 183 * 24
 TTL_HOURS = (8, 30 * 24, 10**6)
-"""Of three partitions: much that goes soon, some for a month, and now and then a record for ever."""
+"""Retention of three partitions: high volume kept briefly, some data kept for a month, and rare records kept forever."""
 OPTIONS = AofOptions(segment_bytes=60_000, preallocate_bytes=0, reserve_bytes=0)
 UNRECORDED = ("create", "write", "extend", "truncate", "fsync", "fdatasync", "fsync_dir", "rename", "unlink")
 

@@ -1,6 +1,7 @@
-"""A failed sync drops what it should have saved, and everybody reads it until the power goes (ADR 0026).
+"""After a failed sync, unsaved data remains readable from the page cache until the power fails (ADR 0026).
 
-The machine stays up, the process starts again, believes what it reads and promises it. Then the power is cut at any moment.
+In these tests the machine stays up while the process restarts and recovers from what it reads. The power then fails at every
+possible point.
 """
 
 from __future__ import annotations
@@ -52,10 +53,10 @@ def entries_of(store: AofLogStore) -> list[LogEntry]:
 
 
 def after_a_failed_append(seed: int) -> tuple[VolatileFiles, list[LogEntry]]:
-    """Whatever that sync should have saved is on disk in part, or not at all, and all of it can be read."""
+    """Fail a sync, so that its data is partly or entirely missing from disk but still fully readable."""
     choose = random.Random(seed)
     disk = VolatileFiles()
-    # With an interval of an hour the mark stands where the segment was begun, with none at every sync.
+    # With an interval of an hour, the watermark stays at the start of the segment. With none, it follows every sync.
     store = open_on(disk, watermark_interval_ms=choose.choice((0, 3_600_000)), segment_bytes=choose.choice((900, 1 << 20)))
     entries = fill(store, choose.randint(1, 12))
     disk.failing = choose if seed % 2 else LosesAll()
@@ -66,7 +67,7 @@ def after_a_failed_append(seed: int) -> tuple[VolatileFiles, list[LogEntry]]:
 
 
 def lost_after_a_restart(seed: int) -> bool:
-    """Whether something that the restarted node showed is gone after the power was cut."""
+    """Return whether the power failure lost any data that the restarted node had shown."""
     disk, possible = after_a_failed_append(seed)
     store = open_on(disk)
     shown, vote = entries_of(store), store.hard_state
@@ -77,7 +78,7 @@ def lost_after_a_restart(seed: int) -> bool:
 
 
 def lost(check: Callable[[int], bool]) -> int:
-    """How many seeds lose something. A log that refuses to open has lost it too."""
+    """Return the number of seeds that lose data. A log that refuses to open counts as lost."""
     count = 0
     for seed in SEEDS:
         try:
@@ -89,18 +90,18 @@ def lost(check: Callable[[int], bool]) -> int:
     return count
 
 
-def test_what_a_restart_shows_after_a_failed_sync_outlives_the_power() -> None:
+def test_data_recovered_after_a_failed_sync_survives_a_power_failure() -> None:
     assert lost(lost_after_a_restart) == 0
 
 
-def test_without_writing_it_again_it_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A sync alone has nothing to do: that is what recovery did before."""
-    monkeypatch.setattr(recovery, "write_tail_again", lambda *_: 0)
+def test_without_the_rewrite_the_data_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A sync alone does nothing, because the pages are marked clean."""
+    monkeypatch.setattr(recovery, "rewrite_unsynced_tail", lambda *_: 0)
     assert lost(lost_after_a_restart) > 10
 
 
-def test_a_power_cut_anywhere_while_the_tail_is_written_again_harms_nothing() -> None:
-    """What was acknowledged before the failed sync is there, and what comes after it is all of it or nothing."""
+def test_a_power_failure_during_the_tail_rewrite_is_harmless() -> None:
+    """Data acknowledged before the failed sync survives, and later data survives either completely or not at all."""
     cuts = 0
     for seed in SEEDS:
         for steps in range(200):
@@ -119,8 +120,8 @@ def test_a_power_cut_anywhere_while_the_tail_is_written_again_harms_nothing() ->
     assert cuts > 200
 
 
-def test_killed_while_the_tail_is_written_again_and_started_once_more() -> None:
-    """The second start finds the mark where it was: it does not take the first one's unfinished work for done."""
+def test_a_kill_during_the_tail_rewrite_then_another_start() -> None:
+    """The watermark has not moved, so the second start repeats the unfinished rewrite."""
     for seed in SEEDS:
         for steps in range(200):
             disk, _ = after_a_failed_append(seed)
@@ -146,7 +147,7 @@ def test_a_sync_that_fails_again_at_the_start_leaves_it_in_doubt() -> None:
         assert entries_of(open_on(disk.killed().power_cut(LosesAll(), torn=True))) == shown
 
 
-def test_nothing_is_written_again_after_an_orderly_stop_and_little_after_a_kill() -> None:
+def test_nothing_is_rewritten_after_a_clean_stop_and_little_after_a_kill() -> None:
     disk = VolatileFiles()
     store = open_on(disk, segment_bytes=1 << 20)
     fill(store, 50)
@@ -159,14 +160,14 @@ def test_nothing_is_written_again_after_an_orderly_stop_and_little_after_a_kill(
     assert open_on(disk.killed(), segment_bytes=1 << 20).report.rewritten_bytes == 0, "the mark was saved with each sync"
 
 
-def test_pages_dropped_between_reading_and_writing_end_the_start() -> None:
-    """What was read is not what is there any more: the log is not opened on bytes that it did not read."""
+def test_pages_evicted_between_reading_and_rewriting_abort_the_start() -> None:
+    """The disk no longer holds what recovery read, and the log must not open on data that it has not verified."""
     for seed in range(0, 40, 2):
         disk, possible = after_a_failed_append(seed)
         real = recovery._Recovery._finish
 
         def finish(self: Any, leftovers: list[str], disk: VolatileFiles = disk, real: Any = real) -> None:
-            """The tail was read; before it is read again, memory was needed for something else."""
+            """Evict the tail from the page cache between its first and second read."""
             for inode in disk.names.values():
                 disk.inodes[inode] = bytearray(disk._durable.inodes.get(inode, b""))
             real(self, leftovers)
@@ -178,9 +179,9 @@ def test_pages_dropped_between_reading_and_writing_end_the_start() -> None:
         assert entries_of(open_on(disk.killed())) == possible[:-1]
 
 
-# -- beside the tail --------------------------------------------------------------------------------------------------
-def test_a_seal_whose_last_sync_failed_is_a_seal_that_lasts_or_none() -> None:
-    """Else the next seal stands behind a segment that has no trailer on disk, and the log is refused."""
+# -- outside the tail -------------------------------------------------------------------------------------------------
+def test_a_seal_whose_last_sync_failed_is_either_durable_or_absent() -> None:
+    """Otherwise the next sealed segment would follow one with no trailer on disk, and the log would be rejected."""
     disk = VolatileFiles()
     store = open_on(disk, segment_blocks=4)
     fill(store, 10)
@@ -211,7 +212,7 @@ def a_meta_file(disk: VolatileFiles) -> MetaFile:
 
 
 @pytest.mark.parametrize("saves", [1, 2])
-def test_a_meta_slot_whose_sync_failed_lasts_once_it_was_believed(saves: int) -> None:
+def test_a_meta_slot_whose_sync_failed_is_durable_once_it_has_been_used(saves: int) -> None:
     disk = VolatileFiles()
     meta = a_meta_file(disk)
     for n in range(saves - 1):
@@ -225,8 +226,8 @@ def test_a_meta_slot_whose_sync_failed_lasts_once_it_was_believed(saves: int) ->
     assert a_meta_file(disk.killed().power_cut(LosesAll(), torn=True)).state.incarnation == 77
 
 
-def test_a_log_that_is_cut_behind_a_whole_segment_keeps_that_segment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member's log ends, whole, with bytes behind the mark; the mark is raised over them because something else was lost."""
+def test_a_log_truncated_after_an_intact_segment_keeps_that_segment(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A member's log has intact data after the watermark, and a loss elsewhere moves the watermark past it."""
 
     def opened_and_cut(disk: VolatileFiles) -> list[LogEntry]:
         return entries_of(
@@ -244,7 +245,7 @@ def test_a_log_that_is_cut_behind_a_whole_segment_keeps_that_segment(monkeypatch
         disk.failing = LosesAll()
         with pytest.raises(StoragePoisoned):
             store.append([make_entry(3, 1, [])], None)
-        damage.leave_mark(disk, "/d", "a reader found something")
+        damage.mark_corrupt(disk, "/d", "a reader found something")
         return disk.killed()
 
     disk = a_damaged_member()
@@ -256,7 +257,7 @@ def test_a_log_that_is_cut_behind_a_whole_segment_keeps_that_segment(monkeypatch
     assert len(opened_and_cut(disk.killed().power_cut(LosesAll(), torn=True))) < 3, "the fault was not there"
 
 
-def test_a_part_of_a_snapshot_that_met_a_failed_sync_is_written_again_before_it_counts() -> None:
+def test_a_snapshot_part_is_rewritten_after_a_failed_sync() -> None:
     data = random.Random(4).randbytes(5000)
     part = Part("log/seg-0000000000000001.log", len(data), crc32c(data))
     manifest = Manifest(5, 2, 1005, LEADER, MEMBERS, (part, Part("checkpoints/checkpoint-0000000000000005.ckp", 1, 0)))

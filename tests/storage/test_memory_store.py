@@ -6,7 +6,7 @@ from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 
 
 class ReadWhileWriting:
-    """An entry during whose reading the writer's thread places the next one."""
+    """An entry that simulates the writer thread adding the next entry while it is being read."""
 
     def __init__(self, placed: dict[int, object]) -> None:
         self._placed = placed

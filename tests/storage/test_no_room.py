@@ -1,4 +1,4 @@
-"""No room at any one of a store's calls: it is refused, the store goes on, and with room again nothing is missing (S-9)."""
+"""ENOSPC at each of a store's file operations: the call fails, the store continues, and nothing is lost (S-9)."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ TURNS = 24
 
 
 class SmallDisk(FaultFiles):
-    """Only new files need room."""
+    """Only creating a file needs space."""
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> Any:
         opened = self.__getattr__("open") if create else self.inner.open
@@ -27,7 +27,7 @@ class SmallDisk(FaultFiles):
 
 
 class Life:
-    """Everything that a node does to its files, each thing again until it has room."""
+    """Perform every file operation that a node does, retrying each until it has space."""
 
     def __init__(self, files: FaultFiles) -> None:
         self._files = files
@@ -39,7 +39,7 @@ class Life:
         self.refused = 0
 
     def insist(self, call: Any, *arguments: Any) -> None:
-        """Once more after a refusal, which must have changed nothing."""
+        """Retry after a failure, which must have changed nothing."""
         try:
             call(*arguments)
         except StorageFull:
@@ -76,14 +76,14 @@ class Life:
         self.store.rewrite_segment(segment_id, self.starts)
 
     def _join(self, segment_ids: list[int]) -> None:
-        """What a refusal leaves half done is removed by later rounds."""
+        """Later rounds clean up anything that a failure left half done."""
         if not self.store._views.current.copied:
             self.store.join_segments(segment_ids, self.starts)
 
 
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EDQUOT])
 @pytest.mark.parametrize("kind", ["open", "fallocate", "pwrite", "pwritev", "rename"])
-def test_no_room_at_any_call_is_refused_and_then_over(kind: str, error: int) -> None:
+def test_running_out_of_space_at_any_call_is_recoverable(kind: str, error: int) -> None:
     refusals = nth = 0
     while True:
         nth += 1

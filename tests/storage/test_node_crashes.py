@@ -1,7 +1,7 @@
-"""Log, keys, checkpoints, exports and pins of one node on one disk, and the power goes at any operation of any of them.
+"""Power failures at every disk operation of a node: log, KV store, checkpoints, exports and pins.
 
-Every disk that is left is opened as a node opens it, and must hold the state that the entries give (``node_crashes.py``); again
-without LMDB; again when the power goes while a start mends what the first cut left. Mutants show that the judge can say no.
+Each crash image must hold the state that its entries produce (``node_crashes.py``), also without LMDB and after a second
+power failure during recovery. Mutation tests show that the checker can fail.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def place() -> Iterator[Path]:
 
 # -- a node -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", [2])
-async def test_the_power_goes_at_any_operation_of_a_node(disk: RecordedDisk, place: Path, seed: int) -> None:
+async def test_a_power_failure_at_any_operation_of_a_node(disk: RecordedDisk, place: Path, seed: int) -> None:
     recording = await record_node(disk, seed, 60)
     kinds = Counter(done.call for done in recording.operations)
     assert min(kinds[call] for call in ("link", "rename", "unlink", "sync_directory", "resize")) > 3, kinds
@@ -60,7 +60,7 @@ async def test_the_power_goes_at_any_operation_of_a_node(disk: RecordedDisk, pla
     assert judge.images > 150 and lost.images > 40 and judge.behind > 50 and len(ends) > 20
 
 
-async def test_the_power_goes_again_while_a_node_starts(disk: RecordedDisk, place: Path) -> None:
+async def test_a_second_power_failure_while_a_node_starts(disk: RecordedDisk, place: Path) -> None:
     recording, choose = await record_node(disk, 3, 50), random.Random(3)
     judge = NodeJudge(recording, place / "image")
     firsts = list(crash_trees(recording.operations, choose, begin=recording.begin, share=0.1, wanted=is_wanted))
@@ -82,7 +82,7 @@ async def test_the_power_goes_again_while_a_node_starts(disk: RecordedDisk, plac
 
 
 # -- a follower -------------------------------------------------------------------------------------------------------
-async def test_the_power_goes_at_any_operation_of_a_follower_that_installs_a_snapshot(disk: RecordedDisk, place: Path) -> None:
+async def test_a_power_failure_at_any_operation_of_a_follower_installing_a_snapshot(disk: RecordedDisk, place: Path) -> None:
     recording = await record_follower(disk, place, 1, 40)
     judge, ends = crash(recording, place, share=0.05)
     lost, _ = crash(recording, place, share=0.05, lmdb_lost=True, again=False)
@@ -125,10 +125,10 @@ async def assert_follower_red(disk: RecordedDisk, place: Path) -> None:
     pytest.fail("nothing noticed")
 
 
-async def test_a_segment_that_goes_before_the_checkpoint_is_durable_is_noticed(
+async def test_removing_a_segment_before_the_checkpoint_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is written, and its name is not on disk yet."""
+    """The checkpoint is written, but its directory entry is not yet durable."""
     real = files.replace_file
     monkeypatch.setattr(checkpoints, "replace_file", lambda _, *rest: real(Deaf("fsync_dir"), *rest))
     monkeypatch.setattr(LogCleaner, "_collection_limit", lambda self: self._store.last_index)
@@ -156,7 +156,7 @@ async def test_a_checkpoint_that_is_renamed_before_its_sync_is_noticed(
 async def test_a_switch_whose_record_is_not_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The record, and the directory it is in: a start may not know that a switch was under way."""
+    """Neither the install record nor its directory is synced, so a start may miss that a switch was in progress."""
     real = files.replace_file
     monkeypatch.setattr(install, "replace_file", lambda _, *rest: real(Deaf("fsync", "fsync_dir"), *rest))
     sync_directory = RealFiles.fsync_dir
@@ -166,7 +166,7 @@ async def test_a_switch_whose_record_is_not_durable_is_noticed(
     await assert_follower_red(disk, place)
 
 
-async def test_a_part_that_gets_its_name_before_its_bytes_are_on_disk_is_noticed(
+async def test_renaming_a_part_before_its_data_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = IncomingSet.complete
@@ -182,7 +182,7 @@ async def test_a_part_that_gets_its_name_before_its_bytes_are_on_disk_is_noticed
     await assert_follower_red(disk, place)
 
 
-async def test_second_names_that_are_not_durable_before_the_record_goes_are_noticed(
+async def test_removing_the_install_record_before_the_links_are_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real = install._name_parts

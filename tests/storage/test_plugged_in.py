@@ -1,4 +1,4 @@
-"""Log stores that are plugged in: one of release 0.1.0 runs a node alone, one on other storage a member of a cluster too."""
+"""Plug-in log stores: one written for release 0.1.0 runs a standalone node, and a journal-based one also runs a member."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RELEASED = {
     "note_run", "placement", "read_entries", "read_runs", "release_reserve", "rewrite_segment", "scrubs", "seal", "segments",
     "start_over_next", "survives_restart", "term_at", "verify",
 }  # fmt: skip
-"""What release 0.1.0 asks of the log store of a node alone."""
+"""The log store methods that release 0.1.0 requires on a standalone node."""
 
 
 @attrs.frozen
@@ -33,7 +33,7 @@ class TheirOptions:
 
 
 class TheirLogStore:
-    """Has nothing that release 0.1.0 does not ask for, and takes no other arguments."""
+    """A store with only the methods and arguments that release 0.1.0 requires."""
 
     def __init__(self, inner: AofLogStore) -> None:
         self._inner = inner
@@ -73,23 +73,23 @@ async def values(client: Client, topic: str = "orders") -> list[str]:
     return [message["value"] for message in page["messages"]]
 
 
-# -- a node alone -----------------------------------------------------------------------------------------------------
-def test_they_are_found_by_their_names() -> None:
+# -- a standalone node ------------------------------------------------------------------------------------------------
+def test_plug_in_stores_are_found_by_name() -> None:
     assert log_store_names() == ["aof", "journal", "memory", "theirs"]
 
 
-async def test_a_name_that_is_none_is_a_mistake_in_the_settings(tmp_path: Path) -> None:
+async def test_an_unknown_store_name_is_a_configuration_error(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match=r"storage\.log: there is no log store 'floppy'; there are aof, journal"):
         async with living(tmp_path, "floppy"):
             pass
 
 
-def test_no_more_is_asked_of_a_node_alone_than_by_the_release() -> None:
+def test_a_standalone_node_requires_no_more_than_the_first_release_did() -> None:
     assert {name for name in dir(LogStore) if not name.startswith("_")} == RELEASED
 
 
 @pytest.mark.parametrize("log", ["theirs", "journal"])
-async def test_a_node_runs_on_it_and_goes_on_after_a_restart(tmp_path: Path, log: str) -> None:
+async def test_a_node_runs_on_a_plug_in_store_across_a_restart(tmp_path: Path, log: str) -> None:
     for life in range(3):
         async with living(tmp_path, log, storage__segment_blocks=5) as client:
             for number in range(10):
@@ -101,7 +101,9 @@ async def test_a_node_runs_on_it_and_goes_on_after_a_restart(tmp_path: Path, log
             assert any(info.sealed for info in client.node.broker.store.segments())
 
 
-async def test_one_without_segment_files_makes_no_backups_and_says_so(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_store_without_segment_files_rejects_backups_with_a_clear_error(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     async with living(tmp_path, "journal") as client:
         assert [record.levelno for record in caplog.records if "makes no snapshots" in record.message] == [logging.WARNING]
         refused = await client.post("/admin/snapshot", ok=400)
@@ -109,7 +111,7 @@ async def test_one_without_segment_files_makes_no_backups_and_says_so(tmp_path: 
 
 
 # -- a member of a cluster --------------------------------------------------------------------------------------------
-async def test_a_member_needs_more_and_the_refusal_names_it(tmp_path: Path) -> None:
+async def test_a_member_rejects_an_incomplete_store_and_names_the_missing_methods(tmp_path: Path) -> None:
     members = "".join(
         f'[[cluster.nodes]]\nid = "{name}"\nhost = "127.0.0.1"\nraft_port = {port}\n'
         for name, port in (("node-1", 1), ("n2", 3), ("n3", 5))

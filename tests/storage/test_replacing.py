@@ -1,4 +1,4 @@
-"""A sealed segment with other payloads is read as the old one was: entries, and runs by offset, time and bytes."""
+"""A sealed segment with replaced payloads supports the same reads as the original: entries, and runs by offset, time and size."""
 
 from __future__ import annotations
 

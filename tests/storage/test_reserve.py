@@ -148,7 +148,7 @@ def test_compaction_waits_for_a_program_that_takes_all_freed_space(monkeypatch: 
     assert log.store.rewrite_segment(1, starts) > 250 * KIB
 
 
-def test_accepted_deletions_leave_enough_to_carry_them_out() -> None:
+def test_accepted_deletions_leave_enough_space_to_complete() -> None:
     log = FullLog(may_grow=False)
     with pytest.raises(StorageFull):  # noqa: PT012
         while True:

@@ -1,4 +1,4 @@
-"""Every byte that lies still is read again and none may be wrong; what goes or changes meanwhile is no damage."""
+"""Scrubbing verifies every byte of the immutable files, and does not mistake concurrent removal or rewriting for corruption."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.disks import RecordingFiles
 
 
 def scrub(store: AofLogStore) -> int:
-    """Read all of it; bytes read."""
+    """Run the whole scrub and return the number of bytes read."""
     return sum(sum(one.steps()) for one in store.scrubs())
 
 
@@ -39,7 +39,7 @@ def test_every_byte_of_every_sealed_segment_is_read() -> None:
     assert ROT not in files.tree()
 
 
-def test_any_wrong_byte_is_found_and_leaves_the_mark_that_a_reader_leaves() -> None:
+def test_any_corrupt_byte_is_found_and_writes_the_corruption_marker() -> None:
     size = len(three_segments()[0].tree()[segment(1)])
     for position in range(0, size, 7):
         files, _ = three_segments()
@@ -55,7 +55,7 @@ def test_any_wrong_byte_is_found_and_leaves_the_mark_that_a_reader_leaves() -> N
         store.close()
 
 
-def test_a_trailer_that_rots_while_the_log_is_open_is_found() -> None:
+def test_a_trailer_corrupted_while_the_log_is_open_is_found() -> None:
     files, _ = three_segments()
     store = open_store(files, incarnation=6)
     damage(files, segment(2), len(files.tree()[segment(2)]) - 50)
@@ -63,7 +63,7 @@ def test_a_trailer_that_rots_while_the_log_is_open_is_found() -> None:
         scrub(store)
 
 
-def test_what_the_scrub_found_is_cut_at_the_next_start() -> None:
+def test_corruption_found_by_a_scrub_is_truncated_at_the_next_start() -> None:
     files, entries = three_segments()
     damage(files, segment(1), files.tree()[segment(1)].index(entries[2].payload) + 3)
     store = open_store(files, incarnation=6)
@@ -75,7 +75,7 @@ def test_what_the_scrub_found_is_cut_at_the_next_start() -> None:
     assert scrub(store) == 0
 
 
-def test_a_node_alone_is_told_and_leaves_no_mark() -> None:
+def test_a_standalone_node_reports_corruption_and_writes_no_marker() -> None:
     files = RecordingFiles()
     store = open_store(files)
     store.append([], HardState(1, "node-1"))
@@ -88,8 +88,8 @@ def test_a_node_alone_is_told_and_leaves_no_mark() -> None:
 
 
 @pytest.mark.parametrize("what", ["drop", "rewrite", "drop in between", "rewrite in between"])
-def test_a_segment_that_goes_or_changes_while_it_is_read_is_no_damage(what: str) -> None:
-    """The file that was open is read to its end; one that has only its name is never taken for it."""
+def test_a_segment_removed_or_rewritten_during_a_scrub_is_not_corruption(what: str) -> None:
+    """The scrub finishes reading the file that it opened, never a replacement with the same name."""
     files = RecordingFiles()
     options = AofOptions(segment_bytes=3000, preallocate_bytes=512, reserve_bytes=0)
     store = AofLogStore.open("/d", options, monotonic_ns=lambda: 0, files=files)
@@ -111,7 +111,7 @@ def test_a_segment_that_goes_or_changes_while_it_is_read_is_no_damage(what: str)
     assert files.open_descriptors == 0
 
 
-def test_checkpoints_and_exports_are_read_again() -> None:
+def test_checkpoints_and_exports_are_scrubbed() -> None:
     choose = random.Random(1)
     files = RecordingFiles()
     checkpoints = FileCheckpointStore("/c", files)
@@ -156,7 +156,7 @@ def real_disk(tmp_path: Path) -> Path:
 
 
 def test_every_read_of_a_scrub_comes_from_the_disk_and_nothing_stays_in_memory(real_disk: Path) -> None:
-    """Also what a page shares with its neighbour in the next read, and the last page, which is not full."""
+    """This includes pages that span two reads, and the partial last page."""
     sealed, cached = real_disk / segment(1).rsplit("/", 1)[-1], []
 
     class Watched(RealFiles):
@@ -179,7 +179,7 @@ def test_every_read_of_a_scrub_comes_from_the_disk_and_nothing_stays_in_memory(r
     assert cached == [0] and resident_pages(sealed) == 0
 
 
-def test_pages_that_are_not_written_yet_are_written_and_read_again(real_disk: Path) -> None:
+def test_dirty_pages_are_synced_and_then_read_from_disk(real_disk: Path) -> None:
     path = real_disk / "dirty"
     path.write_bytes(bytes(range(256)) * 100)
     fd = os.open(path, os.O_RDONLY)

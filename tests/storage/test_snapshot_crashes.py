@@ -1,8 +1,8 @@
-"""Every step of a snapshot's life, crashed: a set is pinned while segments go, arrives, takes the place of a log, is restored.
+"""Crashes at every step of pinning, receiving, installing and restoring a snapshot set.
 
-At each operation: all done, nothing unsynced, any one file or directory behind all others or ahead of them, subsets by chance,
-torn writes; then again while a start finishes what the first cut left. A disk in memory (``tests/support/disks.py``), so every
-moment is taken and not a sample. The mutants show that the judges can say no.
+At each operation the images are: everything persisted, nothing unsynced persisted, one file or directory behind or ahead of
+the rest, random subsets, and torn writes. Recovery is then crashed too. The disk is simulated (``tests/support/disks.py``),
+so every crash point is covered. Mutation tests show that the checkers can fail.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def contents(pinned: PinnedSet) -> list[bytes]:
 
 
 def check_leader(leader: Leader, disk: RecordingFiles) -> bool:
-    """The log and a checkpoint are whole, nothing is pinned, a set can be; twice. Whether the newer checkpoint is there."""
+    """Check, twice, that the log and a checkpoint are intact and a set can be pinned. Returns whether the newer one exists."""
     newest = None
     for _ in range(2):
         store = open_log(disk, "/l", LEADER)
@@ -104,11 +104,11 @@ def check_leader(leader: Leader, disk: RecordingFiles) -> bool:
 
 
 def judge_leader(leader: Leader, start: RecordingFiles, files: RecordingFiles) -> Counter[bool]:
-    """Every crash; how often the newer checkpoint was there."""
+    """Check every crash image, and count how often the newer checkpoint exists."""
     return Counter(check_leader(leader, image) for _, image in images(start, files))
 
 
-def test_the_power_goes_at_every_step_of_pinning_and_collecting() -> None:
+def test_a_power_failure_at_every_step_of_pinning_and_log_cleaning() -> None:
     leader, start, files = pin_and_collect()
     kinds = Counter(operation.kind for operation in files.operations)
     assert min(kinds[kind] for kind in ("create", "unlink", "rename", "fsync", "fsync_dir")) > 2, kinds
@@ -117,8 +117,8 @@ def test_the_power_goes_at_every_step_of_pinning_and_collecting() -> None:
     assert min(found.values()) > 50, found
 
 
-def test_a_set_that_takes_its_files_away_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Copied aside and put back, instead of a second name."""
+def test_pinning_by_moving_files_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mutant moves files aside and copies them back instead of hard-linking them."""
 
     def link(files: Any, old: str, new: str) -> None:
         inode = files.names[old]
@@ -132,7 +132,7 @@ def test_a_set_that_takes_its_files_away_is_noticed(monkeypatch: pytest.MonkeyPa
         judge_leader(leader, start, files)
 
 
-# -- a set takes the place of a log -----------------------------------------------------------------------------------
+# -- a set replaces a log ---------------------------------------------------------------------------------------------
 def record_switch(deaf: tuple[str, ...] = ()) -> tuple[Leader, RecordingFiles, RecordingFiles, int]:
     """A follower receives a set and switches; the disk before and after, and where its own log ended."""
     leader = Leader.make()
@@ -168,7 +168,7 @@ def judge_switch(leader: Leader, start: RecordingFiles, files: RecordingFiles, o
     return found
 
 
-def test_the_power_goes_at_every_step_of_a_switch_and_of_finishing_it() -> None:
+def test_a_power_failure_at_every_step_of_a_switch_and_of_its_recovery() -> None:
     leader, start, files, old_last = record_switch()
     found = judge_switch(leader, start, files, old_last)
     print(f"{found.total()} images of {len(files.operations)} operations: {found}")
@@ -176,7 +176,7 @@ def test_the_power_goes_at_every_step_of_a_switch_and_of_finishing_it() -> None:
 
 
 def without_sync(real: Callable[..., Any], *calls: str) -> Callable[..., Any]:
-    """The function with files, its first argument, on which these syncs do nothing."""
+    """Wrap a function so that these syncs do nothing on its first argument, a ``Files``."""
 
     class Deaf:
         def __init__(self, files: Any) -> None:
@@ -233,7 +233,7 @@ def record_restore(path: Path, leader: Leader) -> RecordingFiles:
 
 
 def judge_restore(leader: Leader, files: RecordingFiles) -> Counter[str]:
-    """A directory is whole, or refused, or nothing is in it."""
+    """Assert that the directory is complete, rejected or empty."""
     found = Counter[str]()
     for _, image in images(RecordingFiles(), files):
         names = image.tree()
@@ -253,7 +253,7 @@ def archived(tmp_path: Path) -> tuple[Path, Leader]:
     return write_archive(tmp_path / "backup.tar", leader.pin()), leader
 
 
-def test_the_power_goes_at_every_step_of_a_restore(archived: tuple[Path, Leader]) -> None:
+def test_a_power_failure_at_every_step_of_a_restore(archived: tuple[Path, Leader]) -> None:
     path, leader = archived
     files = record_restore(path, leader)
     found = judge_restore(leader, files)
@@ -277,7 +277,7 @@ def test_a_restore_that_does_not_sync_what_it_writes_is_noticed(
         judge_restore(archived[1], record_restore(*archived))
 
 
-def test_a_restore_whose_mark_goes_before_the_names_are_durable_is_noticed(
+def test_removing_the_restore_marker_before_the_files_are_durable_is_noticed(
     archived: tuple[Path, Leader], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, leader = archived

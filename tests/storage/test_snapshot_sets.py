@@ -1,5 +1,4 @@
-"""A set is pinned while its files are removed and rewritten, arrives in pieces, and takes the place of another log: whole or not
-at all, whenever the power goes."""
+"""Snapshot sets: pinned while their files change, received in chunks, and installed atomically despite power failures."""
 
 from __future__ import annotations
 
@@ -43,7 +42,7 @@ def manifest_with(*names: str) -> Manifest:
 NEEDED = ("checkpoints/checkpoint-0000000000000005.ckp", "log/seg-0000000000000001.log")
 
 
-def test_a_manifest_comes_out_as_it_went_in_and_every_changed_bit_is_noticed() -> None:
+def test_a_manifest_round_trips_and_every_bit_flip_is_detected() -> None:
     manifest = manifest_with(*NEEDED, "log/dropped", "checkpoints/kv-0000000000000003.kvx")
     data = manifest.encode()
     assert Manifest.decode(data) == manifest
@@ -60,8 +59,8 @@ def test_a_manifest_comes_out_as_it_went_in_and_every_changed_bit_is_noticed() -
     ["../etc/passwd", "log/../meta", "/etc/passwd", "log/meta", "lock", "log/seg-1.log", "checkpoints/..", "checkpoints/a/b-00.x",
      "checkpoints/checkpoint-0000000000000005.ckp\n", "", NEEDED[0]],
 )  # fmt: skip
-def test_a_part_that_has_no_place_in_a_data_directory_is_refused(name: str) -> None:
-    with pytest.raises(CorruptLog, match="belong nowhere or come twice"):
+def test_a_part_with_an_invalid_name_is_rejected(name: str) -> None:
+    with pytest.raises(CorruptLog, match="invalid or duplicate part names"):
         Manifest.decode(manifest_with(*NEEDED, name).encode())
 
 
@@ -72,7 +71,7 @@ def test_a_set_has_a_checkpoint_and_a_segment(names: tuple[str, ...]) -> None:
 
 
 # -- pins -----------------------------------------------------------------------------------------------------------
-def test_a_pinned_set_stays_while_the_log_is_collected_and_goes_when_released() -> None:
+def test_a_pinned_set_survives_log_cleaning_until_released() -> None:
     leader = Leader.make(collected=False)
     sets = SnapshotSets("/l", leader.files)
     pinned = leader.pin(sets)
@@ -91,7 +90,7 @@ def test_a_pinned_set_stays_while_the_log_is_collected_and_goes_when_released() 
         pinned.read(0, 0, 1)
 
 
-def test_a_segment_is_read_once_and_not_once_a_set(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_segment_is_checksummed_once_across_sets(monkeypatch: pytest.MonkeyPatch) -> None:
     leader = Leader.make()
     sets = SnapshotSets("/l", leader.files)
     first = leader.pin(sets)
@@ -110,7 +109,7 @@ def test_a_segment_is_read_once_and_not_once_a_set(monkeypatch: pytest.MonkeyPat
     assert second.read(1, 0, 4) == b"AYSG"
 
 
-def test_what_a_killed_process_pinned_is_removed() -> None:
+def test_the_pins_of_a_killed_process_are_removed() -> None:
     leader = Leader.make()
     leader.pin()
     assert any("outgoing" in name for name in leader.files.names)
@@ -122,13 +121,13 @@ def test_a_set_whose_segments_end_elsewhere_is_not_pinned() -> None:
     leader = Leader.make()
     FileCheckpointStore("/l/checkpoints", leader.files).write(leader.index + 1, b"too far")
     sets = SnapshotSets("/l", leader.files)
-    with pytest.raises(LookupError, match="the checkpoint stands at"):
+    with pytest.raises(LookupError, match="the checkpoint is at"):
         sets.pin(leader.store, leader.index + 1, 1, 0, MEMBERS)
     assert not any("outgoing" in name for name in leader.files.names), "a failed pin left names"
 
 
-# -- arriving -------------------------------------------------------------------------------------------------------
-def test_a_part_that_arrived_wrong_is_not_kept() -> None:
+# -- receiving ------------------------------------------------------------------------------------------------------
+def test_a_corrupt_part_is_discarded() -> None:
     leader = Leader.make()
     pinned = leader.pin()
     files = RecordingFiles()
@@ -144,7 +143,7 @@ def test_a_part_that_arrived_wrong_is_not_kept() -> None:
         incoming.check(pinned.manifest)
 
 
-def test_what_is_here_is_kept_for_the_same_set_and_for_a_newer_one_with_the_same_parts() -> None:
+def test_received_parts_are_reused_for_the_same_or_a_newer_set() -> None:
     leader = Leader.make()
     pinned = leader.pin()
     files = RecordingFiles()
@@ -164,7 +163,7 @@ def test_what_is_here_is_kept_for_the_same_set_and_for_a_newer_one_with_the_same
     assert files.listdir("/f/incoming/log") == []
 
 
-def test_no_room_for_a_part_says_so_and_changes_nothing() -> None:
+def test_no_space_for_a_part_is_reported_and_changes_nothing() -> None:
     leader = Leader.make()
     pinned = leader.pin()
     files = FaultFiles(RecordingFiles())
@@ -186,7 +185,7 @@ def test_segments_of_two_nodes_that_only_look_alike_do_not_become_one_log() -> N
     store = follower_with_another_log(files)
     receive(one, files)
     with pytest.raises(CorruptLog, match="does not continue segment"):
-        receive(other, files)  # the leader changed: what has the name, size and checksum of a part of its set was kept
+        receive(other, files)  # the leader changed, and parts whose name, size and checksum match its set were kept
     assert store.last_index == 40 and store.hard_state == VOTE
     IncomingSet("/f", files).discard()
     receive(other, files)
@@ -206,7 +205,7 @@ def test_a_set_that_lacks_a_segment_is_refused_before_anything_is_switched() -> 
 
 # -- the switch -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("collected", [False, True])
-def test_a_set_takes_the_place_of_a_conflicting_log_and_keeps_the_vote(collected: bool) -> None:
+def test_a_set_replaces_a_conflicting_log_and_keeps_the_vote(collected: bool) -> None:
     leader = Leader.make(collected=collected)
     files = RecordingFiles()
     store = follower_with_another_log(files)
@@ -223,7 +222,7 @@ def test_a_set_takes_the_place_of_a_conflicting_log_and_keeps_the_vote(collected
     again.close()
 
 
-def test_a_set_takes_the_place_of_an_empty_log() -> None:
+def test_a_set_replaces_an_empty_log() -> None:
     leader = Leader.make()
     files = RecordingFiles()
     store = open_log(files)
@@ -246,7 +245,7 @@ def test_the_damaged_flag_and_the_incarnation_are_kept() -> None:
 
 
 def crash_everywhere(leader: Leader, *, deaf: tuple[str, ...] = (), images: int = 3000) -> dict[str, int]:
-    """The switch with the power going at every step, and again while a start finishes it."""
+    """Crash the switch at every step, and crash again while a start completes it."""
     before = RecordingFiles()
     store = follower_with_another_log(before)
     old_last = store.last_index
@@ -276,7 +275,7 @@ def crash_everywhere(leader: Leader, *, deaf: tuple[str, ...] = (), images: int 
 
 
 @pytest.mark.parametrize("collected", [False, True])
-def test_the_power_may_go_at_every_step_of_the_switch(collected: bool) -> None:
+def test_a_power_failure_at_every_step_of_the_switch(collected: bool) -> None:
     found = crash_everywhere(Leader.make(collected=collected), images=500)
     assert found["old"] > 50 and found["new"] > 50, found
 
@@ -315,7 +314,7 @@ def test_a_switch_that_leaves_out_a_step_is_noticed(step: str, monkeypatch: pyte
         crash_everywhere(Leader.make(), images=300)
 
 
-def test_a_switch_that_gives_up_its_record_first_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_switch_that_removes_its_install_record_first_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     """The record of the switch must outlive the switch."""
     real = install._clear_log
 
@@ -329,7 +328,7 @@ def test_a_switch_that_gives_up_its_record_first_is_noticed(monkeypatch: pytest.
         crash_everywhere(Leader.make(), images=300)
 
 
-def test_no_room_before_the_switch_leaves_the_log_as_it_is() -> None:
+def test_no_space_before_the_switch_leaves_the_log_unchanged() -> None:
     leader = Leader.make()
     files = FaultFiles(RecordingFiles())
     store = follower_with_another_log(files)
@@ -345,7 +344,7 @@ def test_no_room_before_the_switch_leaves_the_log_as_it_is() -> None:
     check_installed(store, leader, files)
 
 
-def test_an_error_in_the_middle_ends_the_store_and_a_start_completes_the_switch() -> None:
+def test_an_error_during_the_switch_poisons_the_store_and_a_start_completes_it() -> None:
     leader = Leader.make()
     disk = RecordingFiles()
     files = FaultFiles(disk)
@@ -371,7 +370,7 @@ def test_identity_of_an_unreadable_meta_is_not_made_up() -> None:
     prepare_switch("/f", pinned.manifest, VOTE, files)
     store.close()
     files.inodes[files.names["/f/log/meta"]][:] = b"rot" * 2000
-    with pytest.raises(CorruptLog, match="neither copy"):
+    with pytest.raises(CorruptLog, match="both copies"):
         finish_switch("/f", files)
 
 

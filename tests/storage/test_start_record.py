@@ -1,4 +1,4 @@
-"""The file of starts: what it holds after crashes, on a full disk, and byte by byte."""
+"""The ``starts`` file: its byte format, and its behaviour after crashes and on a full disk."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_as_many_peers_as_are_kept_fit_a_slot_and_no_more_are_written() -> None:
     assert found is not None and found[1].peers == many.peers[:64]
 
 
-def test_each_start_has_another_number_whatever_a_power_cut_takes() -> None:
+def test_each_start_has_a_distinct_number_despite_power_failures() -> None:
     for seed in range(60):
         choose, files, last = random.Random(seed), VolatileFiles(), 0
         for run_id in range(1, 6):
@@ -67,7 +67,7 @@ def test_each_start_has_another_number_whatever_a_power_cut_takes() -> None:
             assert again.committed_index in (record.committed_index, run_id)
 
 
-def test_what_was_committed_counts_in_its_incarnation_only() -> None:
+def test_the_committed_index_applies_only_to_its_incarnation() -> None:
     files = VolatileFiles()
     record, file = begin(files, 1)
     assert file is not None
@@ -77,7 +77,7 @@ def test_what_was_committed_counts_in_its_incarnation_only() -> None:
     assert (later.starts, later.committed_index, later.incarnation) == (3, 0, 8)
 
 
-def test_a_full_disk_stops_no_start() -> None:
+def test_a_full_disk_does_not_prevent_a_start() -> None:
     files = VolatileFiles()
     files.full = True
     record, file = begin(files, 1)
@@ -88,16 +88,16 @@ def test_a_full_disk_stops_no_start() -> None:
     assert begin(files, 3)[0].starts == 2, "it is written over in place"
 
 
-def test_a_full_disk_stops_no_start_where_each_write_takes_new_room() -> None:
+def test_a_full_copy_on_write_disk_does_not_prevent_a_start() -> None:
     files = VolatileFiles()
     begin(files, 1)
     full = FaultFiles(files)
-    full.fail("pwrite", 2, errno.ENOSPC)  # the first one writes the record that is there again
+    full.fail("pwrite", 2, errno.ENOSPC)  # the first write only rewrites the existing record
     record, file = begin_start("/data", incarnation=7, run_id=2, files=full)
     assert (record.starts, record.run_id, file, full.bitten) == (0, 2, None, 1)
 
 
-def test_a_file_that_fails_its_checksum_is_begun_anew() -> None:
+def test_a_file_that_fails_its_checksum_is_recreated() -> None:
     files = VolatileFiles()
     begin(files, 1)
     begin(files, 2)

@@ -1,4 +1,4 @@
-"""A tail that was being written when the power went is cut; bytes that had been synced and changed are refused (S-1)."""
+"""A tail torn by a power failure is truncated, whereas corruption of synced data is refused (S-1)."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def disk(files: RecordingFiles, **changed: bytes | None) -> RecordingFiles:
 
 
 def unmarked_tail() -> tuple[RecordingFiles, list[LogEntry], int, int]:
-    """A log whose watermark stands before its last three entries: (disk, entries, watermark's position, end)."""
+    """Return (disk, entries, watermark position, end) for a log whose last three entries are after the watermark."""
     files = RecordingFiles()
     store = open_store(files)
     entries = fill(store, 3)
@@ -95,7 +95,7 @@ def test_flip_of_every_bit_before_the_watermark_is_refused_and_nothing_is_change
         assert image.tree() == before
         assert "seg-0000000000000001.log" in str(caught.value)
         assert image.open_descriptors == 0
-    assert "Synced up to entry 3 at least" in str(caught.value)
+    assert "synced up to at least entry 3" in str(caught.value)
     assert "restored backup" in str(caught.value)
 
 
@@ -175,7 +175,7 @@ def test_a_damaged_trailer_in_the_middle_is_refused_and_the_newest_one_is_scanne
             if number < 3:
                 with pytest.raises(CorruptLog, match="trailer is damaged"):
                     open_store(image)
-            else:  # its frames are whole, and the segment after it says where they end: it is as it was before sealing
+            else:  # its frames are intact and the next segment confirms their end, so it is treated as unsealed
                 store = open_store(image)
                 check_entries(store, entries)
                 check_runs(store, replay(store, entries))
@@ -224,11 +224,11 @@ def test_the_dropped_list_is_checked_and_needed() -> None:
         with pytest.raises(CorruptLog, match="dropped"):
             open_store(RecordingFiles({numbers[name]: data for name, data in changed.items()}, numbers))
     files.unlink("/d/dropped")
-    with pytest.raises(CorruptLog, match="missing that was not removed by retention"):
+    with pytest.raises(CorruptLog, match="retention did not remove it"):
         open_store(files)
 
 
-def test_leftovers_and_strangers() -> None:
+def test_leftover_and_unknown_files() -> None:
     files, entries = several_segments()
     for name in ("seg-0000000000000002.log.tmp", "dropped.tmp", "notes.txt", "seg-xyz.log"):
         fd = files.open(f"/d/{name}", create=True)
@@ -238,7 +238,7 @@ def test_leftovers_and_strangers() -> None:
     check_entries(store, entries)
     assert {name for name in files.listdir("/d") if not name.startswith("seg-0")} == {"meta", "notes.txt", "seg-xyz.log"}
     assert sum("not part of the log" in warning for warning in store.report.warnings) == 2
-    assert sum("left by interrupted work" in warning for warning in store.report.warnings) == 2
+    assert sum("left by an interrupted operation" in warning for warning in store.report.warnings) == 2
     store.close()
 
 

@@ -1,4 +1,4 @@
-"""Sectors that the disk cannot read any more (EIO) are lost bytes like any others, whichever file they are in."""
+"""Unreadable sectors (EIO) are treated like any other lost data, in every kind of file."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def test_a_member_starts_and_is_repaired(path: str) -> None:
         store = open_store(disk, incarnation=7)
         try:
             found = retained(store)
-        except CorruptLog:  # in a sealed segment: met when it is read, and cut at the next start
+        except CorruptLog:  # in a sealed segment, it is found on read and truncated at the next start
             store.close()
             store = open_store(disk, incarnation=8)
             found = retained(store)
@@ -74,7 +74,7 @@ def test_a_member_starts_and_is_repaired(path: str) -> None:
 
 
 @pytest.mark.parametrize("path", [DROPPED, segment(2), segment(3)])
-def test_a_node_alone_says_which_file_it_is(path: str) -> None:
+def test_a_standalone_node_names_the_unreadable_file(path: str) -> None:
     files = RecordingFiles()
     store = open_store(files)
     fill(store, 10)
@@ -88,14 +88,14 @@ def test_a_node_alone_says_which_file_it_is(path: str) -> None:
     assert disk.open_descriptors == 0
 
 
-def test_a_node_alone_has_two_copies_of_its_meta_file() -> None:
+def test_a_standalone_node_survives_one_unreadable_meta_slot() -> None:
     files = RecordingFiles()
     open_store(files).close()
     for at in (0, 4096):
         open_store(BadSector(files, META, at)).close()
 
 
-def test_the_older_checkpoint_stands_in_for_one_that_cannot_be_read() -> None:
+def test_the_older_checkpoint_is_used_if_the_newest_is_unreadable() -> None:
     files = RecordingFiles()
     store = FileCheckpointStore("/c", files)
     store.write(1, b"old")

@@ -23,7 +23,7 @@ def run(offset: int) -> RunEntry:
 
 @contextmanager
 def interrupted_by(segment: UnsealedSegment, first_uid: int) -> Iterator[None]:
-    """A collection of garbage gives other threads a turn: at each one a run of a new partition comes."""
+    """Simulate a thread switch at each garbage collection by adding a run of a new partition."""
     new = iter(range(first_uid, 1 << 30))
     thresholds = gc.get_threshold()
 
@@ -39,14 +39,14 @@ def interrupted_by(segment: UnsealedSegment, first_uid: int) -> Iterator[None]:
         gc.callbacks.remove(other_thread)
 
 
-def test_partitions_come_while_the_retained_runs_are_counted() -> None:
+def test_partitions_can_be_added_while_retained_runs_are_counted() -> None:
     segment = segment_with(1000)
     log_starts = dict.fromkeys(range(1000), 0)
     with interrupted_by(segment, 1000):
         assert segment.live_runs(log_starts) == (1000, 100_000)
 
 
-def test_a_run_comes_while_a_reader_unpacks_the_index() -> None:
+def test_a_run_can_be_added_while_a_reader_unpacks_the_index() -> None:
     segment = segment_with(1)
     table = segment.table(0)
     with memoryview(segment.runs[0]):

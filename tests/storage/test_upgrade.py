@@ -1,7 +1,6 @@
-"""What an earlier release wrote is opened by this one, read to the last byte, and written on; what a later one wrote is refused
-by name: nothing is skipped.
+"""Data from earlier releases can be read in full and appended to. Data from later releases is rejected with a clear error.
 
-``fixtures/RELEASE`` was written by ``write_fixture.py`` in that release and is never written again.
+``fixtures/RELEASE`` was written by that release's ``write_fixture.py`` and must never be regenerated.
 """
 
 from __future__ import annotations
@@ -52,7 +51,7 @@ def expected_of(release: str) -> Any:
 
 @pytest.fixture
 def days_of_the_fixtures(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Idempotency keys are remembered for days, fixtures for years: the wall clock goes on from when the fixture was written."""
+    """Resume the wall clock from when the fixture was written, because idempotency keys expire long before fixtures do."""
     times = [record["timestamp_ms"] for record in expected_of(release)["records"]["0"]]
     wall_clock_ms, years_ms = ayder.raft.system_clocks.wall_clock_ms, ayder.raft.system_clocks.wall_clock_ms() - max(times)
     monkeypatch.setattr(ayder.raft.system_clocks, "wall_clock_ms", lambda: wall_clock_ms() - years_ms)
@@ -68,7 +67,7 @@ def known_fields(found: Any, expected: Any) -> Any:
 
 
 async def check(client: Client, expected: Any, *, later: bool) -> None:
-    """All that was written is there; ``later``: what came after the backup too."""
+    """Assert that all the data is present. With ``later``, that includes data written after the backup."""
     found = msgspec.json.decode(msgspec.json.encode(await contents(client)))
     if later:
         key = base64.b64encode(b"after the backup").decode()
@@ -83,7 +82,7 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
 
 
 async def go_on(client: Client, expected: Any) -> None:
-    """A retry is still known, offsets and revisions go on."""
+    """Assert that retries are still deduplicated and that offsets and revisions continue."""
     again = await client.post("/broker/topics/orders/produce?partition=1&idempotency_key=once-2", b"once 2")
     assert again["duplicate"]
     if "responses" in expected:
@@ -106,7 +105,7 @@ def test_this_release_has_its_fixture() -> None:
 @pytest.mark.usefixtures("days_of_the_fixtures")
 @pytest.mark.parametrize("lost", ["", "kv"], ids=["whole", "without LMDB"])
 @pytest.mark.parametrize("release", RELEASES)
-async def test_a_directory_of_an_earlier_release_is_read_and_written_on(release: str, lost: str, tmp_path: Path) -> None:
+async def test_a_directory_of_an_earlier_release_is_read_and_appended_to(release: str, lost: str, tmp_path: Path) -> None:
     shutil.copytree(FIXTURES / release / "data", tmp_path / "data")
     if lost:
         shutil.rmtree(tmp_path / "data" / lost)
@@ -172,7 +171,7 @@ def test_the_checkpoint_of_a_release_is_written_again_byte_for_byte(release: str
 
 
 class Sink:
-    """Nobody is told."""
+    """A no-op listener."""
 
     def run_applied(self, uid: int, segment_id: int, entry: Any, payload: bytes, start: int) -> None: ...
 
@@ -260,7 +259,9 @@ CODECS = {
 
 
 @pytest.mark.parametrize("name", CODECS)
-def test_what_a_later_release_wrote_is_refused_by_name(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_from_a_later_release_is_rejected_with_its_version(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     one = CODECS[name]
     one.read(tmp_path, one.write(tmp_path))
     with monkeypatch.context() as later:
@@ -294,7 +295,7 @@ DIRECTORIES = {
 async def test_a_directory_of_a_later_release_stops_the_node_by_name(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The later release is this one with another number, so all else is as it should be."""
+    """The later release is simulated by changing only the version number, so everything else is valid."""
     module, *constants = DIRECTORIES[name]
     with monkeypatch.context() as later:
         for constant in constants:
@@ -338,7 +339,7 @@ async def test_a_backup_of_a_later_release_is_refused_by_name(tmp_path: Path, mo
         verify(str(path))
 
 
-async def test_lmdb_of_a_later_release_is_a_cache_and_is_built_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lmdb_of_a_later_release_is_rebuilt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(lmdb_backend, "FORMAT_VERSION", LATER)
         async with living(tmp_path) as client:

@@ -1,4 +1,4 @@
-"""The disk's thread: one job after the other, and nobody stops waiting for a write that goes on."""
+"""The writer thread runs jobs in order, and waiting for a write in progress cannot be cancelled."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ async def test_jobs_run_in_order_on_one_thread() -> None:
     writer.stop()
 
 
-async def test_what_a_job_gives_or_raises_arrives_where_it_is_awaited() -> None:
+async def test_a_jobs_result_or_exception_reaches_the_waiter() -> None:
     writer = WriterThread("writer")
     assert await writer.run(lambda: 7) == 7
     with pytest.raises(ZeroDivisionError):
@@ -56,7 +56,7 @@ async def _open_later(gate: threading.Event) -> None:
     gate.set()
 
 
-def test_a_job_that_ends_when_the_loop_is_gone_ends_quietly() -> None:
+def test_a_job_that_finishes_after_the_event_loop_exits_is_ignored() -> None:
     gate = threading.Event()
     threads: list[threading.Thread] = []
 
@@ -89,7 +89,7 @@ async def test_a_cancelled_task_does_not_wait_for_a_thread_that_was_stopped() ->
     assert scope.cancelled_caught
 
 
-def test_the_log_writer_reports_a_call_before_it_does_what_comes_afterwards() -> None:
+def test_the_log_writer_reports_a_result_before_running_afterwards() -> None:
     reported, done = threading.Event(), threading.Event()
 
     def afterwards() -> None:

@@ -1,8 +1,7 @@
-"""Writes a directory of everything this release puts on disk, for later releases to open.
+"""Writes a fixture with every on-disk format of this release: ``python -m tests.storage.write_fixture VERSION``.
 
-``python -m tests.storage.write_fixture NAME``:
-It becomes ``tests/storage/fixtures/NAME`` and is kept for ever; ``test_upgrade.py`` opens a copy of each. NAME is the release's
-version; a directory that is there is not written over.
+The fixture is kept permanently in ``tests/storage/fixtures/VERSION``, and ``test_upgrade.py`` opens a copy of each. An
+existing fixture is never overwritten.
 """
 
 from __future__ import annotations
@@ -123,7 +122,7 @@ async def contents(client: Client) -> Any:
 
 
 async def write(target: Path) -> None:
-    """A node lives twice, is stopped, and its directory is kept, without what belongs to a process."""
+    """Run a node twice, stop it, and keep its directory without the process-specific files."""
     with tempfile.TemporaryDirectory() as temporary:
         data = Path(temporary) / "data"
         async with living(data, topics__default_partitions=1) as client:

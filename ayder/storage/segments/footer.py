@@ -43,7 +43,7 @@ ELEMENT_BYTES = (16, 16, 48, 48)
 _MAGIC = int.from_bytes(b"AYTR", "little")
 _PAGE_BYTES = 4096
 _CRC_BYTES = 4
-_PAGE_ROOM = _PAGE_BYTES - _CRC_BYTES
+_PAGE_CAPACITY = _PAGE_BYTES - _CRC_BYTES
 _PIECE_PAGES = 64
 """Number of pages per write."""
 _TRAILER = struct.Struct("<IHHQQQQQqqQ" + "QQII" * 4 + "III16sQ")
@@ -166,7 +166,7 @@ class FooterWriter:
         start = self.position
         size = crc = page = 0
         waiting = bytearray()
-        step = _PAGE_ROOM - _PAGE_ROOM % ELEMENT_BYTES[part]
+        step = _PAGE_CAPACITY - _PAGE_CAPACITY % ELEMENT_BYTES[part]
         for chunk in chunks:
             waiting += chunk
             size += len(chunk)
@@ -194,19 +194,19 @@ def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, o
     for number in range(pages):
         body = bytes(data[number * step : (number + 1) * step])
         if len(data) > (number + 1) * step:
-            body = body.ljust(_PAGE_ROOM, b"\0")
+            body = body.ljust(_PAGE_CAPACITY, b"\0")
         found.append(body + crc32c(body, _salt(own_chain, part, first_page + number)).to_bytes(_CRC_BYTES, "little"))
     return b"".join(found)
 
 
 def page_of(part: int, element: int) -> int:
     """Return the number of the page that contains an element."""
-    return element // (_PAGE_ROOM // ELEMENT_BYTES[part])
+    return element // (_PAGE_CAPACITY // ELEMENT_BYTES[part])
 
 
 def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
     """Return a page's position, its length and the number of its first element."""
-    per_page = _PAGE_ROOM // ELEMENT_BYTES[part]
+    per_page = _PAGE_CAPACITY // ELEMENT_BYTES[part]
     first = page * per_page
     left = where.count - first
     length = _PAGE_BYTES if left > per_page else left * ELEMENT_BYTES[part] + _CRC_BYTES
@@ -215,7 +215,9 @@ def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
 
 def decode_page(data: bytes, part: int, page: int, own_chain: int) -> memoryview:
     """Return a page's contents as 64-bit words. Raises ``CorruptLog`` if its checksum does not match."""
-    room = len(data) - _CRC_BYTES
-    if room < 0 or crc32c(memoryview(data)[:room], _salt(own_chain, part, page)) != int.from_bytes(data[room:], "little"):
+    body_bytes = len(data) - _CRC_BYTES
+    if body_bytes < 0 or crc32c(memoryview(data)[:body_bytes], _salt(own_chain, part, page)) != int.from_bytes(
+        data[body_bytes:], "little"
+    ):
         raise CorruptLog(f"page {page} of footer part {part} fails its checksum")
-    return memoryview(data)[: room - room % ELEMENT_BYTES[part]].cast("q")
+    return memoryview(data)[: body_bytes - body_bytes % ELEMENT_BYTES[part]].cast("q")

@@ -35,7 +35,7 @@ Segment = SealedSegment | UnsealedSegment
 
 _GAP_BYTES = 16 << 10
 """Runs separated by no more than this many bytes are read together, which is cheaper than another system call."""
-_TOGETHER_BYTES = 1 << 20
+_MAX_COMBINED_READ_BYTES = 1 << 20
 """Maximum size of a combined read."""
 _READ_AHEAD_BYTES = 64 << 10
 """Minimum read size for log entries."""
@@ -48,11 +48,11 @@ class View:
     sealed: tuple[SealedSegment, ...] = ()
     unsealed: tuple[UnsealedSegment, ...] = ()
 
-    _sealed_whole_from: LogIndex = attrs.field(init=False, repr=False, eq=False)
+    _sealed_complete_from: LogIndex = attrs.field(init=False, repr=False, eq=False)
     """The first index of the gap-free series of sealed segments that ends at the unsealed ones, or 0 if there is none."""
 
-    @_sealed_whole_from.default
-    def _find_sealed_whole_from(self) -> LogIndex:
+    @_sealed_complete_from.default
+    def _find_sealed_complete_from(self) -> LogIndex:
         first = 0
         expected = self.unsealed[0].segment_id - 1 if self.unsealed else 0
         for segment in reversed(self.sealed):
@@ -75,12 +75,12 @@ class View:
         return frozenset(found)
 
     @property
-    def whole_from(self) -> LogIndex:
+    def complete_from(self) -> LogIndex:
         """The first index from which the log is complete, with no missing or compacted segments.
 
         This is read for every append to a follower, so it is precomputed with the view.
         """
-        return self._sealed_whole_from or self.unsealed[0].start
+        return self._sealed_complete_from or self.unsealed[0].start
 
     def sealed_segment(self, segment_id: int) -> SealedSegment:
         """Return the sealed segment with this ID. Raises ``LookupError`` if it is missing or unsealed."""
@@ -267,7 +267,7 @@ def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
     for stop in range(at + 1, len(chosen)):
         other, entry = chosen[stop]
         near = end <= entry.position <= end + _GAP_BYTES
-        if other is not segment or not near or entry.position + entry.length - first.position > _TOGETHER_BYTES:
+        if other is not segment or not near or entry.position + entry.length - first.position > _MAX_COMBINED_READ_BYTES:
             return stop
         end = entry.position + entry.length
     return len(chosen)

@@ -18,23 +18,23 @@ from ayder.storage.meta import Watermark
 from ayder.storage.segments.frame import scan_frames
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 
-__all__ = ["write_again", "write_tail_again"]
+__all__ = ["rewrite_in_place", "rewrite_unsynced_tail"]
 
-_AT_ONCE = 1 << 20
+_CHUNK_BYTES = 1 << 20
 
 
-def write_again(files: Files, fd: int, position: int, end: int) -> None:
+def rewrite_in_place(files: Files, fd: int, position: int, end: int) -> None:
     """Overwrite the bytes from ``position`` up to ``end`` with themselves, without syncing. Raises ``OSError``."""
     while position < end:
         try:
-            data = pread_exactly(files, fd, min(_AT_ONCE, end - position), position)
+            data = pread_exactly(files, fd, min(_CHUNK_BYTES, end - position), position)
         except EOFError as error:
             raise OSError(errno.EIO, f"a file became shorter while it was read: {error}") from error
         write_exactly(files, fd, data, position)
         position += len(data)
 
 
-def write_tail_again(files: Files, fd: int, header: SegmentHeader, end: int, chain: int, mark: Watermark) -> int:
+def rewrite_unsynced_tail(files: Files, fd: int, header: SegmentHeader, end: int, chain: int, mark: Watermark) -> int:
     """Rewrite the data after ``mark`` in the newest segment, whose frames end at ``end`` with checksum ``chain``.
 
     Returns the number of bytes rewritten. The caller must sync before advancing the watermark. Raises ``OSError``, including
@@ -43,7 +43,7 @@ def write_tail_again(files: Files, fd: int, header: SegmentHeader, end: int, cha
     start, seed = (mark.position, mark.chain) if mark.segment_id == header.segment_id else (0, header.seed)
     if start == end:
         return 0
-    write_again(files, fd, start, end)
+    rewrite_in_place(files, fd, start, end)
     found = seed
     for frame, _ in scan_frames(partial(files.pread, fd), start or SEGMENT_HEADER_BYTES, end, seed):
         found = frame.crc

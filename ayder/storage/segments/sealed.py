@@ -27,7 +27,7 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 __all__ = ["PagedRuns", "PartitionEnd", "SealedSegment", "SegmentReader", "StoredSegment"]
 
 _generations = count(1)
-_PAGES_AT_ONCE = 64
+_PAGES_PER_READ = 64
 _WORD_BYTES = 8
 
 
@@ -140,7 +140,7 @@ class SealedSegment:
         stop = first + count
         while first < stop:
             number = footer.page_of(part, first)
-            last = min(footer.page_of(part, stop - 1), number + _PAGES_AT_ONCE - 1)
+            last = min(footer.page_of(part, stop - 1), number + _PAGES_PER_READ - 1)
             position = footer.page_span(where, part, number)[0]
             start, length, _ = footer.page_span(where, part, last)
             data = self.read(start + length - position, position)

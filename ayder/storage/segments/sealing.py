@@ -21,7 +21,7 @@ __all__ = ["seal_file"]
 
 _NEVER = (-1, -1)
 """``last_bytes_before`` and ``last_time_ms`` of a partition that has never had a run."""
-_BLOCKS_AT_ONCE = 4096
+_BLOCKS_PER_CHUNK = 4096
 
 
 def seal_file(
@@ -74,9 +74,9 @@ def _sealed_trailer(segment: UnsealedSegment, terms: Sequence[tuple[LogIndex, Te
 
 def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
     """Yield the BLOCKS part in chunks."""
-    for at in range(0, len(segment.positions), _BLOCKS_AT_ONCE):
+    for at in range(0, len(segment.positions), _BLOCKS_PER_CHUNK):
         blocks = array("q")
-        for index, position in enumerate(segment.positions[at : at + _BLOCKS_AT_ONCE], segment.start + at):
+        for index, position in enumerate(segment.positions[at : at + _BLOCKS_PER_CHUNK], segment.start + at):
             blocks.extend((index, position))
         yield blocks.tobytes()
 

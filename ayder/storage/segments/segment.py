@@ -39,7 +39,7 @@ _UNLIMITED = 1 << 62
 """The value of ``allocated`` when preallocation is not in use."""
 _SMALL_BYTES = 256 << 10
 """Zeros are written ahead only after appends up to this size. For larger ones, the journal commit is negligible."""
-_LEAST_FILL_BYTES = 128 << 10
+_MIN_FILL_BYTES = 128 << 10
 _APPENDS_FILLED = 4
 """Zeros are written for at least this many appends of the last one's size, while the node is responding to clients."""
 PAUSE_PARTITIONS, PAUSE_S = 100, 0.001
@@ -205,7 +205,7 @@ class SegmentWriter:
     __slots__ = ("_files", "_filled", "_last_length", "_poison", "allocated", "fd", "path", "step", "tail")
 
     def __init__(self, files: Files, poison: Poison, path: str, fd: int, *, tail: int, allocated: int, step: int) -> None:
-        """``tail`` is the next write position, ``allocated`` the file size, and ``step`` the preallocation unit (0 disables it)."""
+        """``tail`` is the next write position, ``allocated`` the file size, and ``step`` the preallocation unit (0: none)."""
         self._files = files
         self._poison = poison
         self.step = step
@@ -283,7 +283,7 @@ class SegmentWriter:
         if self.allocated == _UNLIMITED or self._last_length > _SMALL_BYTES or self._filled - self.tail > 2 * self._last_length:
             return
         start = max(self._filled, self.tail)
-        length = min(max(_LEAST_FILL_BYTES, _APPENDS_FILLED * self._last_length), self.allocated - start)
+        length = min(max(_MIN_FILL_BYTES, _APPENDS_FILLED * self._last_length), self.allocated - start)
         if length <= 0:
             return  # the next append allocates more
         self._filled = start + length
@@ -324,7 +324,7 @@ class SegmentWriter:
             self._files.fallocate(self.fd, self.tail, end - self.tail)
         except OSError as error:
             if error.errno in NO_SPACE:
-                self._give_back()
+                self._release_partial_allocation()
                 return error
             # The file system cannot preallocate, so let writes extend the file. A failing disk will fail again on the write.
             self.allocated = _UNLIMITED
@@ -332,7 +332,7 @@ class SegmentWriter:
         self.allocated = end
         return None
 
-    def _give_back(self) -> None:
+    def _release_partial_allocation(self) -> None:
         """Release a partial allocation, which some file systems keep after ENOSPC. Other writes need that space."""
         try:
             self._files.ftruncate(self.fd, self.allocated)

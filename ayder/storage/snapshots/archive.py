@@ -29,7 +29,7 @@ from ayder.storage.files import REAL_FILES, Files
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
 
-__all__ = ["FORMAT_VERSION", "Archive", "ArchiveFiles", "BackupManifest", "PartFacts", "archive_pieces", "facts_of"]
+__all__ = ["FORMAT_VERSION", "Archive", "ArchiveFiles", "BackupManifest", "BackupPart", "archive_pieces", "make_backup_manifest"]
 
 FORMAT_VERSION: Final = 1
 MANIFEST: Final = "ayder-backup.json"
@@ -50,7 +50,7 @@ _Count = Annotated[int, msgspec.Meta(ge=0)]
 _Crc = Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{8}$")]
 
 
-class PartFacts(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class BackupPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The manifest entry for one file in a backup."""
 
     name: str
@@ -76,7 +76,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     log_time_ms: _Count
     membership: Annotated[str, msgspec.Meta(pattern="^([0-9a-f]{2})*$")]
     """The cluster membership at ``index``, encoded as in the log and then in hexadecimal."""
-    parts: tuple[PartFacts, ...]
+    parts: tuple[BackupPart, ...]
 
     @property
     def set(self) -> Manifest:
@@ -98,7 +98,7 @@ class _Version(msgspec.Struct):
     format: int
 
 
-def facts_of(manifest: Manifest, *, release: str, created_ms: int, node_id: str, clustered: bool) -> BackupManifest:
+def make_backup_manifest(manifest: Manifest, *, release: str, created_ms: int, node_id: str, clustered: bool) -> BackupManifest:
     """Build the backup manifest for a snapshot set."""
     return BackupManifest(
         format=FORMAT_VERSION,
@@ -111,7 +111,7 @@ def facts_of(manifest: Manifest, *, release: str, created_ms: int, node_id: str,
         term=manifest.term,
         log_time_ms=manifest.log_time_ms,
         membership=manifest.membership.hex(),
-        parts=tuple(PartFacts(part.name, part.size, f"{part.crc:08x}") for part in manifest.parts),
+        parts=tuple(BackupPart(part.name, part.size, f"{part.crc:08x}") for part in manifest.parts),
     )
 
 

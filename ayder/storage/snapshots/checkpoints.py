@@ -18,12 +18,17 @@ from crc32c import crc32c
 
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import NO_SPACE, REAL_FILES, TEMPORARY_SUFFIX, Files, FreshReads, Poison, pread_readable, replace_file
 from ayder.storage.interface import Scrub, StorageFull
 
 __all__ = [
-    "FileCheckpointStore", "MemoryCheckpointStore", "checkpoint_name", "mark_of_keys", "read_checkpoint", "write_checkpoint",
+    "FileCheckpointStore",
+    "MemoryCheckpointStore",
+    "checkpoint_name",
+    "read_checkpoint",
+    "read_keys_mark",
+    "write_checkpoint",
 ]  # fmt: skip
 
 FORMAT_VERSION = 1
@@ -93,7 +98,7 @@ class FileCheckpointStore:
             data = pread_readable(self._files, fd, self._files.size(fd), 0)
         finally:
             self._files.close(fd)
-        if len(data) < _HEADER_BYTES or not checksum_holds(data):
+        if len(data) < _HEADER_BYTES or not checksum_matches(data):
             self.damaged.append(f"{path} fails its checksum and was skipped")
             return None
         version, _, _, at, length = _HEADER.unpack_from(data, PREFIX_BYTES)
@@ -107,7 +112,7 @@ class FileCheckpointStore:
     def keys_mark(self, index: LogIndex) -> int:
         fd = self._files.open(f"{self._directory}/{checkpoint_name(index)}", write=False)
         try:
-            return mark_of_keys(self._files.pread(fd, _HEADER_BYTES, 0))
+            return read_keys_mark(self._files.pread(fd, _HEADER_BYTES, 0))
         finally:
             self._files.close(fd)
 
@@ -150,7 +155,7 @@ class FileCheckpointStore:
             try:
                 replace_file(self._files, self._directory, checkpoint_name(index), data)
             except OSError as error:
-                if error.errno not in NO_SPACE or not self._give_room():
+                if error.errno not in NO_SPACE or not self._remove_older():
                     raise
                 replace_file(self._files, self._directory, checkpoint_name(index), data)
             for old in self._indexes()[KEPT:]:
@@ -160,7 +165,7 @@ class FileCheckpointStore:
                 raise StorageFull(f"no space for a checkpoint in {self._directory}: {error}") from error
             self._poison.raise_for(f"writing a checkpoint to {self._directory}", error)
 
-    def _give_room(self) -> bool:
+    def _remove_older(self) -> bool:
         """Free space by deleting older checkpoints, provided the newest is intact. A new one lets more of the log be freed."""
         newest, *older = self._indexes() or [0]
         if not older or self._read(newest) is None:
@@ -176,14 +181,14 @@ def write_checkpoint(index: LogIndex, state: bytes, keys_mark: int = 0) -> bytes
     return with_checksum(_MAGIC, _HEADER.pack(FORMAT_VERSION, 0, keys_mark, index, len(state)), state)
 
 
-def mark_of_keys(data: bytes) -> int:
+def read_keys_mark(data: bytes) -> int:
     """Return the KV fingerprint (``CheckpointStore.keys_mark``) from a checkpoint file's contents or header."""
     return int(_HEADER.unpack_from(data, PREFIX_BYTES)[2])
 
 
 def read_checkpoint(data: bytes) -> tuple[LogIndex, bytes]:
     """Return the index and state from a checkpoint file's contents. Raises ``CorruptLog`` if they are invalid."""
-    if len(data) < _HEADER_BYTES or not checksum_holds(data):
+    if len(data) < _HEADER_BYTES or not checksum_matches(data):
         raise CorruptLog("a checkpoint fails its checksum")
     version, _, _, index, length = _HEADER.unpack_from(data, PREFIX_BYTES)
     if not data.startswith(_MAGIC) or version != FORMAT_VERSION or length != len(data) - _HEADER_BYTES:

@@ -29,7 +29,7 @@ import attrs
 
 from ayder.model.entries import HardState, LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 from ayder.storage.files import (
     NO_SPACE,
     REAL_FILES,
@@ -38,7 +38,7 @@ from ayder.storage.files import (
     Poison,
     link_or_copy,
     read_file,
-    remove_if_there,
+    remove_if_exists,
     replace_file,
     write_exactly,
 )
@@ -46,7 +46,7 @@ from ayder.storage.interface import StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments, MetaFile, Watermark
 from ayder.storage.segments.footer import Trailer, read_trailer
 from ayder.storage.segments.frame import encode_hard_state
-from ayder.storage.segments.rewrite_unsynced import write_again
+from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.segment import SegmentHeader, segment_id_of, segment_name
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, crc_of_file
 
@@ -97,9 +97,9 @@ class IncomingSet:
         if _MANIFEST not in self._files.listdir(self._directory) or manifest.parts != tuple(self._earlier()):
             with _StorageFullFor(f"{self._directory}/{_MANIFEST}"):
                 replace_file(self._files, self._directory, _MANIFEST, manifest.encode())
-        return [self._take_up(part) for part in manifest.parts]
+        return [self._resume(part) for part in manifest.parts]
 
-    def _take_up(self, part: Part) -> int:
+    def _resume(self, part: Part) -> int:
         """Return the number of bytes of a part that are already present.
 
         An incomplete part is rewritten in place, because an earlier sync of it may have failed
@@ -111,7 +111,7 @@ class IncomingSet:
             fd = self._files.open(path)
             try:
                 with _StorageFullFor(path):
-                    write_again(self._files, fd, 0, here)
+                    rewrite_in_place(self._files, fd, 0, here)
             finally:
                 self._files.close(fd)
         return here
@@ -188,7 +188,7 @@ class IncomingSet:
     def discard(self) -> None:
         """Remove everything that was received. Raises ``OSError``."""
         for place in (*self._received(), _MANIFEST):
-            remove_if_there(self._files, f"{self._directory}/{place}")
+            remove_if_exists(self._files, f"{self._directory}/{place}")
 
 
 def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardState, files: Files = REAL_FILES) -> None:
@@ -254,7 +254,7 @@ def _encode_install(manifest: Manifest, mark: Watermark) -> bytes:
 
 def _decode_install(data: bytes) -> tuple[Manifest, Watermark]:
     start = PREFIX_BYTES + _INSTALL_HEADER.size
-    if len(data) < start or not data.startswith(_MAGIC) or not checksum_holds(data):
+    if len(data) < start or not data.startswith(_MAGIC) or not checksum_matches(data):
         raise CorruptLog(
             "the record of an unfinished snapshot installation fails its checksum; restore a backup or start with an "
             "empty data directory"
@@ -289,7 +289,7 @@ def finish_switch(data_directory: str, files: Files = REAL_FILES) -> LogIndex | 
     _name_parts(files, data_directory, manifest, mark)
     _point_meta(files, f"{data_directory}/{LOG}", manifest.cluster_id, mark)
     for name in (_MANIFEST, _INSTALL):
-        remove_if_there(files, f"{incoming}/{name}")
+        remove_if_exists(files, f"{incoming}/{name}")
         files.fsync_dir(incoming)
     _sweep(files, incoming)
     return manifest.index
@@ -306,7 +306,7 @@ def _name_parts(files: Files, data_directory: str, manifest: Manifest, mark: Wat
     files.mkdir(f"{data_directory}/{CHECKPOINTS}")
     for name in (*(part.name for part in manifest.parts), f"{LOG}/{segment_name(mark.segment_id)}"):
         if name.startswith(CHECKPOINTS):
-            remove_if_there(files, f"{data_directory}/{name}")
+            remove_if_exists(files, f"{data_directory}/{name}")
         link_or_copy(files, f"{data_directory}/{INCOMING}/{name}", f"{data_directory}/{name}")
     files.fsync_dir(f"{data_directory}/{CHECKPOINTS}")
     files.fsync_dir(f"{data_directory}/{LOG}")
@@ -325,7 +325,7 @@ def _sweep(files: Files, incoming: str) -> None:
     for where in (LOG, CHECKPOINTS):
         files.mkdir(f"{incoming}/{where}")
         for name in files.listdir(f"{incoming}/{where}"):
-            remove_if_there(files, f"{incoming}/{where}/{name}")
+            remove_if_exists(files, f"{incoming}/{where}/{name}")
 
 
 # -- files ----------------------------------------------------------------------------------------------------------

@@ -24,10 +24,10 @@ from ayder.model.entries import HardState
 from ayder.model.errors import CorruptLog
 from ayder.storage.clock_file import save_clock
 from ayder.storage.directory_lock import DirectoryLock
-from ayder.storage.files import REAL_FILES, Files, Poison, remove_if_there, write_pieces
+from ayder.storage.files import REAL_FILES, Files, Poison, remove_if_exists, write_pieces
 from ayder.storage.meta import MetaFile, MetaState
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
-from ayder.storage.snapshots.checkpoints import mark_of_keys, read_checkpoint, write_checkpoint
+from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark, write_checkpoint
 from ayder.storage.snapshots.install import continuation
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
 
@@ -116,7 +116,7 @@ def write_directory(
     files.fsync_dir(data_directory)
     finish()
     save_clock(data_directory, ClockReading.stopped_at(archive.set.log_time_ms), files)
-    remove_if_there(files, f"{data_directory}/{RESTORING}")
+    remove_if_exists(files, f"{data_directory}/{RESTORING}")
     files.fsync_dir(data_directory)
 
 
@@ -138,7 +138,7 @@ def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: Callab
     if part.name == archive.set.checkpoint:
         checkpoint = archive.read(part.name, part.size, 0)
         index, data = read_checkpoint(checkpoint)
-        yield write_checkpoint(index, state(data), mark_of_keys(checkpoint))
+        yield write_checkpoint(index, state(data), read_keys_mark(checkpoint))
         return
     if not part.name.startswith(f"{LOG}/seg-") or cluster_id == archive.set.cluster_id:
         yield from archive.pieces(part.name)

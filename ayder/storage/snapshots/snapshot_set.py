@@ -27,8 +27,8 @@ from crc32c import crc32c
 
 from ayder.model.entries import LogIndex, Term
 from ayder.model.errors import CorruptLog
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
-from ayder.storage.files import REAL_FILES, Files, link_or_copy, pread_exactly, remove_if_there
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
+from ayder.storage.files import REAL_FILES, Files, link_or_copy, pread_exactly, remove_if_exists
 from ayder.storage.interface import Pinnable
 from ayder.storage.snapshots.checkpoints import checkpoint_name
 
@@ -103,7 +103,7 @@ class Manifest:
         """Decode a manifest. Raises ``CorruptLog`` if it is invalid."""
         try:
             version, _, count, index, term, time_ms, cluster, length = _HEADER.unpack_from(data, PREFIX_BYTES)
-            if not data.startswith(_MAGIC) or not checksum_holds(data):
+            if not data.startswith(_MAGIC) or not checksum_matches(data):
                 raise CorruptLog("a manifest fails its checksum")
             if version != FORMAT_VERSION:
                 raise CorruptLog(f"a manifest has format version {version}, but this release reads version {FORMAT_VERSION}")
@@ -158,7 +158,7 @@ class PinnedSet:
     def release(self) -> None:
         """Remove the links, freeing the space of any files that were deleted while pinned. Raises ``OSError``."""
         for path in self._paths:
-            remove_if_there(self._files, path)
+            remove_if_exists(self._files, path)
 
 
 def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
@@ -187,7 +187,7 @@ class SnapshotSets:
         except FileNotFoundError:
             names = []
         for name in names:
-            remove_if_there(files, f"{self._directory}/{name}")
+            remove_if_exists(files, f"{self._directory}/{name}")
 
     def pin(
         self, store: Pinnable, index: LogIndex, term: Term, log_time_ms: int, membership: bytes, extra: Iterable[str] = ()
@@ -205,7 +205,7 @@ class SnapshotSets:
                 parts = tuple(self._part(*name, path) for name, path in zip(names, paths, strict=True))
             except BaseException:
                 for path in paths:
-                    remove_if_there(self._files, path)
+                    remove_if_exists(self._files, path)
                 raise
             self._known = {name: part for name, part in zip(names, parts, strict=True) if name[1]}
             manifest = Manifest(index, term, log_time_ms, store.cluster_id, membership, parts)
