@@ -79,7 +79,7 @@ def test_plug_in_stores_are_found_by_name() -> None:
 
 
 async def test_an_unknown_store_name_is_a_configuration_error(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match=r"storage\.log: there is no log store 'floppy'; there are aof, journal"):
+    with pytest.raises(ConfigError, match=r"storage\.log: there is no log store 'floppy'; the available stores are aof, journal"):
         async with living(tmp_path, "floppy"):
             pass
 

@@ -66,7 +66,7 @@ def test_a_part_with_an_invalid_name_is_rejected(name: str) -> None:
 
 @pytest.mark.parametrize("names", [NEEDED[:1], NEEDED[1:]])
 def test_a_set_has_a_checkpoint_and_a_segment(names: tuple[str, ...]) -> None:
-    with pytest.raises(CorruptLog, match="lacks"):
+    with pytest.raises(CorruptLog, match="no checkpoint or no segments"):
         Manifest.decode(manifest_with(*names).encode())
 
 
