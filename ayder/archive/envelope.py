@@ -20,7 +20,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from ayder.model.errors import CorruptLog
-from ayder.storage.checksums import PREFIX_BYTES, checksum_holds, with_checksum
+from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
 
 if sys.version_info >= (3, 14):
     from compression import zstd
@@ -81,7 +81,7 @@ class Envelope:
 
     def open(self, name: str, data: bytes) -> bytes:
         """The content of an object. Raises ``DamagedObject``."""
-        if len(data) < PREFIX_BYTES + _HEADER.size or not data.startswith(_MAGIC) or not checksum_holds(data):
+        if len(data) < PREFIX_BYTES + _HEADER.size or not data.startswith(_MAGIC) or not checksum_matches(data):
             raise DamagedObject(f"{name}: {len(data)} bytes that are no whole object of an archive")
         header = data[PREFIX_BYTES : PREFIX_BYTES + _HEADER.size]
         version, compression, encryption, _, length = _HEADER.unpack(header)

@@ -31,7 +31,7 @@ from ayder.archive.survey import Archived, copies_of, lines_of
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
-from ayder.storage.snapshots.archive import PartFacts
+from ayder.storage.snapshots.archive import BackupPart
 
 __all__ = ["ErasingPass"]
 
@@ -42,7 +42,7 @@ _TOGETHER_BYTES: Final = 64 << 10
 _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Hashing keys holds the interpreter lock, which the event loop needs."""
-_Described = tuple[PartFacts, CopyPart]
+_Described = tuple[BackupPart, CopyPart]
 
 
 class ErasingPass:

@@ -18,7 +18,7 @@ from ayder.archive.copy_writer import PIECE_BYTES
 from ayder.storage.files import Buffer
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments.footer import TRAILER_BYTES
-from ayder.storage.snapshots.archive import PartFacts
+from ayder.storage.snapshots.archive import BackupPart
 
 __all__ = ["ArchivedFiles", "NewFile"]
 
@@ -108,7 +108,7 @@ class NewFile(ReadOnlyFiles):
         self._pieces.append(self._put(bytes(self._waiting[:PIECE_BYTES])))
         del self._waiting[:PIECE_BYTES]
 
-    def described(self, name: str, *, is_segment: bool) -> tuple[PartFacts, CopyPart]:
+    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, CopyPart]:
         """How a manifest names this file."""
         identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
-        return PartFacts(name, self._size, f"{self._crc:08x}"), CopyPart(tuple(self._pieces), identity)
+        return BackupPart(name, self._size, f"{self._crc:08x}"), CopyPart(tuple(self._pieces), identity)

@@ -32,7 +32,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.snapshots import NodeSnapshots
 from ayder.storage.interface import StorageFull
-from ayder.storage.snapshots.archive import BackupManifest, archive_pieces, facts_of
+from ayder.storage.snapshots.archive import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 
 __all__ = ["Backups", "SnapshotTaken"]
@@ -189,7 +189,7 @@ class Backups:
 
     def _facts(self, manifest: Manifest) -> BackupManifest:
         driver = self._broker.driver
-        return facts_of(
+        return make_backup_manifest(
             manifest,
             release=__version__,
             created_ms=self._clock_ms(),

@@ -20,7 +20,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import ConfigError
 from ayder.config.settings import Config
 from ayder.kv.exports import KvExports
-from ayder.kv.recovery import catch_up, demand_keys, open_kv, open_memory_kv
+from ayder.kv.recovery import catch_up, open_kv, open_memory_kv, require_matching_kv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import EntryKind, LogIndex, NodeId
 from ayder.model.errors import CorruptLog
@@ -103,7 +103,7 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     log, checkpoints = data.log, data.checkpoints
     checkpoint_index = load_checkpoint(state, log, checkpoints)
     catch_up(data.keys, log, checkpoint_index, state.log_time_ms)
-    demand_keys(data.keys, log, checkpoints, checkpoint_index)
+    require_matching_kv(data.keys, log, checkpoints, checkpoint_index)
     memberships = logged_memberships(config, log, checkpoint_index)
     is_member = members.check_identity(config, log, state.membership, memberships, data.kept)
     if data.kept is not None and not is_member:

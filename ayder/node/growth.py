@@ -29,7 +29,7 @@ from ayder.node.snapshots import NodeSnapshots
 from ayder.raft.membership import MemberAddress
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.network import PeerNetwork, PeerTls
-from ayder.storage.capabilities import may_grow, serves_member
+from ayder.storage.capabilities import can_join_cluster, serves_member
 from ayder.storage.files import NO_SPACE
 from ayder.storage.interface import MemberLogStore, StorageFull
 from ayder.storage.member_file import MemberFile, OtherMember, save_member
@@ -128,7 +128,7 @@ class Growth:
         if not store.survives_restart:
             reason = "it keeps its log in memory, and would begin anew beside the cluster when it is started again"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
-        if self._snapshots is None or not may_grow(store):
+        if self._snapshots is None or not can_join_cluster(store):
             reason = f"the log store {self._broker.config.storage.log!r} cannot serve one that was alone"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if driver.refuse_until_ns:
@@ -155,7 +155,7 @@ class Growth:
     async def _prepare(self, place: OwnPlace, address: MemberAddress) -> tuple[StartRecord, StartFile | None]:
         """Write down what the next start needs. Until the log names another member, it is not used."""
         store, tls = self._broker.store, place.tls
-        assert may_grow(store), store
+        assert can_join_cluster(store), store
         kept = MemberFile(
             cluster_id=store.cluster_id,
             advertise_addr=address.advertise_addr,
@@ -208,7 +208,7 @@ class Growth:
     async def _keep_file(self) -> None:
         """Keep in the file ``member`` who the others are, and whether they vote and so could repair this log. Until cancelled."""
         consensus, store = self._broker.driver.consensus, self._broker.store
-        assert self._kept is not None and may_grow(store)
+        assert self._kept is not None and can_join_cluster(store)
         while True:
             await self._changed.wait()
             self._changed = trio.Event()

@@ -20,7 +20,7 @@ from ayder.broker.broker import Broker
 from ayder.config.settings import ClusterConfig
 from ayder.model.entries import NodeId
 from ayder.node.member_directory import MemberDirectory
-from ayder.storage.capabilities import may_grow
+from ayder.storage.capabilities import can_join_cluster
 
 __all__ = ["Joining"]
 
@@ -41,7 +41,7 @@ class Joining:
     def _called_by(self, peer: NodeId, cluster_id: bytes) -> None:
         """A member of ``cluster.nodes`` called this node by its name, in another cluster."""
         consensus, network = self._broker.driver.consensus, self._directory.network
-        if self._learnt or not consensus.is_blank or network is None or not may_grow(self._broker.store):
+        if self._learnt or not consensus.is_blank or network is None or not can_join_cluster(self._broker.store):
             return
         if any(one.connected or one.connected_to_us for one in network.facts().peers.values()):
             return
@@ -54,5 +54,5 @@ class Joining:
         """Keep the id once it is learnt. Ends then; nothing that a member sends is written before."""
         await self._called.wait()
         store = self._broker.store
-        assert may_grow(store), store
+        assert can_join_cluster(store), store
         await self._broker.driver.between_writes(partial(store.join_cluster, self._learnt.hex()))

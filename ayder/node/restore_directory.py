@@ -101,7 +101,7 @@ def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Pos
             image = decode_image(newest[1])
             start = _Position(newest[0], image.applied_term, image.log_time_ms, Timestamps(image.timestamps).correction_ms)
         findings.facts += checkpoints.damaged
-    first, last = log.view.whole_from, log.recovered.last_index
+    first, last = log.view.complete_from, log.recovered.last_index
     if not first - 1 <= start.index <= last:
         raise CorruptLog(
             f"{source} is incomplete: its log has entries {first} to {last}, its newest usable checkpoint is at {start.index}"
@@ -131,7 +131,7 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
     indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
     whole = [index for index in indexes if exports.verifies(index)]
     # Entries that changed keys leave the log once the newest export covers them.
-    if indexes and indexes[0] not in whole and log.view.whole_from > max(whole, default=0) + 1:
+    if indexes and indexes[0] not in whole and log.view.complete_from > max(whole, default=0) + 1:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
     findings.facts += [f"{exports.path(index)} is damaged: passed over" for index in indexes if index not in whole]
     return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in whole]

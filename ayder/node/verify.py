@@ -124,7 +124,7 @@ def _check_export(files: Files, path: str, last: LogIndex, findings: Findings) -
     try:
         with closing(ExportReader(path, files)) as export:
             export.verify()
-            facts = export.facts
+            facts = export.stats
     except CorruptLog as error:
         findings.damages.append(str(error))
         return

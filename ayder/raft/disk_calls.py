@@ -23,7 +23,7 @@ from ayder.raft.interfaces import DriverLog
 from ayder.raft.messages import Snapshot
 from ayder.raft.progress import ReadRange
 from ayder.raft.snapshot_stream import SnapshotStreams
-from ayder.storage.capabilities import may_be_marked
+from ayder.storage.capabilities import can_mark_damaged
 from ayder.storage.interface import StorageFull
 from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
@@ -86,7 +86,7 @@ class WriteCalls:
         return is_plenty or self._taken_bytes + size <= _MAX_TAKEN_BYTES
 
     def _mark_damaged(self, incarnation: int) -> None:
-        if may_be_marked(self._log):
+        if can_mark_damaged(self._log):
             self._log.mark_damaged(incarnation)
             return
         reason = "the directory of this node is an older copy"

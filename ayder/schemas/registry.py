@@ -294,7 +294,7 @@ class SchemaRegistry:
             raise AyderError(
                 ErrorCode.KV_FULL, f"the registry would need a value of {largest} bytes: kv.max_value_bytes is {limit}"
             )
-        self._kv.check_room()
+        self._kv.check_capacity()
         if content is not None:
             await self._put(*content, ANY_VERSION)
         try:

@@ -24,7 +24,7 @@ from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.erasing import Erasure, digest_of
 from ayder.model.records import Record
 from ayder.model.runs import encode_records
-from ayder.storage.snapshots.archive import BackupManifest, PartFacts
+from ayder.storage.snapshots.archive import BackupManifest, BackupPart
 from ayder.storage.snapshots.checkpoints import checkpoint_name
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
@@ -142,7 +142,7 @@ class World:
         trailer = b"%d entries of %s " % (mark.index, node_id.encode()) * 20
         data = [b"state %d" % mark.index, trailer]
         names = [f"{CHECKPOINTS}/{checkpoint_name(mark.index)}", f"{LOG}/seg-0000000000000001.log"]
-        parts = tuple(PartFacts(name, len(one), f"{crc32c(one):08x}") for name, one in zip(names, data, strict=True))
+        parts = tuple(BackupPart(name, len(one), f"{crc32c(one):08x}") for name, one in zip(names, data, strict=True))
         backup = BackupManifest(
             1, self.release, self.now_ms, node_id, False, "0" * 32, mark.index, mark.term, mark.log_time_ms, "", parts
         )

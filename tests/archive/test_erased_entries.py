@@ -14,7 +14,7 @@ from ayder.archive.layout import LineName
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.commands import stored_key
 from ayder.kv.idempotency import Use, encode_once
-from ayder.kv.items import item_facts
+from ayder.kv.items import item_metadata
 from ayder.kv.transactions import encode_transaction
 from ayder.model.commands import KV_ONCE, KV_TRANSACTION, RUN, CreateTopic, Erase, Retention, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry, Placement
@@ -88,7 +88,7 @@ def history(chance: random.Random) -> tuple[list[LogEntry], int, int]:
     add(delete(SECRET))
     deleted_at = len(entries)
     if (old := state.kv._active.items.get(stored_key("ns", SECRET))) is not None:  # it had expired, and is still there
-        add(expire((stored_key("ns", SECRET), item_facts(old)[0])))
+        add(expire((stored_key("ns", SECRET), item_metadata(old)[0])))
     add(encode_command(Erase((1,), SALT, erasure(0).digests, True)), run(chance, 1))
     erased_at = len(entries)
     for _ in range(3):

@@ -195,5 +195,5 @@ def test_in_every_order_the_state_and_the_store_agree_after_every_restart(log: l
         apply(restarted, index, entries[index - 1])
     assert restarted.capture() == machine.capture()
     assert (restarted.state_hash, keys.state_hash) == (machine.state_hash, machine.kv.state_hash)
-    assert keys.facts == machine.kv.facts
+    assert keys.stats == machine.kv.stats
     assert sum(count for _, count in again.runs) <= sum(count for _, count in sink.runs)

@@ -388,7 +388,7 @@ class Serial(RuleBasedStateMachine):
             again.kv.replay(entry)
         for entry in self.node.entries[index:]:
             again.apply(entry, NOWHERE)
-        assert (again.capture(), again.kv.facts) == (self.state.capture(), self.state.kv.facts)
+        assert (again.capture(), again.kv.stats) == (self.state.capture(), self.state.kv.stats)
 
 
 TestSerial = Serial.TestCase

@@ -153,7 +153,7 @@ async def test_keys_survive_a_restart_and_a_backup_and_are_cleaned_up_after_it(t
     async with living(tmp_path / "a", **settings) as client:
         clocks.pass_ms(MINIMUM_S * 1000 + 1)
         await until(lambda: held_keys(client.node.kv.store, namespace_prefix("app")) == ENTRIES)
-        facts = client.node.kv.store.facts
+        facts = client.node.kv.store.stats
     async with living(tmp_path / "a", **settings) as client:
         assert held_keys(client.node.kv.store, namespace_prefix("app")) == ENTRIES < facts.keys
 

@@ -34,7 +34,7 @@ async def test_a_log_that_left_the_newest_export_of_unchanged_keys_behind_is_kep
             await client.node.cleaner.collect()
             exported = client.node.kv_flusher._exports
             assert exported is not None
-            assert client.node.broker.store.first_index > exported.newest_whole() + 1 > 1
+            assert client.node.broker.store.first_index > exported.newest_intact() + 1 > 1
         names = sorted(cluster.clients)
         for name in names:
             await cluster.stop(name)

@@ -75,7 +75,7 @@ async def test_the_last_node_of_three_founds_a_new_cluster(tmp_path, monkeypatch
         await assert_backup_is_refused(cluster.clients[last])  # its applied state lacks acknowledged writes now
 
     damage(max((tmp_path / "old" / follower).glob("checkpoints/*.ckp")))
-    assert "passed over" in recover(tmp_path / "old" / follower, tmp_path / "alone")
+    assert "was skipped" in recover(tmp_path / "old" / follower, tmp_path / "alone")
     async with living(tmp_path / "alone") as client:
         assert await everything(client) == before
 

@@ -8,7 +8,7 @@ import pytest
 
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.messages import FoundingQuery
-from ayder.storage.damage import leave_useless
+from ayder.storage.damage import mark_unusable
 from ayder.storage.files import REAL_FILES
 from ayder.storage.start_record import StartRecord
 from tests.raft.group import Group
@@ -55,7 +55,7 @@ async def test_a_node_that_put_its_log_aside_says_that_it_had_one(tmp_path: Path
         await cluster.settle()
         for name in sorted(cluster.clients):
             await cluster.stop(name)
-            leave_useless(REAL_FILES, str(tmp_path / name / "log"), "a test says so")
+            mark_unusable(REAL_FILES, str(tmp_path / name / "log"), "a test says so")
         for name in ("n1", "n2", "n3"):
             await cluster.start(name)
         for client in cluster.clients.values():

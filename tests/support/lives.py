@@ -11,7 +11,7 @@ import attrs
 import trio
 
 from ayder.kv.api import KvApi
-from ayder.kv.backend import KvFacts
+from ayder.kv.backend import KvStats
 from ayder.model.errors import AyderError
 from tests.support.in_process import Client, running
 from tests.support.waiters import Waiter
@@ -82,7 +82,7 @@ class Seen:
 def seen(client: Client) -> Seen:
     listing = keys_of(client).list("ns", limit=10_000, max_bytes=1 << 30)
     assert listing.next_after is None
-    facts: KvFacts = keys_of(client).store.facts
+    facts: KvStats = keys_of(client).store.stats
     counts = (facts.revision, facts.keys, facts.live_bytes, facts.ttl_keys, facts.state_hash)
     return Seen([(found.key, found.value, found.version) for found in listing.entries], counts)
 

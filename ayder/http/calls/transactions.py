@@ -186,7 +186,7 @@ def _is_known(context: Context, use: Use) -> bool:
 
 def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     if (plan.key_bytes or use.identity) and not _is_known(context, use):
-        context.kv.check_room(plan.key_bytes)
+        context.kv.check_capacity(plan.key_bytes)
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
     receipt = _Receipt(context, request, plan)

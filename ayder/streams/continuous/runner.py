@@ -302,7 +302,7 @@ class StreamRunner:
                 await self.row_check.demand_fitting(parts.output.name, [row.value for row in effects.rows])
             try:
                 if effects.table or effects.state:
-                    self.kv.check_room()
+                    self.kv.check_capacity()
                 taken = await self.broker.step(step, guarded, timeout_ms=_STEP_TIMEOUT_MS)
             except AyderError as error:
                 if isinstance(error, EntryTooLarge):

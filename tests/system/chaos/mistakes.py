@@ -147,8 +147,8 @@ KvApi.changes = repeated
 
 CONDITIONS_SEE_THE_EXPIRED = """
 from ayder.kv.state_machine import KvStateMachine
-from ayder.kv.items import item_facts
-KvStateMachine._visible_version = staticmethod(lambda item, _now: 0 if item is None else item_facts(item)[0])
+from ayder.kv.items import item_metadata
+KvStateMachine._visible_version = staticmethod(lambda item, _now: 0 if item is None else item_metadata(item)[0])
 """
 
 

@@ -90,7 +90,7 @@ _STEPS: Final[dict[str, tuple[str, str, str, Where, int]]] = {
     "a step is put into a block": ("ayder.broker.pending_block", "PendingBlock", "add_step", _any, 16),
     "a step is written": (*_FILES, "pwritev", _holds_memory, 16),
     "a step is judged": (*_TABLE, "apply", _command("StreamStep"), 16),
-    "a step is judged by the keys": ("ayder.kv.state_machine", "KvStateMachine", "judge", _command("StreamStep"), 16),
+    "a step is judged by the keys": ("ayder.kv.state_machine", "KvStateMachine", "apply_to_fence", _command("StreamStep"), 16),
     "output rows are appended": ("ayder.broker.broker", "Broker", "run_applied", _of_an_output, 16),
     "a key of a step is put": ("ayder.kv.state_machine", "KvStateMachine", "_put", _any, 16),
     "a query is stopped or let go on": (*_TABLE, "apply", _command("SetStreamState"), 4),

@@ -116,7 +116,7 @@ def test_a_full_disk_of_keys(disk: Path, tmp_path: Path) -> None:
         while warnings := client.get("/ready")["warnings"]:
             assert time.monotonic() < deadline, warnings
             time.sleep(0.1)
-        assert server.stderr.count("no room to write keys") <= 2, "one line for each time"
+        assert server.stderr.count("cannot flush the KV store") <= 2, "one line for each time"
         assert not list((disk / "data").glob("kv.aside*"))
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import trio
 
-from ayder.storage.damage import leave_mark
+from ayder.storage.damage import mark_corrupt
 from ayder.storage.files import Poison, RealFiles
 from ayder.storage.meta import MetaFile, Watermark
 from tests.system.chaos.http_client import Reply
@@ -141,7 +141,7 @@ async def rot(scene: Scene, *, what: Damage, leader: bool = False, repairs: bool
         if repairs and not repaired:
             scene.bites["rot nobody read"] += 1
             scene.cluster.kill(name)
-            leave_mark(RealFiles(), str(scene.cluster.nodes[name].data / "log"), "a test")
+            mark_corrupt(RealFiles(), str(scene.cluster.nodes[name].data / "log"), "a test")
             await scene.spawn(name)
             repaired = await _whole(scene, name)
             assert repaired, f"rot was not found: {scene.cluster.nodes[name].stderr}"

@@ -171,7 +171,7 @@ class AofDisk:
         if store.incarnation != self._incarnation and not self._alone:
             assert self.rotten or self._replaced, ("S-1: damaged by a crash alone", self.name, store.report)
             self._incarnation, self._replaced, self.rotten = store.incarnation, False, True
-            self._take_over()
+            self._adopt()
             return
         found = self._all_entries()
         for base, entries, state in self._allowed():
@@ -205,7 +205,7 @@ class AofDisk:
         for count in range(1, len(new) + 1):
             yield base, entries[: new[0].index - base[0] - 1] + new[:count], later or state
 
-    def _take_over(self) -> None:
+    def _adopt(self) -> None:
         """After damage: what is left is a log, of which nobody says that it is what was acknowledged."""
         store = self.index
         self.base = (store.first_index - 1, 0)

@@ -94,7 +94,7 @@ class House:
         holder = stream_snapshots(broker, self.cleaner, disk.checkpoints, network, node.founders)
         assert holder is not None
         holder.companions.append(KvSnapshots(broker.config.kv, f"{disk.directory}/kv", disk.exports, self.flusher, disk.index))
-        loops = [self.cleaner._seal_loop(), self.flusher._mend_loop()]
+        loops = [self.cleaner._seal_loop(), self.flusher._replace_damaged_export_loop()]
         if world.knobs.collect:
             loops.append(self.cleaner._collect_loop())
         if world.knobs.erasures:

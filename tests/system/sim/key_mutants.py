@@ -14,7 +14,7 @@ import ayder.kv.idempotency as kv_retries
 import ayder.node.data_directory as data_directory
 import ayder.storage.snapshots.install as snapshot_install
 from ayder.broker.timekeeping import Timekeeper
-from ayder.kv.backend import NO_FACTS, KvBatch, KvDamaged
+from ayder.kv.backend import EMPTY_STATS, KvBatch, KvDamaged
 from ayder.kv.expiry_loop import ExpiryLoop
 from ayder.kv.flusher import KvFlusher
 from ayder.kv.items import ChangeKind, encode_item
@@ -140,7 +140,7 @@ def rotten_export() -> None:
     store = SimLmdb(10)
     item = bytearray(encode_item(b"k", 1, 0, b"value"))
     item[-1] ^= 1
-    store.write(KvBatch({b"k": bytes(item)}, (), (), (), NO_FACTS))
+    store.write(KvBatch({b"k": bytes(item)}, (), (), (), EMPTY_STATS))
     with store.view() as view:
         try:
             found = list(vars(kv_flusher)["_Verified"](view).items())

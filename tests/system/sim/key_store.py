@@ -34,7 +34,7 @@ class SimLmdb(MemoryKv):
         self.condemned = self.rotten = False
 
     def _copy(self) -> tuple[Any, ...]:
-        return dict(self._items), list(self._keys), list(self._expiries), list(self._history), self._history_bytes, self._facts
+        return dict(self._items), list(self._keys), list(self._expiries), list(self._history), self._history_bytes, self._stats
 
     def write(self, batch: KvBatch) -> None:
         """See ``KvBackend.write``."""
@@ -42,7 +42,7 @@ class SimLmdb(MemoryKv):
             raise StorageFull("full")
         super().write(batch)
         # A copy, as LMDB makes one: the state machine changes a batch that it thaws.
-        self._since.append(KvBatch(dict(batch.items), list(batch.expiries), list(batch.ended), list(batch.history), batch.facts))
+        self._since.append(KvBatch(dict(batch.items), list(batch.expiries), list(batch.ended), list(batch.history), batch.stats))
 
     def sync(self) -> None:
         """See ``KvBackend.sync``."""
@@ -62,7 +62,7 @@ class SimLmdb(MemoryKv):
     def power_cut(self, choose: random.Random) -> None:
         """What was committed since the last sync is there up to some transaction."""
         kept = self._since[: choose.randrange(len(self._since) + 1)]
-        items, keys, expiries, history, self._history_bytes, self._facts = self._synced
+        items, keys, expiries, history, self._history_bytes, self._stats = self._synced
         self._items, self._keys, self._expiries, self._history = dict(items), list(keys), list(expiries), list(history)
         for batch in kept:
             MemoryKv.write(self, batch)

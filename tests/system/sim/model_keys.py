@@ -12,7 +12,7 @@ from collections.abc import Iterator
 import msgspec
 
 from ayder.broker.broker import Broker
-from ayder.kv.backend import KvDamaged, KvFacts
+from ayder.kv.backend import KvDamaged, KvStats
 from ayder.kv.items import verify_item
 from ayder.kv.overlay import merged
 from ayder.kv.recovery import fill
@@ -26,14 +26,14 @@ __all__ = ["KeyedDisk"]
 
 class _Image(msgspec.Struct, array_like=True, frozen=True):
     state: bytes
-    facts: KvFacts
+    facts: KvStats
     items: list[tuple[bytes, bytes]]
 
 
 class _View:
     def __init__(self, image: _Image) -> None:
         self._image = image
-        self.facts = image.facts
+        self.stats = image.facts
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         return iter(self._image.items)
@@ -65,7 +65,7 @@ class KeyedDisk(Disk):
             if stored:
                 verify_item(key, item)
             items.append((key, item))
-        return msgspec.msgpack.encode(_Image(broker.state.capture(), keys.facts, items))
+        return msgspec.msgpack.encode(_Image(broker.state.capture(), keys.stats, items))
 
     @staticmethod
     def state_in(data: bytes) -> bytes:
@@ -83,7 +83,7 @@ class KeyedDisk(Disk):
 
     def bring_up(self, keys: KvStateMachine, until: LogIndex) -> None:
         """The keys a restarting node begins with: of the store where the log goes on from it, else of the snapshot."""
-        if self.store.condemned or not self.base[0] <= self.store.facts.applied_index <= self.last_index:
+        if self.store.condemned or not self.base[0] <= self.store.stats.applied_index <= self.last_index:
             self.rebuilds += 1
             if self.snapshot is not None:
                 self.fill_from(self.snapshot.data)

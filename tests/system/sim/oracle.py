@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import namespace_prefix
-from ayder.kv.items import item_facts, item_value
+from ayder.kv.items import item_metadata, item_value
 from ayder.kv.overlay import merged
 from ayder.kv.state_machine import prefix_end
 from ayder.model.entries import EntryKind, LogEntry, LogIndex, NodeId, Term
@@ -184,7 +184,7 @@ class Oracle:
         keys = state.kv
         if keys.applied_index == entry.index:
             facts = self.reference.key_facts[entry.index]
-            assert keys.facts == facts, ("R-5: other keys at the same index", node, entry.index, keys.facts, facts)
+            assert keys.stats == facts, ("R-5: other keys at the same index", node, entry.index, keys.stats, facts)
 
     def stamps(self, node: SimNode, stamp_ms: int) -> None:
         """TTL-5: log time passes no faster than time does, whoever leads and however its wall clock jumps."""
@@ -221,11 +221,11 @@ class Oracle:
         """All that a node keeps of keys at its index: items, expiries, facts."""
         keys = node.state.kv
         index = keys.applied_index
-        assert keys.facts == self.reference.key_facts[index], ("R-15: other keys than were committed", node, keys.facts)
+        assert keys.stats == self.reference.key_facts[index], ("R-15: other keys than were committed", node, keys.stats)
         wanted = {key: (held.version, held.expires_at_ms, held.value) for key, held in self.keys.stored_at(index).items()}
         try:
             found = {
-                key: (*item_facts(item), item_value(item))
+                key: (*item_metadata(item), item_value(item))
                 for key, item, _ in merged(keys._generations(), keys.backend, SPACE_KEYS, prefix_end(SPACE_KEYS), 9)
             }
             due = dict(keys.due(1 << 61, 1_000))

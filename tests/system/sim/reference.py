@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.topics import Topic
-from ayder.kv.backend import KvFacts
+from ayder.kv.backend import KvStats
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.model.runs import Run
 from ayder.storage.interface import RunEntry
@@ -31,7 +31,7 @@ class Reference:
         self._people = people
         self.machine = StateMachine(self)
         self.hashes: dict[LogIndex, bytes] = {0: self.machine.state_hash}
-        self.key_facts: dict[LogIndex, KvFacts] = {0: self.machine.kv.facts}
+        self.key_facts: dict[LogIndex, KvStats] = {0: self.machine.kv.stats}
         self.values: dict[int, list[bytes]] = {}
         """By partition (uid): every record ever taken, trimmed or deleted since or not."""
         self.transacted: list[Transacted] = []
@@ -45,7 +45,7 @@ class Reference:
         """The next committed entry."""
         self.machine.apply(entry, _PLACE)
         self.hashes[entry.index] = self.machine.state_hash
-        self.key_facts[entry.index] = self.machine.kv.facts
+        self.key_facts[entry.index] = self.machine.kv.stats
 
     def committed_together(self) -> list[int | None]:
         """What the clients that make transactions have committed, by partition of their topic."""

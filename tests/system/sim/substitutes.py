@@ -111,10 +111,10 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
     yield log_cleaner, "_ENTRY_LOOK_S", 0.02
     yield log_cleaner, "_MIN_WASTE_BYTES", 1
     yield expiry_loop, "_TICK_MS", 60
-    yield kv_flusher, "_IDLE_LOOK_S", 0.08
+    yield kv_flusher, "_IDLE_POLL_S", 0.08
     yield kv_flusher, "_IDLE_FLUSH_S", 0.5
     yield kv_flusher, "_FULL_RETRY_S", 0.1
-    yield kv_flusher, "_MEND_INTERVAL_S", 0.3
+    yield kv_flusher, "_EXPORT_CHECK_INTERVAL_S", 0.3
     yield expiry_loop, "_EXPIRY_TIMEOUT_MS", 500
     yield eraser, "_LOOK_INTERVAL_S", 0.1
     yield eraser, "_RETRY_S", 0.1

@@ -104,7 +104,7 @@ class WholeDisk(AofDisk):
         checkpoint_index = self._alive(lambda: load_checkpoint(state, store, self.checkpoints))
         try:
             self._alive(lambda: kv_recovery.catch_up(state.kv, store, checkpoint_index, state.log_time_ms))
-            self._alive(lambda: kv_recovery.demand_keys(state.kv, store, self.checkpoints, checkpoint_index))
+            self._alive(lambda: kv_recovery.require_matching_kv(state.kv, store, self.checkpoints, checkpoint_index))
         except KvDamaged as damage:
             assert self.keys_rotten, ("S-6: keys are damaged and nobody damaged them", self.name, damage)
             raise Crash from damage
