@@ -45,7 +45,7 @@ class Poller:
         self._descriptors = (self._poll_set.fileno(),)
         self._patience_s = 0.0
         self._task_clients = 0
-        """How many clients are read by tasks: those over TLS or HTTP/2."""
+        """How many clients are read by tasks: those that use HTTP/2."""
         self._last_calls: list[Callable[[], None]] = []
         """Callbacks of this turn's end only."""
         self._callbacks: dict[int, Callable[[], None]] = {}

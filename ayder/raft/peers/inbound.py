@@ -8,8 +8,7 @@ not read meanwhile: that is the backpressure. A newer connection of the same pee
 up. Messages that the older one has not delivered yet are dropped; one that is being delivered is finished before the newer
 connection is read.
 
-A plain connection is read by the poller, in the same turns as the sockets of clients; its task sleeps. The task reads a
-connection with TLS itself.
+The poller reads each connection, with or without TLS, together with the client sockets, while the connection's task sleeps.
 
 Invariants: of each peer at most one connection is read, and one waits for its turn; a message is delivered only in the name of
 the peer that the handshake has proven; only exceptions of ``receive`` leave this module.
@@ -18,7 +17,6 @@ the peer that the handshake has proven; only exceptions of ``receive`` leave thi
 from __future__ import annotations
 
 import logging
-import os
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -34,16 +32,18 @@ from ayder.raft.peers.handshake import FIRST_WITH_REPORTS, OLDEST_VERSION, Hello
 from ayder.raft.peers.link import (
     READ_BYTES,
     LinkLost,
+    NonBlockingIO,
     PeerCounters,
     PeerLimits,
     deadline,
-    plain_descriptor,
+    non_blocking_io,
     read_hello,
     read_some,
 )
-from ayder.raft.peers.tls import CLOSE_S, demand_name
+from ayder.raft.peers.tls import demand_name
 from ayder.raft.peers.wire import FrameReader
 from ayder.raft.poller import Poller
+from ayder.runtime.tls import TlsStream
 
 __all__ = ["InboundPeers"]
 
@@ -179,8 +179,7 @@ class InboundPeers:
         except (LinkLost, ProtocolError) as error:
             self._log_refusal(origin, str(error))
         finally:
-            with trio.move_on_after(CLOSE_S, shield=True):
-                await stream.aclose()
+            await trio.aclose_forcefully(stream)
 
     # -- handshake -----------------------------------------------------------------------------------------------
     async def _accept_hello(self, stream: trio.abc.Stream) -> _Connection | None:
@@ -189,6 +188,8 @@ class InboundPeers:
         self._handshakes += 1
         try:
             with deadline(self._limits.handshake_timeout_s, "no hello"):
+                if isinstance(stream, TlsStream):
+                    await stream.tls.handshake()
                 hello = await read_hello(stream)
                 objection = self._objection(hello, stream)
                 if objection:
@@ -297,24 +298,24 @@ class InboundPeers:
     async def _read(self, connection: _Connection) -> None:
         """Read the connection and have its messages handled, until it is over."""
         connection.heard_at = trio.current_time()
-        descriptor = plain_descriptor(connection.stream)
+        io = non_blocking_io(connection.stream)
         self._handle(connection)
         while not connection.is_over():
             if connection.pause is not None:
                 await connection.pause()
                 connection.pause = None
                 self._handle(connection)
-            elif self._poller is not None and descriptor is not None:
-                await self._until_paused(connection, self._poller, descriptor)
+            elif self._poller is not None and io is not None:
+                await self._until_paused(connection, self._poller, io)
             else:
                 with deadline(self._limits.silence_timeout_s, "nothing was heard") as connection.waiting:
                     data = await read_some(connection.stream)
                 self._received(connection, data)
 
-    async def _until_paused(self, connection: _Connection, poller: Poller, descriptor: int) -> None:
+    async def _until_paused(self, connection: _Connection, poller: Poller, io: NonBlockingIO) -> None:
         """Have the poller read the connection until it is over, its messages must wait, or the peer is silent."""
         silence_s = self._limits.silence_timeout_s
-        poller.watch(descriptor, partial(self._readable, connection, descriptor))
+        poller.watch(io.descriptor, partial(self._readable, connection, io))
         try:
             while not connection.is_over() and connection.pause is None:
                 silent_at = connection.heard_at + silence_s
@@ -323,14 +324,14 @@ class InboundPeers:
                 with trio.CancelScope(deadline=silent_at) as connection.waiting:
                     await trio.sleep_forever()
         finally:
-            poller.forget(descriptor)
+            poller.forget(io.descriptor)
 
-    def _readable(self, connection: _Connection, descriptor: int) -> None:
+    def _readable(self, connection: _Connection, io: NonBlockingIO) -> None:
         """Callback of the poller: data have arrived, or the end of the connection."""
         if connection.is_over() or connection.pause is not None:
             return
         try:
-            data = os.read(descriptor, READ_BYTES)
+            data = io.recv(READ_BYTES)
             if data:
                 self._received(connection, data)
             else:

@@ -8,8 +8,10 @@ exception is a defect of this node, and callers do not catch it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+import os
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import attrs
 import trio
@@ -17,15 +19,17 @@ import trio
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import HANDSHAKE_BYTES, HandshakeReader, Hello, Refusal
 from ayder.raft.peers.wire import MAX_FRAME_BYTES
+from ayder.runtime.tls import TlsStream
 
 __all__ = [
     "READ_BYTES",
     "LinkLost",
+    "NonBlockingIO",
     "PeerCounters",
     "PeerLimits",
     "Refused",
     "deadline",
-    "plain_descriptor",
+    "non_blocking_io",
     "read_hello",
     "read_some",
     "write",
@@ -118,9 +122,23 @@ def deadline(seconds: float, what: str) -> Iterator[trio.CancelScope]:
         raise LinkLost(f"{what} for {seconds:g} s")
 
 
-def plain_descriptor(stream: trio.abc.Stream) -> int | None:
-    """The descriptor of a connection without TLS: it can be read and written without awaiting its stream."""
-    return stream.socket.fileno() if isinstance(stream, trio.SocketStream) else None
+@attrs.frozen(slots=True)
+class NonBlockingIO:
+    """Synchronous access to the socket of a stream, with or without TLS. The calls behave like those of a non-blocking socket."""
+
+    descriptor: int
+    recv: Callable[[int], bytes]
+    send: Callable[[bytes], int]
+
+
+def non_blocking_io(stream: trio.abc.Stream) -> NonBlockingIO | None:
+    """Return the calls that read and write a stream without awaiting it, or ``None`` if the stream has no socket."""
+    if isinstance(stream, TlsStream):
+        return NonBlockingIO(stream.tls.socket.fileno(), stream.tls.recv, stream.tls.send)
+    if isinstance(stream, trio.SocketStream):
+        descriptor = stream.socket.fileno()
+        return NonBlockingIO(descriptor, partial(os.read, descriptor), partial(os.write, descriptor))
+    return None
 
 
 async def read_some(stream: trio.abc.ReceiveStream, max_bytes: int = READ_BYTES) -> bytes:

@@ -32,6 +32,7 @@ from ayder.raft.peers.outbound import OutboundPeer
 from ayder.raft.peers.tls import PeerContexts, PeerTls, demand_loopback, demand_name
 from ayder.raft.poller import Poller
 from ayder.runtime import platform
+from ayder.runtime.tls import TlsSocket, TlsStream
 
 __all__ = ["NetworkFacts", "PeerClocks", "PeerFacts", "PeerLimits", "PeerNetwork", "PeerTls"]
 
@@ -107,7 +108,7 @@ class PeerNetwork:
     ``addresses`` says where each member listens; this node's own entry is ignored. ``receive`` gets one message at a time from
     each peer; if it gives back a function, that is awaited before that peer is read again. ``next_append`` gives the next append,
     or a function that reads it from the disk; ``None`` when there is nothing to send *now*, and it is called again after
-    ``wake``. ``poller`` reads the plain connections. ``lost`` is called when a connection to a peer ended: messages in flight
+    ``wake``. ``poller`` reads the connections. ``lost`` is called when a connection to a peer ended: messages in flight
     may be lost. ``greet`` is called with a peer and the protocol version when this node has connected to it, and gives the first
     message of the connection. ``unreachable`` is called when an attempt to connect failed. ``log_time_ms`` gives log time,
     ``erased_index`` the newest erasure of which the files of this node have nothing left.
@@ -215,8 +216,8 @@ class PeerNetwork:
 
     @property
     def is_polled(self) -> bool:
-        """Whether the poller reads all connections of peers: it cannot read those with TLS."""
-        return self._poller is not None and self._contexts is None
+        """Whether the poller reads the connections of peers."""
+        return self._poller is not None
 
     @property
     def peers(self) -> list[NodeId]:
@@ -347,15 +348,16 @@ class PeerNetwork:
     async def _dial(self, peer: NodeId) -> trio.abc.Stream:
         """A connection to the peer, its certificate checked. Raises ``OSError``, Trio's stream errors and ``ProtocolError``."""
         host, port = self._addresses[peer]
-        plain = await trio.open_tcp_stream(host, port)
+        stream: trio.abc.Stream
+        stream = plain = await trio.open_tcp_stream(host, port)
         try:
             _limit_unacknowledged(plain, self._limits.write_timeout_s)
             stream = _over_tls(plain, self._contexts.dialling if self._contexts else None, server_side=False)
-            if isinstance(stream, trio.SSLStream):
-                await stream.do_handshake()
+            if isinstance(stream, TlsStream):
+                await stream.tls.handshake()
             demand_name(stream, peer)
         except BaseException:
-            await trio.aclose_forcefully(plain)
+            await trio.aclose_forcefully(stream)
             raise
         return stream
 
@@ -363,7 +365,7 @@ class PeerNetwork:
 def _over_tls(plain: trio.SocketStream, context: ssl.SSLContext | None, *, server_side: bool) -> trio.abc.Stream:
     if context is None:
         return plain
-    return trio.SSLStream(plain, context, server_side=server_side)
+    return TlsStream(TlsSocket(socket.socket(fileno=plain.socket.detach()), context, server_side=server_side))
 
 
 def _limit_unacknowledged(stream: trio.SocketStream, seconds: float) -> None:

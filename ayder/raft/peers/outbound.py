@@ -7,7 +7,7 @@ matters, and the newest message is the most useful. Appends are never queued: th
 taken the one before, so a slow peer delays its own appends only. The queue of a peer that cannot be reached is dropped: its
 messages would be outdated.
 
-A task owns the connection. While it has nothing to do and the connection is plain, ``send`` and ``wake`` write to the socket
+A task owns the connection. While it has nothing to do, ``send`` and ``wake`` write to the socket
 themselves, which saves a task switch for each message; what the socket does not take at once is left to the task.
 
 Invariants: at most one connection; ``send`` and ``wake`` never wait; every wait of the task but that for an append has a
@@ -17,7 +17,6 @@ deadline; the task and ``send`` never write at the same time.
 from __future__ import annotations
 
 import logging
-import os
 from collections import deque
 from collections.abc import Awaitable, Callable
 
@@ -38,16 +37,16 @@ from ayder.raft.peers.handshake import (
 )
 from ayder.raft.peers.link import (
     LinkLost,
+    NonBlockingIO,
     PeerCounters,
     PeerLimits,
     Refused,
     deadline,
-    plain_descriptor,
+    non_blocking_io,
     read_hello,
     read_some,
     write,
 )
-from ayder.raft.peers.tls import CLOSE_S
 from ayder.raft.peers.wire import PING, encode, first_version, for_version
 
 __all__ = ["OutboundPeer"]
@@ -109,8 +108,8 @@ class OutboundPeer:
         """Gives the next append, which must be read from the disk."""
         self._unsent: list[bytes] = []
         """What the socket did not take at once."""
-        self._idle_descriptor: int | None = None
-        """The socket, while the task has nothing to do and the connection is plain."""
+        self._idle_io: NonBlockingIO | None = None
+        """The socket, while the task has nothing to do."""
         self._sent_at = 0.0
         """When something was sent last."""
         self._reachable = trio.Event()
@@ -229,8 +228,7 @@ class OutboundPeer:
             finally:
                 self.connected, self._version = False, OLDEST_VERSION
                 self._lost(self.peer)
-                with trio.move_on_after(CLOSE_S, shield=True):
-                    await stream.aclose()
+                await trio.aclose_forcefully(stream)
 
     async def _connect(self) -> trio.abc.Stream:
         with deadline(self._limits.handshake_timeout_s, "no answer"):
@@ -250,8 +248,7 @@ class OutboundPeer:
                     raise ProtocolError(objection)
                 self._version = min(self._hello.newest, answer.newest)
             except BaseException:
-                with trio.move_on_after(CLOSE_S, shield=True):
-                    await stream.aclose()
+                await trio.aclose_forcefully(stream)
                 raise
         return stream
 
@@ -317,6 +314,7 @@ class OutboundPeer:
 
     async def _send_all(self, stream: trio.abc.Stream) -> None:
         """Send the greeting, then queued messages, then appends as long as there are any, and pings while there is nothing."""
+        io = non_blocking_io(stream)
         greeting = self._greet(self.peer, self._version)
         if greeting is not None:
             await self._write(stream, self._encode(greeting), 1)
@@ -334,7 +332,7 @@ class OutboundPeer:
             if pieces:
                 await self._write(stream, pieces, count)
             elif self._read_append is None:
-                await self._wait_for_work(stream)
+                await self._wait_for_work(stream, io)
 
     def _take_next(self) -> tuple[int, list[bytes]]:
         """What to send next, (messages, pieces): queued messages, else an append. No pieces: there is nothing but what
@@ -365,11 +363,11 @@ class OutboundPeer:
 
     def _send_now(self) -> None:
         """Send without waiting what there is, or wake the task for it."""
-        descriptor = self._idle_descriptor
-        if descriptor is None or self._work.is_set() or not self._takes_all(descriptor):
+        io = self._idle_io
+        if io is None or self._work.is_set() or not self._takes_all(io):
             self._work.set()
 
-    def _takes_all(self, descriptor: int) -> bool:
+    def _takes_all(self, io: NonBlockingIO) -> bool:
         """Send without waiting what there is; ``False`` when something is left to the task."""
         while True:
             count, pieces = self._take_next()
@@ -381,7 +379,7 @@ class OutboundPeer:
                 return False
             data = b"".join(pieces)
             try:
-                taken = os.write(descriptor, data)
+                taken = io.send(data)
             except OSError:  # it takes nothing now, or is broken: the task will see
                 taken = 0
             self._sent(taken, count)
@@ -389,14 +387,16 @@ class OutboundPeer:
                 self._unsent = [data[taken:]]
                 return False
 
-    async def _wait_for_work(self, stream: trio.abc.Stream) -> None:
+    async def _wait_for_work(self, stream: trio.abc.Stream, io: NonBlockingIO | None) -> None:
         self._work = trio.Event()
-        self._idle_descriptor = plain_descriptor(stream)
+        self._idle_io = io
         try:
             with trio.CancelScope(deadline=self._sent_at + self._limits.ping_interval_s):
                 await self._work.wait()
         finally:
-            self._idle_descriptor = None
+            self._idle_io = None
+        if self._unsent:  # a ping would land in the middle of a frame
+            return
         if trio.current_time() >= self._sent_at + self._limits.ping_interval_s:
             await self._write(stream, [PING], 0)
 

@@ -21,13 +21,12 @@ import trio
 
 from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import ProtocolError
+from ayder.runtime.tls import TlsStream
 
-__all__ = ["CLOSE_S", "PeerContexts", "PeerTls", "demand_loopback", "demand_name", "demand_named", "is_loopback"]
+__all__ = ["PeerContexts", "PeerTls", "demand_loopback", "demand_name", "demand_named", "is_loopback"]
 
 _FLIGHTS: Final = 3
 """Turns of both sides in which a handshake of TLS 1.3 ends."""
-CLOSE_S: Final = 1.0
-"""How long closing a connection may take: TLS ends with ``close_notify``, which does not wait for the peer's."""
 
 
 class PeerContexts(NamedTuple):
@@ -94,8 +93,8 @@ def demand_name(stream: trio.abc.Stream, node_id: NodeId) -> None:
 
     Other streams are accepted: they are on loopback.
     """
-    if isinstance(stream, trio.SSLStream):
-        demand_named(stream.getpeercert(), node_id)
+    if isinstance(stream, TlsStream):
+        demand_named(stream.tls.peer_certificate, node_id)
 
 
 def demand_named(certificate: Mapping[str, Any] | None, node_id: NodeId) -> None:

@@ -1,0 +1,258 @@
+"""TLS on a non-blocking socket, for HTTP clients and for peers.
+
+``TlsSocket`` behaves like a plain non-blocking socket, so the same poller callbacks serve both kinds of connection and a request
+costs no task switch. ``trio.SSLStream`` can only be used by awaiting it. ``ssl.SSLSocket`` makes two system calls for each record
+it reads, and requires a blocked write to be repeated with the same buffer. Here OpenSSL works on memory buffers instead.
+
+Two invariants let callers ignore TLS:
+
+* No input is hidden from the poller. The handshake leaves application data in the kernel, ``recv`` returns every complete record
+  that it has read, and a ``close_notify`` makes the socket readable, as a FIN does.
+* No output is hidden from the caller. While ciphertext is waiting for the socket, ``send`` reports the last byte that it
+  encrypted as unsent, so the caller applies backpressure and calls again.
+
+``TlsStream`` adapts a ``TlsSocket`` to Trio's stream interface.
+"""
+
+from __future__ import annotations
+
+import errno
+import socket
+import ssl
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any, Final
+
+import trio
+
+__all__ = ["TlsSocket", "TlsStream"]
+
+_RECORD_BYTES: Final = 16 << 10
+"""Maximum plaintext size of a TLS record."""
+_CHUNK_BYTES: Final = 64 << 10
+"""Maximum plaintext encrypted at a time. It bounds the ciphertext that is buffered for a slow reader."""
+_MAX_SEND_BYTES: Final = 256 << 10
+"""One call stops encrypting after this many bytes, so that it does not stall the event loop."""
+
+
+class TlsSocket:
+    """A TLS connection that owns a connected socket. Await ``handshake`` first.
+
+    Failures raise ``OSError``, which includes ``ssl.SSLError``.
+    """
+
+    __slots__ = ("_incoming", "_is_byte_withheld", "_outgoing", "_received_close", "_tls", "_unsent", "socket")
+
+    def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, server_side: bool) -> None:
+        sock.setblocking(False)
+        self.socket = sock
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._unsent = b""
+        """Ciphertext that the socket has not accepted yet. It precedes the contents of ``_outgoing``."""
+        self._is_byte_withheld = False
+        """Whether the first byte of the next ``send`` is already encrypted."""
+        self._received_close = False
+
+    @property
+    def alpn_protocol(self) -> str | None:
+        """The application protocol selected during the handshake, if any."""
+        return self._tls.selected_alpn_protocol()
+
+    @property
+    def peer_certificate(self) -> dict[str, Any] | None:
+        """The verified certificate of the other side, in the format of ``ssl.SSLSocket.getpeercert``."""
+        return self._tls.getpeercert()
+
+    async def handshake(self) -> None:
+        """Perform the handshake. The caller sets the deadline."""
+        is_done = self._advance_handshake(b"")
+        while True:
+            while not self._flush():
+                await trio.lowlevel.wait_writable(self.socket)
+            if is_done:
+                return
+            await trio.lowlevel.wait_readable(self.socket)
+            try:
+                data = self.socket.recv(_RECORD_BYTES, socket.MSG_PEEK)
+            except BlockingIOError:
+                continue
+            if not data:
+                raise ConnectionResetError(errno.ECONNRESET, "the connection was closed during the TLS handshake")
+            is_done = self._advance_handshake(data)
+
+    def _advance_handshake(self, peeked: bytes) -> bool:
+        """Process peeked input, remove only the handshake's part of it from the socket, and return whether it is complete."""
+        self._incoming.write(peeked)
+        try:
+            self._tls.do_handshake()
+        except ssl.SSLWantReadError:
+            return False
+        except ssl.SSLError:
+            with suppress(OSError):
+                self._flush()  # the alert tells the other side why
+            raise
+        finally:
+            if consumed := len(peeked) - len(self._incoming.read()):
+                with suppress(OSError):  # a reset is reported by the next call, and must not replace a TLS error
+                    self.socket.recv(consumed)
+        return True
+
+    def recv(self, size: int) -> bytes:
+        """Read up to ``size`` bytes of ciphertext and return the plaintext of all records that are now complete.
+
+        The result can exceed ``size`` by one record. Raises ``BlockingIOError`` if no record is complete. Returns ``b""`` after
+        ``close_notify`` and also after a bare FIN: many clients send only that, and both HTTP requests and peer frames state
+        their own length, so truncation is detected there. Sending remains possible in both cases.
+        """
+        if self._received_close or not (ciphertext := self.socket.recv(size)):
+            return b""
+        incoming = self._incoming
+        incoming.write(ciphertext)
+        records = []
+        try:
+            while incoming.pending:
+                if not (record := self._tls.read(_RECORD_BYTES)):
+                    self._close_reading()
+                    break
+                records.append(record)
+        except ssl.SSLWantReadError:
+            pass
+        except ssl.SSLZeroReturnError:  # how ``close_notify`` is reported once this side has sent its own
+            self._close_reading()
+        if self._outgoing.pending:
+            self._send_protocol_replies()
+        if records or self._received_close:
+            return b"".join(records)
+        raise BlockingIOError(errno.EAGAIN, "no TLS record is complete")
+
+    def _close_reading(self) -> None:
+        """Keep the socket readable, so that the poller reports the end of the stream even if no FIN follows."""
+        self._received_close = True
+        with suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RD)
+
+    def _send_protocol_replies(self) -> None:
+        """Send what OpenSSL wrote while reading, such as an alert. If the socket is full, it leaves with the next ``send``."""
+        if not self._flush() and self._outgoing.pending > _CHUNK_BYTES:
+            raise ConnectionAbortedError(errno.ECONNABORTED, "the other side sends TLS messages but does not read the replies")
+
+    def send(self, data: bytes | memoryview) -> int:
+        """Send as much as possible without blocking, and return the number of bytes sent, which may be 0.
+
+        After a short count, the next call must continue at that position. It may pass more or fewer bytes than remained.
+        """
+        size = len(data)
+        if self._is_byte_withheld or not 0 < size <= _CHUNK_BYTES:
+            return self._send_chunks(memoryview(data))
+        size = self._tls.write(data)
+        if self._flush():
+            return size
+        self._is_byte_withheld = True
+        return size - 1
+
+    def _send_chunks(self, data: memoryview) -> int:
+        sent = 0
+        if self._is_byte_withheld:
+            if not data or not self._flush():
+                return 0
+            self._is_byte_withheld, sent = False, 1
+        while sent < min(len(data), _MAX_SEND_BYTES) and not self._is_byte_withheld:
+            sent += self.send(data[sent : sent + _CHUNK_BYTES])
+        return sent
+
+    def sendmsg(self, pieces: Iterable[bytes]) -> int:
+        """Like ``send``, for several buffers. They are joined so that small ones share a record."""
+        joined = bytearray()
+        for piece in pieces:
+            joined += memoryview(piece)[: _MAX_SEND_BYTES - len(joined)]
+        return self.send(memoryview(joined))
+
+    def _flush(self) -> bool:
+        """Write pending ciphertext to the socket, and return whether all of it was accepted."""
+        try:
+            while data := self._unsent or self._outgoing.read():
+                self._unsent = data
+                self._unsent = data[self.socket.send(data) :]
+                if self._unsent:
+                    return False
+        except BlockingIOError:
+            return False
+        except OSError:
+            with suppress(OSError):  # make the failure permanent: a retry would encrypt the same plaintext twice
+                self.socket.shutdown(socket.SHUT_RDWR)
+            raise
+        return True
+
+    def shutdown_writing(self) -> bool:
+        """Send ``close_notify`` and FIN. Reading remains possible. Never raises.
+
+        Returns ``False`` if the socket is full; call again when it is writable. Nothing is sent after an incomplete ``send``,
+        because ``close_notify`` tells the other side that it has received everything.
+        """
+        if self._is_byte_withheld:
+            return True
+        with suppress(OSError):  # normally ``SSLWantReadError``: the other side's ``close_notify`` is not awaited
+            self._tls.unwrap()
+        with suppress(OSError):
+            if not self._flush():
+                return False
+            self.socket.shutdown(socket.SHUT_WR)
+        return True
+
+    def close(self) -> None:
+        """Wake the tasks that wait for the socket, and close it without sending anything. Idempotent."""
+        if self.socket.fileno() >= 0:
+            trio.lowlevel.notify_closing(self.socket)
+            self.socket.close()
+
+
+class TlsStream(trio.abc.Stream):
+    """A Trio stream on a ``TlsSocket``. It buffers nothing, so its methods can be mixed with direct calls to ``tls``."""
+
+    def __init__(self, tls: TlsSocket) -> None:
+        self.tls = tls
+        self._is_send_incomplete = False
+
+    async def receive_some(self, max_bytes: int | None = None) -> bytes:
+        """Wait for data and return it, or ``b""`` at the end of the stream. The result can exceed ``max_bytes`` by one record."""
+        while True:
+            await trio.lowlevel.wait_readable(self._open_socket())
+            try:
+                return self.tls.recv(max_bytes or _CHUNK_BYTES)
+            except BlockingIOError:
+                pass
+            except OSError as error:
+                raise trio.BrokenResourceError from error
+
+    async def send_all(self, data: bytes | bytearray | memoryview) -> None:
+        """Send all of ``data``. If the call is cancelled midway, nothing more can be sent on this stream."""
+        await trio.lowlevel.checkpoint()
+        self._open_socket()
+        if self._is_send_incomplete:
+            raise trio.BrokenResourceError("an earlier send on this stream did not complete")
+        self._is_send_incomplete = True
+        rest = memoryview(data)
+        try:
+            while rest := rest[self.tls.send(rest) :]:
+                await self.wait_send_all_might_not_block()
+        except OSError as error:
+            raise trio.BrokenResourceError from error
+        self._is_send_incomplete = False
+
+    async def wait_send_all_might_not_block(self) -> None:
+        """Wait until the socket is writable."""
+        await trio.lowlevel.wait_writable(self._open_socket())
+
+    async def aclose(self) -> None:
+        """Close the connection without waiting. ``close_notify`` is sent if all data was sent and the socket accepts it."""
+        if not self._is_send_incomplete:
+            self.tls.shutdown_writing()
+        self.tls.close()
+        await trio.lowlevel.checkpoint()
+
+    def _open_socket(self) -> socket.socket:
+        if self.tls.socket.fileno() < 0:
+            raise trio.ClosedResourceError("this stream is closed")
+        return self.tls.socket
