@@ -1,17 +1,28 @@
 """The peer network with TLS: who proves what to whom, and who is refused."""
 
+import socket
 import ssl
 from collections import deque
+from contextlib import suppress
 from pathlib import Path
 
 import attrs
 import pytest
 import trio
+import trio.testing
 import trustme
 
+from ayder.raft.messages import Message
 from ayder.raft.peers.handshake import Hello, encode_hello
+from ayder.raft.peers.inbound import InboundPeers
+from ayder.raft.peers.link import PeerCounters
 from ayder.raft.peers.network import PeerTls
-from tests.raft.peer_node import CLUSTER, MIB, A, B, C, Node, append, start, until
+from ayder.raft.peers.outbound import OutboundPeer
+from ayder.raft.peers.wire import FrameReader
+from ayder.runtime.tls import TlsSocket, TlsStream
+from tests.raft.peer_node import CLUSTER, MIB, QUICK, A, B, C, Node, append, start, until
+from tests.raft.peer_pair import beat, wire_bytes
+from tests.support.manual_tls import ManualTls, socket_pair
 
 
 @attrs.frozen
@@ -161,3 +172,131 @@ async def test_a_certificate_that_cannot_be_used_is_an_error_at_once(certificate
     with pytest.raises(OSError, match="KEY_VALUES_MISMATCH"):
         Node(A, tls=attrs.evolve(good, key=certificates.tls(B).key))
     assert "key=" not in repr(good)
+
+
+async def accepted_by(node: Node, context: ssl.SSLContext, nursery: trio.Nursery) -> ManualTls:
+    """Connect to the node's inbound side over a socket pair, as node B. The hello shares a write with the TLS handshake."""
+    ours, theirs = socket_pair()
+    assert node.network.tls is not None
+    stream = TlsStream(TlsSocket(ours, node.network.tls.listening(), server_side=True))
+    inbound = InboundPeers(
+        A, CLUSTER, limits=QUICK, counters={B: PeerCounters()}, receive=node.receive, heard=lambda _: None, poller=node.poller
+    )
+    nursery.start_soon(node.poller.run)
+    nursery.start_soon(inbound.serve, stream, "somewhere")
+    peer = ManualTls(theirs, context)
+    await peer.handshake(hold_last_flight=True)
+    await peer.send(encode_hello(Hello(CLUSTER, B, A)))
+    assert await peer.read_until_idle() == encode_hello(Hello(CLUSTER, A, B))
+    return peer
+
+
+@pytest.mark.parametrize(("record_bytes", "step"), [(16384, MIB), (16384, 1), (1, MIB), (30, 7)])
+async def test_messages_arrive_however_records_and_reads_divide_them(
+    record_bytes: int, step: int, nursery: trio.Nursery, certificates: Certificates
+) -> None:
+    node = Node(A, tls=certificates.tls(A))
+    peer = await accepted_by(node, certificates.tls(B).dialling(), nursery)
+    with peer.socket:
+        sent = [beat(number, B) for number in range(5)]
+        raw = wire_bytes(*sent)
+        records = [raw[start : start + record_bytes] for start in range(0, len(raw), record_bytes)]
+        await peer.send_raw(peer.encrypt(*records), step=step)
+        assert node.heard == [(B, message) for message in sent]
+
+
+@pytest.mark.parametrize("ending", ["close_notify", "truncated record"])
+async def test_complete_messages_are_delivered_before_the_connection_ends(
+    ending: str, nursery: trio.Nursery, certificates: Certificates
+) -> None:
+    node = Node(A, tls=certificates.tls(A))
+    peer = await accepted_by(node, certificates.tls(B).dialling(), nursery)
+    with peer.socket:
+        data = peer.encrypt(wire_bytes(beat(1, B)))
+        if ending == "close_notify":
+            peer.socket.send(data + peer.close_notify())
+        else:
+            peer.socket.send(data + peer.encrypt(wire_bytes(beat(2, B)))[:-1])
+            peer.socket.shutdown(socket.SHUT_WR)
+        await peer.read_until_idle()
+        assert node.heard == [(B, beat(1, B))] and peer.got_eof
+
+
+async def test_a_stalled_tls_handshake_times_out(mock_clock: trio.testing.MockClock, certificates: Certificates) -> None:
+    mock_clock.autojump_threshold = 0
+    ours, theirs = socket_pair()
+    inbound = InboundPeers(A, CLUSTER, limits=QUICK, counters={}, receive=lambda *_: None, heard=lambda _: None)
+    with theirs:
+        theirs.send(b"\x16\x03\x01")
+        await inbound.serve(TlsStream(TlsSocket(ours, certificates.tls(A).listening(), server_side=True)), "somewhere")
+        assert trio.current_time() == QUICK.handshake_timeout_s and inbound.refused == 1 and theirs.recv(1) == b""
+
+
+@pytest.mark.parametrize("stall_s", [0, 2], ids=["prompt", "event loop stalls"])
+async def test_an_idle_sender_writes_at_once_and_its_task_completes_a_partial_write(
+    stall_s: int, mock_clock: trio.testing.MockClock, nursery: trio.Nursery, certificates: Certificates
+) -> None:
+    """After a stall a ping is due, and it must not be written into the middle of the frame."""
+    ours, theirs = socket_pair()
+
+    async def dial() -> TlsStream:
+        stream = TlsStream(TlsSocket(ours, certificates.tls(A).dialling(), server_side=False))
+        await stream.tls.handshake()
+        return stream
+
+    appends: list[Message] = []
+    outbound = OutboundPeer(
+        Hello(CLUSTER, A, B), limits=QUICK, counters=PeerCounters(), dial=dial, lost=lambda _: None, jitter=lambda: 0.5,
+        next_append=lambda _: appends.pop(0) if appends else None,
+    )  # fmt: skip
+    nursery.start_soon(outbound.run)
+    peer, reader = ManualTls(theirs, certificates.tls(B).listening(), server_side=True), FrameReader(A)
+    with theirs:
+        await peer.handshake()
+        assert await peer.read_until_idle() == encode_hello(Hello(CLUSTER, A, B))
+        await peer.send(encode_hello(Hello(CLUSTER, B, A)))
+        outbound.send(beat(1))
+        assert reader.receive_data(peer.read_nowait()) == [beat(1)], "no task had to run"
+        sent = [append(A, number, bytes([number]) * 300_000) for number in (1, 2, 3)]
+        appends += sent
+        outbound.wake()
+        mock_clock.jump(stall_s)
+        await trio.testing.wait_all_tasks_blocked()
+        assert len(appends) == 2, "the next append is requested only when the peer has accepted this one"
+        assert reader.receive_data(await peer.read_until_idle()) == sent
+        outbound.stop()
+        await peer.read_until_idle()
+        assert peer.got_close_notify
+
+
+async def test_a_paused_receiver_is_not_read_and_loses_nothing(nursery: trio.Nursery, certificates: Certificates) -> None:
+    node, resumed = Node(A, tls=certificates.tls(A)), trio.Event()
+    node.pause = resumed.wait
+    peer = await accepted_by(node, certificates.tls(B).dialling(), nursery)
+    with peer.socket:
+        sent = [append(B, number, bytes(10_000)) for number in range(1, 50)]
+        unsent = peer.encrypt(wire_bytes(*sent))
+        with suppress(BlockingIOError):
+            while unsent:
+                unsent = unsent[peer.socket.send(unsent) :]
+                await trio.testing.wait_all_tasks_blocked()
+        assert unsent and len(node.heard) == 1
+        resumed.set()
+        await peer.send_raw(unsent)
+        assert node.heard == [(B, message) for message in sent]
+
+
+async def test_open_connections_survive_a_certificate_rotation_and_new_ones_use_the_new_certificate(
+    nursery: trio.Nursery, certificates: Certificates
+) -> None:
+    here, there = (Node(name, tls=certificates.tls(name)) for name in (A, B))
+    await start(nursery, here, there)
+    await until(lambda: here.connected(B) and there.connected(A))
+    here.network.use_contexts(certificates.tls(A, "rotated.example").contexts())
+    here.network.send(B, here.beat(1))
+    there.network.send(A, there.beat(2))
+    await until(lambda: here.heard and there.heard)
+    assert not here.lost and not there.lost
+    async with trio.SSLStream(await trio.open_tcp_stream(*here.address), certificates.tls(B).dialling()) as stream:
+        await stream.do_handshake()
+        assert ("DNS", "rotated.example") in stream.getpeercert()["subjectAltName"]
