@@ -1,15 +1,14 @@
-"""Poller of readable descriptors: one epoll or kqueue for client sockets, peer sockets and the thread that writes the log.
+"""A callback-based poller: one epoll or kqueue for client sockets, peer sockets and the log writer thread.
 
-Owns: the registrations, what a turn is, how many turns pass before other tasks run. Must not know: what a callback does.
+With a task waiting on each socket, every request would cost a registration, a wait and a task switch, about a fifth of the
+CPU time of a small request. Here a descriptor is registered once, and its callback runs whenever it is readable.
 
-A task that waits for its own socket would cost each request a registration, a wait and a task switch: a fifth of what a small
-request takes. Here a descriptor is registered once, and its callback is called when it is readable.
+One event-loop iteration of the poller runs the callbacks of all readable descriptors and then, if requested,
+``iteration_ended``. That is how all records received in one iteration are written together. A request made outside an
+iteration schedules a new one.
 
-A turn calls the callbacks of all that is readable, then ``turn_ended`` if somebody asked for it. So all records that came in one
-turn are written together, and whoever asks from outside a turn gets one of its own.
-
-Invariants: every readable descriptor is served once before one is served again; after ``CALLBACKS_A_TURN`` callbacks other tasks
-run.
+Invariants: every readable descriptor is served once before any is served again; an iteration runs at most
+``MAX_CALLBACKS_PER_ITERATION`` callbacks, and other tasks run after at most ``_MAX_CONSECUTIVE_ITERATIONS`` iterations.
 """
 
 from __future__ import annotations
@@ -23,78 +22,79 @@ import trio
 
 from ayder.runtime import platform
 
-__all__ = ["CALLBACKS_A_TURN", "Poller"]
+__all__ = ["MAX_CALLBACKS_PER_ITERATION", "Poller"]
 
-CALLBACKS_A_TURN: Final = 256
-_TURNS_IN_A_ROW: Final = 8
-_MOST_DESCRIPTORS: Final = 1024
-"""``select`` takes no higher ones. epoll itself cannot wait for less than a millisecond."""
+MAX_CALLBACKS_PER_ITERATION: Final = 256
+_MAX_CONSECUTIVE_ITERATIONS: Final = 8
+_FD_SETSIZE: Final = 1024
+"""``select`` accepts only descriptors below this number. It is needed because epoll cannot wait less than a millisecond."""
 
 
 def _nothing() -> None:
-    """The default of ``turn_ended``."""
+    """Do nothing. This is the default for ``iteration_ended``."""
 
 
 class Poller:
-    """Calls a callback for each readable descriptor while ``run`` is running. What a callback raises ends ``run``."""
+    """Runs a callback for each readable descriptor while ``run`` is active. Exceptions from callbacks propagate from ``run``."""
 
     def __init__(self) -> None:
-        self.turn_ended: Callable[[], None] = _nothing
-        """Called at the end of a turn in which, or before which, ``end_turn`` was called."""
+        self.iteration_ended: Callable[[], None] = _nothing
+        """Called at the end of an iteration if ``end_iteration`` was called during or before it."""
         self._poll_set = platform.open_poll_set()
         self._descriptors = (self._poll_set.fileno(),)
-        self._patience_s = 0.0
+        self._wait_s = 0.0
         self._task_clients = 0
-        """How many clients are read by tasks: those that use HTTP/2."""
-        self._last_calls: list[Callable[[], None]] = []
-        """Callbacks of this turn's end only."""
+        """The number of clients that are read by their own task, such as HTTP/2 clients."""
+        self._end_callbacks: list[Callable[[], None]] = []
+        """One-time callbacks for the end of the current iteration."""
         self._callbacks: dict[int, Callable[[], None]] = {}
         self._is_serving = False
         self._is_end_wanted = False
         self._end_requested = trio.lowlevel.ParkingLot()
 
     def wait_for_more(self, seconds: float) -> None:
-        """After each turn from now on, wait so long for something readable before other tasks run; 0: no longer.
+        """After each iteration, block for up to ``seconds`` waiting for more input before yielding to other tasks.
 
-        Nothing is waited for while tasks read clients themselves: those would wait, too.
+        Pass 0 to turn this off. It has no effect while any client is read by its own task, because that client would be
+        delayed.
         """
-        self._patience_s = seconds if self._descriptors[0] < _MOST_DESCRIPTORS and not self._task_clients else 0.0
+        self._wait_s = seconds if self._descriptors[0] < _FD_SETSIZE and not self._task_clients else 0.0
 
     @contextmanager
     def task_reads(self) -> Iterator[None]:
-        """A block in which a task reads and answers a client itself, so that other tasks have to run soon after each turn."""
+        """Mark a block in which a task reads a client itself. ``wait_for_more`` is disabled for its duration."""
         self._task_clients += 1
-        self._patience_s = 0.0
+        self._wait_s = 0.0
         try:
             yield
         finally:
             self._task_clients -= 1
 
     def watch(self, descriptor: int, read: Callable[[], None]) -> None:
-        """Register a descriptor: ``read`` is called whenever it is readable, at the end of a stream and on errors too."""
+        """Register a descriptor. ``read`` is called whenever it is readable, which includes end of stream and errors."""
         if not self._poll_set.closed:
             self._poll_set.register(descriptor, platform.READABLE)
             self._callbacks[descriptor] = read
 
     def forget(self, descriptor: int) -> None:
-        """Unregister a descriptor, before it is closed."""
+        """Unregister a descriptor. Call this before closing it."""
         if not self._poll_set.closed:
             self._poll_set.unregister(descriptor)
             del self._callbacks[descriptor]
 
-    def end_turn(self) -> None:
-        """Have ``turn_ended`` called at the end of this turn, or of one that begins soon."""
+    def end_iteration(self) -> None:
+        """Request a call of ``iteration_ended`` at the end of the current iteration, scheduling one if none is running."""
         self._is_end_wanted = True
         if not self._is_serving:
             self._end_requested.unpark_all()
 
     def call_at_end(self, callback: Callable[[], None]) -> None:
-        """Have a callback called once, at the end of this turn or of one that begins soon, before ``turn_ended``."""
-        self._last_calls.append(callback)
-        self.end_turn()
+        """Run ``callback`` once at the end of the current or next iteration, before ``iteration_ended``."""
+        self._end_callbacks.append(callback)
+        self.end_iteration()
 
     async def run(self) -> None:
-        """Serve until cancelled; no callback is called after that."""
+        """Dispatch callbacks until cancelled. No callback runs after that."""
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._serve_requested)
@@ -113,29 +113,29 @@ class Poller:
             self._serve()
 
     def _serve(self) -> None:
-        """A turn, and more of them while one is wanted or expected within a moment: Trio's loop would take longer than that."""
-        for _ in range(_TURNS_IN_A_ROW):
-            self._turn()
-            has_more = self._patience_s > 0 and bool(select.select(self._descriptors, (), (), self._patience_s)[0])
+        """Run one iteration, and more while work is pending or imminent, which is faster than returning to Trio in between."""
+        for _ in range(_MAX_CONSECUTIVE_ITERATIONS):
+            self._run_iteration()
+            has_more = self._wait_s > 0 and bool(select.select(self._descriptors, (), (), self._wait_s)[0])
             if not has_more and not self._is_end_wanted:
                 return
         if self._is_end_wanted:
             self._end_requested.unpark_all()
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         callbacks = self._callbacks
-        readable = self._poll_set.poll(0, CALLBACKS_A_TURN)
+        readable = self._poll_set.poll(0, MAX_CALLBACKS_PER_ITERATION)
         self._is_serving = True
         try:
             for descriptor, _ in readable:
                 read = callbacks.get(descriptor)
-                if read is not None:  # else an earlier callback of this turn closed it
+                if read is not None:  # an earlier callback in this iteration may have unregistered it
                     read()
             if self._is_end_wanted:
                 self._is_end_wanted = False
-                last_calls, self._last_calls = self._last_calls, []
-                for call in last_calls:
+                end_callbacks, self._end_callbacks = self._end_callbacks, []
+                for call in end_callbacks:
                     call()
-                self.turn_ended()
+                self.iteration_ended()
         finally:
             self._is_serving = False

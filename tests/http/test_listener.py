@@ -1,4 +1,4 @@
-"""The listener of `ayder serve` over real sockets: the corpus again, limits, TLS, a graceful stop."""
+"""The listener of ``ayder serve`` on real sockets: the request corpus, connection limits, TLS and graceful shutdown."""
 
 import contextlib
 import logging
@@ -21,9 +21,9 @@ from tests.support.three_nodes import until
 
 
 async def run_case(server: HttpServer, raw: bytes, *, at_once: bool, ends: bool) -> tuple[list[Seen], bool]:
-    """Send, half-close, read to the end. Says also whether the server had ended the connection before it saw our end.
+    """Send, half-close, and read to the end. Also return whether the server closed the connection before the half-close.
 
-    Where it should (``ends``) it is given more time to.
+    If the server is expected to close first (``ends``), it is given more time.
     """
     async with await connect(server) as stream:
         with contextlib.suppress(trio.BrokenResourceError):
@@ -48,7 +48,7 @@ async def test_the_corpus_over_sockets(at_once: bool, caplog: pytest.LogCaptureF
     async def check(number: int) -> None:
         case = CASES[number]
         application = Toy()
-        async with serving(application, head_timeout_ms=600_000) as server:  # byte by byte, on a machine that does much else
+        async with serving(application, head_timeout_ms=600_000) as server:  # sending byte by byte is slow on a busy machine
             answers, ended = await run_case(server, case.raw, at_once=at_once, ends=case.ends)
         statuses = tuple(answer.status for answer in answers if answer.status != 100)
         if (statuses, ended, len(application.seen)) != (case.statuses, case.ends, case.requests):
@@ -104,7 +104,7 @@ async def test_a_slow_reader_does_not_stop_others_and_gets_everything() -> None:
         assert [len(answer.body) for answer in answers] == [1_000_000] * 12
 
 
-async def test_a_client_over_the_limit_is_told_so() -> None:
+async def test_a_client_over_the_connection_limit_gets_503() -> None:
     async with serving(Toy(), max_connections_loopback=2) as server, await connect(server) as one, await connect(server) as two:
         for stream in (one, two):
             await stream.send_all(GET)
@@ -120,12 +120,12 @@ async def test_a_client_over_the_limit_is_told_so() -> None:
             assert (await read_some(four, 1))[0].status == 200
 
 
-def test_what_is_loopback() -> None:
+def test_loopback_addresses_are_recognised() -> None:
     assert [is_loopback(text) for text in ("127.0.0.1", "127.8.8.8", "::1", "::ffff:127.0.0.1")] == [True] * 4
     assert [is_loopback(text) for text in ("10.0.0.1", "::ffff:10.0.0.1", "fe80::1%eth0", "")] == [False] * 4
 
 
-def test_a_host_with_a_network_of_addresses_is_one_client() -> None:
+def test_addresses_in_one_ipv6_prefix_share_a_limit() -> None:
     clients = ClientCounter(HttpConfig(max_connections_per_address=2))
     assert [clients.admit(f"2001:db8:1:2:{n:x}::{n}") for n in (1, 2, 3)] == [True, True, False]
     assert clients.admit("2001:db8:1:3::1") and clients.admit("fe80::1%eth0")
@@ -146,7 +146,7 @@ async def test_running_out_of_descriptors_is_survived(caplog: pytest.LogCaptureF
             for client in [clients.enter_context(socket.socket()) for _ in range(4)]:
                 client.setblocking(False)
                 client.connect_ex(server.addresses[0])
-            # Their handshakes are done by the kernel; accepting them needs descriptors that we now take away.
+            # The kernel completes the TCP handshakes; accepting them needs descriptors, which are now taken away.
             resource.setrlimit(resource.RLIMIT_NOFILE, (3, hard))
             try:
                 await before.send_all(GET)
@@ -161,7 +161,7 @@ async def test_running_out_of_descriptors_is_survived(caplog: pytest.LogCaptureF
     assert "cannot accept" in caplog.text
 
 
-async def test_a_reset_frees_what_the_client_held() -> None:
+async def test_a_reset_releases_the_resources_of_the_client() -> None:
     application = Toy()
     async with serving(application) as server:
         for asked in range(5):
@@ -178,7 +178,7 @@ async def test_a_reset_frees_what_the_client_held() -> None:
         assert [deferred.abandoned for deferred in application.deferred] == [True] * 5
 
 
-async def test_draining_lets_requests_finish_and_refuses_newcomers() -> None:
+async def test_draining_finishes_requests_and_then_refuses_new_connections() -> None:
     application = Toy()
     draining, worked = trio.Event(), trio.Event()
 
@@ -198,7 +198,7 @@ async def test_draining_lets_requests_finish_and_refuses_newcomers() -> None:
         await until(lambda: len(application.seen) == 2)
         host, port = server.addresses[0]
         draining.set()
-        with trio.fail_after(8):  # its own deadline is ten seconds
+        with trio.fail_after(8):  # the drain timeout is ten seconds
             await server.drain()
         assert worked.is_set()
         assert await read_all(idle) == b""
@@ -210,18 +210,18 @@ async def test_draining_lets_requests_finish_and_refuses_newcomers() -> None:
             await trio.open_tcp_stream(host, port)
 
 
-async def test_draining_answers_whom_the_kernel_has_let_in() -> None:
+async def test_draining_serves_clients_in_the_accept_backlog() -> None:
     async with trio.open_nursery() as nursery:
         server = await nursery.start(serve_http, Toy(), HttpConfig(port=0))
         with socket.create_connection(server.addresses[0], timeout=5) as waiting:
-            waiting.sendall(GET)  # no pass of the scheduler since: nobody has accepted it
+            waiting.sendall(GET)  # no other task has run since, so the client has not been accepted yet
             await server.drain()
             (answer,) = read_answers(await trio.to_thread.run_sync(waiting.recv, 65536))
             assert (answer.status, answer.headers[b"connection"]) == (200, b"close")
 
 
-async def test_a_client_that_comes_in_the_moment_of_draining_does_not_end_the_node() -> None:
-    """Who accepts was woken by it, and finds the listener closed. Trio draws the order of those two: so try some times."""
+async def test_a_client_that_connects_as_draining_begins_does_not_crash_the_node() -> None:
+    """The accept task wakes up and finds the listener closed. Trio schedules tasks in random order, so repeat the test."""
     for _ in range(30):
         async with serving(Toy(), drain_timeout_ms=10) as server:
             with socket.create_connection(server.addresses[0]):
@@ -256,7 +256,7 @@ async def test_draining_has_a_hard_deadline_whatever_clients_do() -> None:
             await stream.aclose()
 
 
-async def test_a_bug_in_the_application_costs_one_answer(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_exception_in_the_application_affects_only_one_response(caplog: pytest.LogCaptureFixture) -> None:
     async with serving(Toy()) as server, await connect(server) as stream:
         await stream.send_all(b"GET /bug HTTP/1.1\r\nHost: a\r\n\r\n" + GET)
         assert [answer.status for answer in await read_some(stream, 2)] == [500, 200]
@@ -273,11 +273,11 @@ def certificate(tmp_path: Path) -> tuple[trustme.CA, dict[str, str]]:
     return authority, {"tls_certificate": str(chain), "tls_key": str(key)}
 
 
-async def test_tls_ends_with_close_notify_unless_an_answer_was_cut_off(certificate: tuple[trustme.CA, dict[str, str]]) -> None:
+async def test_tls_ends_with_close_notify_unless_a_response_was_truncated(certificate: tuple[trustme.CA, dict[str, str]]) -> None:
     authority, settings = certificate
     context = ssl.create_default_context()
     authority.configure_trust(context)
-    context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # as clients that are not written in Python
+    context.options &= ~ssl.OP_IGNORE_UNEXPECTED_EOF  # detect truncation, as clients in other languages do
     application = Toy()
     async with serving(application, **settings) as server:
 

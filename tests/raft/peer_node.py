@@ -1,4 +1,4 @@
-"""A peer network over a real loopback socket, and what came out of it."""
+"""A peer network on a loopback socket that records what it receives."""
 
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -18,14 +18,14 @@ MIB = 1 << 20
 
 
 async def until(condition: Callable[[], object], seconds: float = 30.0) -> None:
-    """Real time bounds how long a test hangs when it fails; it decides nothing else."""
+    """Wait until the condition holds. The timeout only limits how long a failing test hangs."""
     with trio.fail_after(seconds):
         while not condition():
             await trio.sleep(0.002)
 
 
 class Node:
-    """A peer network and what came out of it."""
+    """A peer network and the messages that it has received."""
 
     def __init__(
         self,
@@ -90,11 +90,11 @@ class Node:
         return Heartbeat(1, self.node_id, 0, number)
 
     def connected(self, *peers: str) -> bool:
-        return all(self.network.facts().peers[peer].connected for peer in peers)
+        return all(self.network.status().peers[peer].connected for peer in peers)
 
 
 async def start(nursery: trio.Nursery, *nodes: Node) -> None:
-    """Start them, and tell each where the others are."""
+    """Start the nodes and give each one the addresses of the others."""
     for node in nodes:
         await nursery.start(node.run)
     addresses = {node.node_id: node.address for node in nodes}

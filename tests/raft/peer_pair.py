@@ -45,7 +45,7 @@ def memory_pair() -> Pair:
 
 
 def lockstep_pair() -> Pair:
-    """A send returns when everything was received: the smallest buffer there can be."""
+    """Return unbuffered streams: a send returns only when all of its data has been received."""
     return trio.testing.lockstep_stream_pair()
 
 

@@ -1,4 +1,4 @@
-"""A frame whose length was damaged on the way must not make a peer mute: found by flipped bits in links that carry only pings."""
+"""A corrupted frame length must not silence a peer, even on a connection that carries only pings."""
 
 from __future__ import annotations
 
@@ -39,11 +39,11 @@ class Listener:
 
 
 def damaged(frame: bytes) -> bytes:
-    """The length says 1 MiB more."""
+    """Return a frame whose length field is 1 MiB too large."""
     return frame[:2] + bytes((frame[2] ^ 0x10,)) + frame[3:]
 
 
-async def test_a_frame_that_swallows_the_signs_of_life_ends_the_connection(
+async def test_an_incomplete_frame_that_grows_only_by_pings_ends_the_connection(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener(nursery)
@@ -64,7 +64,7 @@ async def test_a_frame_that_swallows_the_signs_of_life_ends_the_connection(
 
 
 async def test_a_long_frame_on_a_slow_link_arrives(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
-    """It grows by 16 KiB a second: what arrives in the time of silence is more than signs of life."""
+    """The frame grows by 16 KiB per second, which within the silence timeout is far more than pings would add."""
     listener = Listener(nursery)
     far = await listener.connect()
     await far.send_all(damaged(PING))  # 1 MiB is still to come

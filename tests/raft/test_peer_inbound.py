@@ -1,4 +1,4 @@
-"""Connections from peers, on memory streams and simulated time: handshakes, deadlines, back-pressure, replacement."""
+"""Incoming peer connections on memory streams with a mock clock: handshakes, deadlines, backpressure and replacement."""
 
 import logging
 from collections.abc import Awaitable, Callable
@@ -82,7 +82,7 @@ async def read_handshake(stream: trio.abc.Stream) -> Hello | Refusal:
     return said
 
 
-async def test_messages_are_delivered_in_the_name_of_the_sender(
+async def test_messages_are_attributed_to_the_peer_from_the_handshake(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener()
@@ -100,14 +100,14 @@ async def test_messages_are_delivered_in_the_name_of_the_sender(
 @pytest.mark.parametrize(
     ("hello", "reason"),
     [
-        (Hello(bytes(16), A, B), "cluster 0000"),
-        (Hello(CLUSTER, A, C), "node-c was called, this is node-b"),
+        (Hello(bytes(16), A, B), "mismatch: received 0000"),
+        (Hello(CLUSTER, A, C), "addressed to node-c, but reached node-b"),
         (Hello(CLUSTER, "node-x", B), "node-x is not a member"),
-        (Hello(CLUSTER, B, B), "own name"),
-        (Hello(CLUSTER, A, B, 98, 99), "protocol versions 98 to 99"),
+        (Hello(CLUSTER, B, B), "both ends of the connection"),
+        (Hello(CLUSTER, A, B, 98, 99), "node-a supports 98 to 99"),
     ],
 )
-async def test_who_is_not_welcome_is_told_why(
+async def test_a_refused_peer_is_told_the_reason(
     hello: Hello, reason: str, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()
@@ -121,7 +121,7 @@ async def test_who_is_not_welcome_is_told_why(
 
 
 @pytest.mark.parametrize("noise", [b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x02\x00\x01\x00", b"\xff" * 600, PING])
-async def test_who_does_not_speak_the_protocol_is_told_nothing(
+async def test_a_client_of_another_protocol_gets_no_reply(
     noise: bytes, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()
@@ -131,7 +131,7 @@ async def test_who_does_not_speak_the_protocol_is_told_nothing(
     assert "refused a peer connection from somewhere" in caplog.text
 
 
-async def test_a_hello_that_drips_is_cut_off(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_a_slow_hello_times_out(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     listener = Listener()
     far = listener.accept(nursery)
     began = trio.current_time()
@@ -143,7 +143,7 @@ async def test_a_hello_that_drips_is_cut_off(autojump_clock: trio.testing.MockCl
     assert listener.inbound.refused == 1
 
 
-async def test_only_so_many_may_be_unknown_at_once(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_concurrent_handshakes_are_limited(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     listener = Listener(PeerLimits(max_handshakes=3))
     waiting = [listener.accept(nursery) for _ in range(3)]
     await trio.testing.wait_all_tasks_blocked()
@@ -165,13 +165,13 @@ async def test_refusals_do_not_fill_the_log(
     await trio.testing.wait_all_tasks_blocked()
     assert listener.inbound.refused == 51
     assert len(caplog.records) == 2
-    assert "(49 others before it)" in caplog.records[1].message
+    assert "(49 earlier refusals were not logged)" in caplog.records[1].message
 
 
-async def test_a_connection_that_fell_silent_is_given_up(
+async def test_a_silent_connection_times_out(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Half open: the other host is gone and nobody will ever say so."""
+    """The connection is half-open: the other host has vanished without closing it."""
     caplog.set_level(logging.INFO)
     listener = Listener()
     far = await listener.connect(nursery)
@@ -181,7 +181,7 @@ async def test_a_connection_that_fell_silent_is_given_up(
     assert listener.inbound.is_connected(A)
     await trio.sleep(10.1)
     assert not listener.inbound.is_connected(A)
-    assert "nothing was heard for 10 s" in caplog.text
+    assert "no data was received for 10 s" in caplog.text
 
 
 @pytest.mark.parametrize("garbage", [b"\xff" * 4, bytes([*wire_bytes(beat(1))[:-1], 1]), encode_hello(Hello(CLUSTER, A, B))])
@@ -198,7 +198,7 @@ async def test_a_malformed_frame_ends_the_connection_and_nothing_else(
     assert listener.rounds() == [2]
 
 
-async def test_a_receiver_that_is_slow_is_not_read_for(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_a_slow_receiver_pauses_reading(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     listener = Listener()
     listener.gate = trio.Event()
     far = await listener.connect(nursery, pair=lockstep_pair())
@@ -211,7 +211,7 @@ async def test_a_receiver_that_is_slow_is_not_read_for(autojump_clock: trio.test
             sent += 1
 
     nursery.start_soon(pour)
-    await trio.sleep(100)  # no deadline runs against a peer that we do not read
+    await trio.sleep(100)  # the silence timeout does not apply while reading is paused
     assert sent == 1
     listener.gate.set()
     await trio.testing.wait_all_tasks_blocked()
@@ -250,7 +250,7 @@ async def test_an_idle_connection_is_replaced_at_once(autojump_clock: trio.testi
     assert listener.inbound.is_connected(A)
 
 
-async def test_a_peer_that_connects_again_and_again_holds_two_connections_at_most(
+async def test_a_peer_that_keeps_reconnecting_holds_at_most_two_connections(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener()
@@ -266,7 +266,7 @@ async def test_a_peer_that_connects_again_and_again_holds_two_connections_at_mos
     assert listener.rounds() == [0, 49]
 
 
-async def test_a_peer_that_is_forgotten_is_cut_off(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_a_removed_peer_is_disconnected(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     listener = Listener()
     listener.gate = trio.Event()
     first = await listener.connect(nursery)
@@ -280,11 +280,11 @@ async def test_a_peer_that_is_forgotten_is_cut_off(autojump_clock: trio.testing.
     assert listener.rounds() == [1]
     far = listener.accept(nursery)
     await far.send_all(encode_hello(Hello(CLUSTER, A, B)))
-    assert await read_handshake(far) == Refusal("node-a is not a member")
+    assert await read_handshake(far) == Refusal("node-a is not a member of the cluster")
 
 
 class ClosingStream(CountingStream):
-    """A stream that says when it is closed."""
+    """A stream that signals when it is closed."""
 
     def __init__(self, inner: trio.abc.Stream, told: Callable[[], None]) -> None:
         super().__init__(inner)
@@ -295,7 +295,7 @@ class ClosingStream(CountingStream):
         await super().aclose()
 
 
-async def test_a_peer_that_is_forgotten_in_the_moment_its_turn_comes_is_cut_off(
+async def test_a_peer_removed_just_as_it_acquires_the_read_lock_is_disconnected(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener()
@@ -312,14 +312,14 @@ async def test_a_peer_that_is_forgotten_in_the_moment_its_turn_comes_is_cut_off(
     second = await listener.connect(nursery)
     await second.send_all(wire_bytes(beat(2)))
     await trio.testing.wait_all_tasks_blocked()
-    listener.gate.set()  # the first one ends: it gives its turn to the second one, then it is closed
+    listener.gate.set()  # the first connection releases the read lock to the second and is then closed
     assert await closed(second)
     await trio.testing.wait_all_tasks_blocked()
     assert listener.rounds() == [1]
 
 
 @pytest.mark.parametrize("error", [OSError("the disk is gone"), AssertionError("a defect"), KeyError("another")])
-async def test_what_receive_raises_ends_the_node(error: Exception, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_exception_from_receive_propagates(error: Exception, autojump_clock: trio.testing.MockClock) -> None:
     listener = Listener()
     listener.error = error
     with pytest.raises(ExceptionGroup) as caught:  # noqa: PT012
@@ -330,7 +330,7 @@ async def test_what_receive_raises_ends_the_node(error: Exception, autojump_cloc
     assert leaves(caught.value) == [error]
 
 
-async def test_a_message_that_makes_no_sense_ends_its_connection_only(
+async def test_a_protocol_error_from_receive_closes_only_that_connection(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)

@@ -1,4 +1,4 @@
-"""The connection to a peer, on memory streams and simulated time: back-off, deadlines, queues, appends."""
+"""The outgoing peer connection on memory streams with a mock clock: backoff, deadlines, queues and appends."""
 
 import logging
 from collections import deque
@@ -30,7 +30,7 @@ async def silent(_peer: str) -> Message | None:
 
 
 class Speaker:
-    """An outbound peer (A speaking to B) under test, dialling whatever the test puts into ``streams``."""
+    """The connection from A to B under test. Dialing returns the streams that the test puts into ``streams``."""
 
     def __init__(
         self,
@@ -90,7 +90,7 @@ class Ear:
         return self.heard.popleft()
 
 
-async def test_it_dials_again_with_a_pause_that_doubles_up_to_its_bound(
+async def test_the_backoff_doubles_up_to_its_maximum(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     speaker = Speaker(limits=PeerLimits(min_backoff_s=0.125, max_backoff_s=1.0))
@@ -101,29 +101,29 @@ async def test_it_dials_again_with_a_pause_that_doubles_up_to_its_bound(
     assert [record.message for record in caplog.records] == ["cannot connect to node-b: connection refused"], "said once"
 
 
-async def test_jitter_at_least_halves_the_pause(autojump_clock: trio.testing.MockClock) -> None:
+async def test_jitter_shortens_the_backoff_by_at_most_half(autojump_clock: trio.testing.MockClock) -> None:
     speaker = Speaker(limits=PeerLimits(min_backoff_s=1.0, max_backoff_s=1.0), jitter=0.0)
     with trio.move_on_after(10.2):
         await speaker.outbound.run()
     assert len(speaker.dialled) == 21
 
 
-async def test_a_peer_that_was_heard_is_dialled_soon(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_an_incoming_connection_from_the_peer_shortens_the_backoff(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
+) -> None:
     speaker = Speaker(limits=PeerLimits(min_backoff_s=0.125, max_backoff_s=64.0))
     nursery.start_soon(speaker.outbound.run)
     await trio.sleep(0.125 * (1 + 2 + 4 + 8 + 16 + 32) + 1)
     count = len(speaker.dialled)
     await trio.sleep(1)
     assert len(speaker.dialled) == count, "it is in a long pause"
-    speaker.outbound.hurry()
+    speaker.outbound.skip_backoff()
     await trio.sleep(0.01)
     assert len(speaker.dialled) == count + 1
 
 
-async def test_a_flapping_connection_does_not_become_a_storm(
-    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
-) -> None:
-    """Accepted and closed at once, for ever: the pause grows as if it had been refused."""
+async def test_a_flapping_connection_still_backs_off(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+    """If every connection is accepted and closed at once, the backoff grows as if it had been refused."""
     pairs = [memory_pair() for _ in range(100)]
 
     async def accept_and_close() -> None:
@@ -139,7 +139,7 @@ async def test_a_flapping_connection_does_not_become_a_storm(
     assert speaker.losses == speaker.counters.connects == len(speaker.dialled)
 
 
-async def test_a_handshake_that_hangs_is_given_up(
+async def test_a_stalled_handshake_times_out(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     (first, first_far), (second, second_far) = memory_pair(), memory_pair()
@@ -147,7 +147,7 @@ async def test_a_handshake_that_hangs_is_given_up(
     nursery.start_soon(speaker.outbound.run)
     await Ear(second_far).welcome()
     assert 5.0 <= trio.current_time() <= 5.2
-    assert "no answer for 5 s" in caplog.text
+    assert "the peer did not reply for 5 s" in caplog.text
     assert bytes(await first_far.receive_some()) == encode_hello(Hello(CLUSTER, A, B))
     assert bytes(await first_far.receive_some()) == b"", "and closed"
 
@@ -155,18 +155,18 @@ async def test_a_handshake_that_hangs_is_given_up(
 @pytest.mark.parametrize(
     ("answer", "complaint"),
     [
-        (encode_refusal("not\nhere"), "it refused: 'not\\nhere'"),
-        (encode_hello(Hello(bytes(16), B, A)), "cluster 0000"),
-        (encode_hello(Hello(CLUSTER, C, A)), "node-b was called, node-c answered"),
-        (encode_hello(Hello(CLUSTER, B, C)), "node-c was called, this is node-a"),
-        (encode_hello(Hello(CLUSTER, B, A, 98, 99)), "protocol versions 98 to 99"),
+        (encode_refusal("not\nhere"), "the peer refused the connection: 'not\\nhere'"),
+        (encode_hello(Hello(bytes(16), B, A)), "mismatch: received 0000"),
+        (encode_hello(Hello(CLUSTER, C, A)), "expected to reach node-b, but node-c replied"),
+        (encode_hello(Hello(CLUSTER, B, C)), "addressed to node-c, but reached node-a"),
+        (encode_hello(Hello(CLUSTER, B, A, 98, 99)), "node-b supports 98 to 99"),
         (encode_hello(Hello(CLUSTER, B, A)) + PING, "before the handshake"),
-        (encode_hello(Hello(CLUSTER, B, A)) + b"?", "spoke before"),
+        (encode_hello(Hello(CLUSTER, B, A)) + b"?", "before the handshake was complete"),
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "are allowed"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-async def test_whoever_answers_wrongly_is_told_nothing(
+async def test_no_messages_are_sent_after_an_invalid_handshake_reply(
     answer: bytes, complaint: str, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     ours, theirs = memory_pair()
@@ -180,7 +180,7 @@ async def test_whoever_answers_wrongly_is_told_nothing(
     assert not speaker.outbound.connected and speaker.losses == 0
 
 
-async def test_what_is_queued_leaves_in_one_send(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_queued_messages_are_sent_in_one_write(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     ours, theirs = memory_pair()
     counting = CountingStream(ours)
     speaker = Speaker(counting)
@@ -195,10 +195,10 @@ async def test_what_is_queued_leaves_in_one_send(autojump_clock: trio.testing.Mo
     assert speaker.outbound.queued_messages == speaker.outbound.queued_bytes == 0
 
 
-async def test_an_older_release_is_not_told_what_it_does_not_know(
+async def test_an_older_release_is_not_sent_unknown_message_types(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
-    """It would end the connection: in a cluster that is upgraded node by node, again and again while no leader is heard."""
+    """The older node would close the connection, and would do so repeatedly during a rolling upgrade without a leader."""
     news = MembersQuery(1, A), MembersReply(1, A, 0, Membership((A, B)))
     (near, far), (again, far_again) = memory_pair(), memory_pair()
     speaker = Speaker(near, again)
@@ -218,7 +218,7 @@ async def test_an_older_release_is_not_told_what_it_does_not_know(
         await stream.aclose()
 
 
-async def test_a_full_queue_loses_its_oldest_and_counts_them() -> None:
+async def test_a_full_queue_drops_and_counts_its_oldest_messages() -> None:
     size = len(wire_bytes(beat(1)))
     speaker = Speaker(limits=PeerLimits(max_queued_messages=10))
     for number in range(25):
@@ -235,13 +235,13 @@ async def test_a_queue_is_bounded_in_bytes() -> None:
         speaker.outbound.send(append(number, 3_000))
         assert speaker.outbound.queued_bytes <= 10_000
     assert (speaker.outbound.queued_messages, speaker.counters.dropped_messages) == (3, 96)
-    with pytest.raises(ValueError, match="fit a frame"):
+    with pytest.raises(ValueError, match="exceeds the frame limit"):
         speaker.outbound.send(append(1, 10_000))
-    with pytest.raises(ValueError, match="room for the longest frame"):
+    with pytest.raises(ValueError, match="at least max_frame_bytes"):
         PeerLimits(max_queued_bytes=1000)
 
 
-async def test_news_for_a_peer_that_cannot_be_reached_grows_old_and_goes(autojump_clock: trio.testing.MockClock) -> None:
+async def test_messages_for_an_unreachable_peer_are_dropped(autojump_clock: trio.testing.MockClock) -> None:
     speaker = Speaker()
     speaker.outbound.send(beat(1))
     with trio.move_on_after(0.01):
@@ -251,7 +251,7 @@ async def test_news_for_a_peer_that_cannot_be_reached_grows_old_and_goes(autojum
 
 
 class Appends:
-    """A ``next_append`` that gives what the test puts in."""
+    """A ``next_append`` callback that returns the appends supplied by the test."""
 
     def __init__(self, *ready: Message) -> None:
         self.ready = deque(ready)
@@ -268,7 +268,7 @@ class Appends:
         return found
 
 
-async def test_appends_are_asked_for_until_there_are_none_and_after_a_wake(
+async def test_appends_are_requested_until_none_remain_and_again_after_wake(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     ours, theirs = memory_pair()
@@ -298,15 +298,13 @@ async def test_a_wake_while_an_append_is_being_read_is_not_lost(
     ear = Ear(theirs)
     await ear.welcome()
     await trio.testing.wait_all_tasks_blocked()
-    appends.ready.append(append(1, 10))  # too late for the question under way, which says None
+    appends.ready.append(append(1, 10))  # too late for the call in progress, which returns None
     speaker.outbound.wake()
     appends.slow.set()
     assert await ear.hear() == append(1, 10)
 
 
-async def test_small_messages_overtake_the_appends_that_wait(
-    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
-) -> None:
+async def test_small_messages_overtake_pending_appends(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     ours, theirs = lockstep_pair()
     speaker = Speaker(ours, next_append=Appends(*(append(number, 100_000) for number in range(1, 10))))
     nursery.start_soon(speaker.outbound.run)
@@ -318,7 +316,7 @@ async def test_small_messages_overtake_the_appends_that_wait(
     assert beat(7) in heard, "at most the append that is under way goes before it"
 
 
-async def test_a_peer_that_takes_nothing_is_cut_off_and_costs_its_queue_only(
+async def test_a_peer_that_stops_reading_is_disconnected_and_memory_stays_bounded(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -335,12 +333,12 @@ async def test_a_peer_that_takes_nothing_is_cut_off_and_costs_its_queue_only(
         speaker.outbound.send(beat(number))
     assert speaker.outbound.queued_bytes <= 100_000
     await trio.sleep(0.2)
-    assert "the peer took nothing for 10 s" in caplog.text
+    assert "sending was blocked for 10 s" in caplog.text
     assert speaker.losses == 1
     await Ear(second_far).welcome()
 
 
-async def test_an_idle_speaker_pings(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
+async def test_an_idle_connection_sends_pings(autojump_clock: trio.testing.MockClock, nursery: trio.Nursery) -> None:
     ours, theirs = memory_pair()
     nursery.start_soon(Speaker(ours).outbound.run)
     await Ear(theirs).welcome()
@@ -350,7 +348,7 @@ async def test_an_idle_speaker_pings(autojump_clock: trio.testing.MockClock, nur
     assert 5.0 <= trio.current_time() - began < 5.1
 
 
-async def test_whoever_answers_on_a_connection_that_is_ours_is_cut_off(
+async def test_unexpected_data_on_an_outgoing_connection_closes_it(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO)
@@ -362,7 +360,7 @@ async def test_whoever_answers_on_a_connection_that_is_ours_is_cut_off(
     assert speaker.outbound.connected
     await theirs.send_all(b"x")
     await trio.testing.wait_all_tasks_blocked()
-    assert "it spoke where it should listen" in caplog.text
+    assert "the peer sent unexpected data" in caplog.text
     assert speaker.losses == 1
     assert await closed(theirs)
 
@@ -388,7 +386,7 @@ async def test_redial_makes_a_new_connection_and_stop_ends_it(
 
 
 @pytest.mark.parametrize("error", [OSError("the disk is gone"), AssertionError("a defect"), KeyError("another")])
-async def test_what_next_append_raises_ends_the_node(error: Exception, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_exception_from_next_append_propagates(error: Exception, autojump_clock: trio.testing.MockClock) -> None:
     async def broken(_peer: str) -> Message | None:
         await trio.lowlevel.checkpoint()
         raise error

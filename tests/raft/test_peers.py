@@ -1,4 +1,4 @@
-"""The peer network over real loopback sockets, without TLS: who may talk, what survives, what one bad peer costs."""
+"""The peer network on loopback sockets without TLS: admission, reconnection, and isolation from a faulty peer."""
 
 import logging
 import struct
@@ -21,7 +21,7 @@ from tests.raft.peer_node import CLUSTER, MIB, QUICK, A, B, C, Node, append, sta
 # -- plain ----------------------------------------------------------------------------------------------------------------
 
 
-async def test_three_nodes_talk_each_with_each(nursery: trio.Nursery) -> None:
+async def test_three_nodes_all_exchange_messages(nursery: trio.Nursery) -> None:
     nodes = [Node(name) for name in (A, B, C)]
     await start(nursery, *nodes)
     for speaker in nodes:
@@ -31,13 +31,13 @@ async def test_three_nodes_talk_each_with_each(nursery: trio.Nursery) -> None:
                 speaker.appends[listener.node_id] = deque([append(speaker.node_id, 1, b"x" * 100_000)])
                 speaker.network.wake(listener.node_id)
     await until(lambda: all(len(node.heard) == 4 for node in nodes))
-    await until(lambda: all(one.counters.sent_messages == 2 for one in nodes[0].network.facts().peers.values()))
+    await until(lambda: all(one.counters.sent_messages == 2 for one in nodes[0].network.status().peers.values()))
     for node in nodes:
         others = [other for other in nodes if other is not node]
         for other in others:
             said = [message for sender, message in node.heard if sender == other.node_id]
             assert other.beat(7) in said and append(other.node_id, 1, b"x" * 100_000) in said
-    facts = nodes[0].network.facts()
+    facts = nodes[0].network.status()
     assert facts.refused_connections == facts.unroutable_messages == 0
     for peer in (B, C):
         one = facts.peers[peer]
@@ -46,7 +46,7 @@ async def test_three_nodes_talk_each_with_each(nursery: trio.Nursery) -> None:
         assert one.counters.sent_bytes > 100_000 < one.counters.received_bytes
 
 
-async def test_a_peer_that_speaks_old_versions_only_is_refused_once_they_are_not_spoken_any_more(
+async def test_a_peer_is_refused_once_its_protocol_versions_are_no_longer_accepted(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b, old = (Node(name) for name in (A, B, C))
@@ -54,39 +54,39 @@ async def test_a_peer_that_speaks_old_versions_only_is_refused_once_they_are_not
     monkeypatch.setattr(old.network._inbound, "_answer", lambda hello: Hello(CLUSTER, C, hello.sender, 1, 2))
     await start(nursery, a, b, old)
     await until(lambda: a.connected(B, C) and old.connected(A, B))
-    peers = a.network.facts().peers
+    peers = a.network.status().peers
     assert (peers[B].newest_version, peers[C].newest_version) == (4, 2)
     a.network.oldest_version = 3
-    await until(lambda: not a.connected(C) and not a.network.facts().peers[C].connected_to_us)
-    await until(lambda: "protocol versions 1 to 2, here 3 to 4" in old.network.facts().peers[A].refusal)
-    assert "refused a peer connection" in caplog.text and "protocol versions 1 to 2, here 3 to 4" in caplog.text
+    await until(lambda: not a.connected(C) and not a.network.status().peers[C].connected_to_us)
+    await until(lambda: "node-c supports 1 to 2, node-a supports 3 to 4" in old.network.status().peers[A].refusal)
+    assert "refused a peer connection" in caplog.text and "node-c supports 1 to 2, node-a supports 3 to 4" in caplog.text
     assert a.connected(B) and old.connected(B)
-    assert a.network.facts().peers[C].newest_version == 2
+    assert a.network.status().peers[C].newest_version == 2
 
 
 def add_with_hello(network: PeerNetwork, hello: Hello, peer: str) -> None:
-    """Connect to a peer as another release does."""
+    """Connect to a peer the way another release would."""
     PeerNetwork._add(network, peer)
     network._outbound[peer]._hello = attrs.evolve(hello, receiver=peer)
 
 
-async def test_the_clocks_of_a_peer_are_known_with_the_time_they_came(nursery: trio.Nursery) -> None:
+async def test_peer_clock_readings_are_recorded_with_their_arrival_time(nursery: trio.Nursery) -> None:
     a, b = Node(A), Node(B)
     await start(nursery, a, b)
     await until(lambda: b.connected(A))
     before = time.time_ns() // 1_000_000, time.clock_gettime_ns(time.CLOCK_BOOTTIME)
-    assert a.network.facts().peers[B].clocks is None
+    assert a.network.status().peers[B].clocks is None
     b.network.send(A, PeerReport(1, B, 1, 1, 1, 1, 1, 1, 0, HighWater()))
     await until(lambda: a.heard)
     ((_, report),) = a.heard
     assert isinstance(report, PeerReport)
     a.network.reported(report)
-    clocks = a.network.facts().peers[B].clocks
+    clocks = a.network.status().peers[B].clocks
     assert clocks is not None and clocks.log_time_ms == 77
     assert clocks.wall_ms >= before[0] and clocks.at_ns >= before[1]
 
 
-async def test_a_peer_that_restarts_is_found_again(nursery: trio.Nursery, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_restarted_peer_is_reconnected(nursery: trio.Nursery, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO)
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
@@ -107,7 +107,7 @@ async def test_a_peer_that_restarts_is_found_again(nursery: trio.Nursery, caplog
 
 
 async def test_a_peer_that_connects_to_us_is_dialled_at_once(nursery: trio.Nursery, caplog: pytest.LogCaptureFixture) -> None:
-    here, there = Node(A, jitter=1e9), Node(B)  # the pause would take years
+    here, there = Node(A, jitter=1e9), Node(B)  # the backoff would last for years
     (held,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     address = held.socket.getsockname()
     held.socket.close()
@@ -127,20 +127,20 @@ async def test_membership_changes_connect_and_disconnect(nursery: trio.Nursery) 
     await nursery.start(third.run)
     await until(lambda: here.connected(B) and there.connected(A))
     third.network.set_addresses({A: here.address})
-    await until(lambda: here.network.facts().refused_connections, 5)
+    await until(lambda: here.network.status().refused_connections, 5)
     here.network.set_addresses({B: there.address, C: third.address})
     await until(lambda: here.connected(B, C) and third.connected(A))
     here.network.send(C, here.beat(3))
     await until(lambda: third.heard == [(A, here.beat(3))])
     here.network.set_addresses({C: third.address})
-    await until(lambda: not there.connected(A) and not there.network.facts().peers[A].connected_to_us)
+    await until(lambda: not there.connected(A) and not there.network.status().peers[A].connected_to_us)
     here.network.send(B, here.beat(4))
     here.network.wake(B)
-    assert here.network.facts().unroutable_messages == 1
-    assert set(here.network.facts().peers) == {C}
+    assert here.network.status().unroutable_messages == 1
+    assert set(here.network.status().peers) == {C}
 
 
-async def test_a_peer_that_moves_is_dialled_where_it_is_now(nursery: trio.Nursery) -> None:
+async def test_a_peer_whose_address_changes_is_dialled_at_the_new_one(nursery: trio.Nursery) -> None:
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
     await until(lambda: here.connected(B))
@@ -148,22 +148,22 @@ async def test_a_peer_that_moves_is_dialled_where_it_is_now(nursery: trio.Nurser
     await nursery.start(moved.run)
     moved.network.set_addresses({A: here.address})
     here.network.set_addresses({B: moved.address})
-    await until(lambda: moved.network.facts().peers[A].connected_to_us and here.connected(B))
+    await until(lambda: moved.network.status().peers[A].connected_to_us and here.connected(B))
     here.network.send(B, here.beat(1))
     await until(lambda: moved.heard == [(A, here.beat(1))])
-    assert here.network.facts().peers[B].counters.connects == 2
+    assert here.network.status().peers[B].counters.connects == 2
 
 
 async def test_two_clusters_do_not_merge(nursery: trio.Nursery, caplog: pytest.LogCaptureFixture) -> None:
     here, there = Node(A), Node(B, cluster_id=bytes(16))
     await start(nursery, here, there)
-    await until(lambda: here.network.facts().refused_connections and there.network.facts().refused_connections)
-    assert "is not ours" in caplog.text
+    await until(lambda: here.network.status().refused_connections and there.network.status().refused_connections)
+    assert "cluster id mismatch" in caplog.text
     assert not here.connected(B) and not there.connected(A)
 
 
 async def raw_peer(node: Node, hello: Hello) -> trio.SocketStream:
-    """A connection to the node by hand, welcomed."""
+    """Open a raw connection to the node and complete the handshake."""
     stream = await trio.open_tcp_stream(*node.address)
     await stream.send_all(encode_hello(hello))
     answer = HandshakeReader()
@@ -177,18 +177,18 @@ async def test_an_oversized_frame_ends_the_connection(nursery: trio.Nursery, cap
     caplog.set_level(logging.INFO)
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
-    await until(lambda: there.network.facts().peers[A].connected_to_us)
+    await until(lambda: there.network.status().peers[A].connected_to_us)
     async with await raw_peer(there, Hello(CLUSTER, A, B)) as impostor:
         await impostor.send_all(struct.pack("<IIBB", 16 * MIB, 0, FrameType.HEARTBEAT, 1))
         assert await impostor.receive_some() == b""
-    assert "a frame of 16777216 bytes" in caplog.text
-    await until(lambda: here.network.facts().peers[B].counters.connects == 2)
+    assert "frame length of 16777216 bytes" in caplog.text
+    await until(lambda: here.network.status().peers[B].counters.connects == 2)
     here.network.send(B, here.beat(1))
     await until(lambda: there.heard == [(A, here.beat(1))])
 
 
-async def test_a_replaced_connection_is_closed_and_made_again(nursery: trio.Nursery) -> None:
-    """Two that call themselves A: the newer one wins, and the other one comes back with a pause."""
+async def test_a_replaced_connection_is_closed_and_reopened(nursery: trio.Nursery) -> None:
+    """Two nodes use the id A. The newer connection wins, and the other node reconnects after its backoff."""
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
     await until(lambda: here.connected(B))
@@ -198,7 +198,7 @@ async def test_a_replaced_connection_is_closed_and_made_again(nursery: trio.Nurs
 
 
 async def deaf_listener(hello: Hello, listener: trio.SocketListener) -> None:
-    """Welcomes whoever comes, and never reads again."""
+    """Accept every handshake and then stop reading."""
     stream = await listener.accept()
     reader = HandshakeReader()
     while reader.receive_data(bytes(await stream.receive_some())) is None:
@@ -210,7 +210,7 @@ async def deaf_listener(hello: Hello, listener: trio.SocketListener) -> None:
         await trio.aclose_forcefully(stream)
 
 
-async def test_a_peer_that_does_not_read_costs_bounded_memory_and_the_others_nothing(nursery: trio.Nursery) -> None:
+async def test_a_peer_that_does_not_read_uses_bounded_memory_and_delays_no_other_peer(nursery: trio.Nursery) -> None:
     here, there = Node(A, limits=attrs.evolve(QUICK, max_frame_bytes=MIB, max_queued_bytes=MIB)), Node(B)
     await nursery.start(here.run)
     await nursery.start(there.run)
@@ -226,7 +226,7 @@ async def test_a_peer_that_does_not_read_costs_bounded_memory_and_the_others_not
     await until(lambda: len(there.heard) == 200)
     for number in range(100_000):
         here.network.send(C, here.beat(number))
-    deaf_facts = here.network.facts().peers[C]
+    deaf_facts = here.network.status().peers[C]
     assert deaf_facts.queued_bytes <= MIB and deaf_facts.queued_messages <= 4096
     assert deaf_facts.counters.dropped_messages >= 90_000
     assert deaf_facts.counters.sent_bytes < 20 * MIB, "the rest of its appends was not even asked for"
@@ -236,7 +236,7 @@ async def test_a_peer_that_does_not_read_costs_bounded_memory_and_the_others_not
     deaf.socket.close()
 
 
-async def test_plain_connections_stay_on_this_machine() -> None:
+async def test_connections_without_tls_are_restricted_to_loopback() -> None:
     def network(bind: str, peer: str) -> PeerNetwork:
         node = Node(A)
         return PeerNetwork(
@@ -263,11 +263,11 @@ async def test_plain_connections_stay_on_this_machine() -> None:
         assert named in str(caught.value)
     with pytest.raises(ValueError, match="without TLS"):
         allowed.set_addresses({B: ("10.1.2.3", 1)})
-    assert set(allowed.facts().peers) == {B}
+    assert set(allowed.status().peers) == {B}
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "127.9.8.7", "::1", "::ffff:127.0.0.1", "localhost"])
-def test_loopback_has_many_names(host: str) -> None:
+def test_all_forms_of_loopback_address_are_recognised(host: str) -> None:
     assert is_loopback(host)
 
 
@@ -276,7 +276,7 @@ async def test_a_cluster_id_has_16_bytes() -> None:
         Node(A, cluster_id=b"short")
 
 
-async def test_while_a_peer_must_wait_it_is_not_read_and_then_nothing_is_missing(nursery: trio.Nursery) -> None:
+async def test_backpressure_pauses_reading_and_loses_no_messages(nursery: trio.Nursery) -> None:
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
     gate, waited = trio.Event(), 0
@@ -297,18 +297,18 @@ async def test_while_a_peer_must_wait_it_is_not_read_and_then_nothing_is_missing
     assert there.heard == [(A, here.beat(number)) for number in range(2_000)]
 
 
-async def test_an_address_that_is_taken_is_an_error(nursery: trio.Nursery) -> None:
+async def test_an_address_in_use_is_an_error(nursery: trio.Nursery) -> None:
     here = Node(A)
     await nursery.start(here.run)
     with pytest.raises(OSError, match="in use"):
         await Node(B, port=here.address[1]).network.run()
 
 
-# -- how fast -------------------------------------------------------------------------------------------------------------
+# -- performance
 
 
-async def test_an_append_stream_moves_quickly(nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]) -> None:
-    """200 MB in appends of 64 KiB; the figure is printed, that all of it arrives in order is the test."""
+async def test_a_long_stream_of_appends_arrives_in_order(nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]) -> None:
+    """Send 200 MB in appends of 64 KiB. The throughput is printed but not asserted."""
     here, there = Node(A), Node(B)
     await start(nursery, here, there)
     await until(lambda: here.connected(B))
@@ -328,7 +328,7 @@ async def test_an_append_stream_moves_quickly(nursery: trio.Nursery, capsys: pyt
         print(f"\n  {count * 65536 / took / 1e6:.0f} MB/s in appends of 64 KiB")
 
 
-async def test_a_small_message_comes_back_soon(nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]) -> None:
+async def test_heartbeat_round_trips(nursery: trio.Nursery, capsys: pytest.CaptureFixture[str]) -> None:
     here, there = Node(A), Node(B)
     there.answers = True
     await start(nursery, here, there)

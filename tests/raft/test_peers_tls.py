@@ -1,4 +1,4 @@
-"""The peer network with TLS: who proves what to whom, and who is refused."""
+"""The peer network with TLS: authentication, record boundaries, backpressure, shutdown and certificate rotation."""
 
 import socket
 import ssl
@@ -27,7 +27,7 @@ from tests.support.manual_tls import ManualTls, socket_pair
 
 @attrs.frozen
 class Certificates:
-    """One authority, another one that nobody trusts, and certificates by name."""
+    """Issues certificates from a trusted or an untrusted authority."""
 
     folder: Path
     ca: trustme.CA = attrs.field(factory=trustme.CA)
@@ -47,7 +47,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
     return Certificates(tmp_path_factory.mktemp("certificates"))
 
 
-async def test_nodes_with_certificates_of_their_own_name_talk(nursery: trio.Nursery, certificates: Certificates) -> None:
+async def test_nodes_with_matching_certificates_exchange_messages(nursery: trio.Nursery, certificates: Certificates) -> None:
     here, there = (Node(name, tls=certificates.tls(name, f"{name}.example")) for name in (A, B))
     await start(nursery, here, there)
     here.appends[B] = deque([append(A, 1, b"y" * 3 * MIB)])
@@ -67,7 +67,7 @@ async def test_nodes_with_certificates_of_their_own_name_talk(nursery: trio.Nurs
         ([B], False, "cannot connect to node-b: [SSL: CERTIFICATE_VERIFY_FAILED]"),
     ],
 )
-async def test_a_wrong_certificate_is_refused_by_whoever_dials(
+async def test_the_dialer_refuses_a_wrong_certificate(
     names: list[str],
     trusted: bool,
     complaint: str,
@@ -90,7 +90,7 @@ async def test_a_wrong_certificate_is_refused_by_whoever_dials(
         ([B], False, "CERTIFICATE_VERIFY_FAILED"),
     ],
 )
-async def test_a_wrong_certificate_is_refused_by_whoever_listens(
+async def test_the_listener_refuses_a_wrong_certificate(
     names: list[str],
     trusted: bool,
     complaint: str,
@@ -104,16 +104,16 @@ async def test_a_wrong_certificate_is_refused_by_whoever_listens(
     here.network.set_addresses({B: ("127.0.0.1", 1)})
     there.network.set_addresses({A: here.address})
     there.network.send(A, there.beat(1))
-    await until(lambda: here.network.facts().refused_connections)
+    await until(lambda: here.network.status().refused_connections)
     refusals = [
         record.message for record in caplog.records if record.message.startswith("refused a peer connection from 127.0.0.1")
     ]
     assert refusals and complaint in refusals[0]
-    assert not here.heard and not here.network.facts().peers[B].connected_to_us
+    assert not here.heard and not here.network.status().peers[B].connected_to_us
 
 
 async def tls_handshake(node: Node, context: ssl.SSLContext) -> bytes:
-    """What a node says to a client of its TLS port that does everything right but for its certificate or version."""
+    """Send a valid hello using the given TLS context, and return the node's reply, or ``b""`` if TLS fails."""
     stream = trio.SSLStream(await trio.open_tcp_stream(*node.address), context, https_compatible=True)
     try:
         await stream.do_handshake()
@@ -125,7 +125,7 @@ async def tls_handshake(node: Node, context: ssl.SSLContext) -> bytes:
         await trio.aclose_forcefully(stream)
 
 
-async def test_a_client_without_a_certificate_or_with_an_old_tls_hears_nothing(
+async def test_a_client_without_a_certificate_or_with_tls_1_2_gets_no_reply(
     nursery: trio.Nursery, certificates: Certificates
 ) -> None:
     node = Node(A, tls=certificates.tls(A))
@@ -160,7 +160,7 @@ async def test_plain_and_tls_do_not_mix(
 ) -> None:
     secure, plain = Node(A, tls=certificates.tls(A)), Node(B)
     await start(nursery, secure, plain)
-    await until(lambda: secure.network.facts().refused_connections and plain.network.facts().refused_connections)
+    await until(lambda: secure.network.status().refused_connections and plain.network.status().refused_connections)
     assert not secure.connected(B) and not plain.connected(A)
     assert not secure.heard and not plain.heard
 

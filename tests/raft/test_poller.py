@@ -1,4 +1,4 @@
-"""One task reads all sockets: in turns, fairly, and nobody's trouble is another's."""
+"""The poller serves all sockets fairly, and a failure on one connection does not affect the others."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ def pairs() -> Iterator[list[tuple[socket.socket, socket.socket]]]:
 
 
 @interpreted_only
-async def test_all_are_served_before_anybody_is_served_twice_and_others_run_in_between(
+async def test_every_socket_is_served_before_any_is_served_twice_and_other_tasks_run_in_between(
     pairs: list[tuple[socket.socket, socket.socket]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(poller, "CALLBACKS_A_TURN", 8)
+    monkeypatch.setattr(poller, "MAX_CALLBACKS_PER_ITERATION", 8)
     readiness, served, turns = Poller(), [], 0
 
     def read(number: int) -> None:
@@ -54,7 +54,7 @@ async def test_all_are_served_before_anybody_is_served_twice_and_others_run_in_b
     assert busiest <= 2 * 8, "another task had its turn in between"
 
 
-async def test_who_is_forgotten_is_not_called_and_after_the_end_nobody_is(
+async def test_no_callback_runs_after_forget_or_after_cancellation(
     pairs: list[tuple[socket.socket, socket.socket]],
 ) -> None:
     readiness, served = Poller(), []
@@ -67,13 +67,13 @@ async def test_who_is_forgotten_is_not_called_and_after_the_end_nobody_is(
         await trio.testing.wait_all_tasks_blocked()
         readiness.watch(other.fileno(), lambda: served.append(2))
         nursery.cancel_scope.cancel()
-    readiness.watch(ours.fileno(), lambda: served.append(3))  # a server that is cancelled ends in any order
+    readiness.watch(ours.fileno(), lambda: served.append(3))  # the tasks of a cancelled server exit in any order
     readiness.forget(other.fileno())
     assert served == []
 
 
 @interpreted_only
-async def test_a_bug_met_while_reading_costs_that_connection_only(
+async def test_an_exception_while_reading_closes_only_that_connection(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with serving(Toy()) as server, await connect(server) as one, await connect(server) as two:
@@ -89,7 +89,7 @@ async def test_a_bug_met_while_reading_costs_that_connection_only(
 
 
 @interpreted_only
-async def test_a_socket_the_kernel_will_not_watch_costs_that_connection_only(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_failed_registration_closes_only_that_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOSPC, "fs.epoll.max_user_watches")
 
@@ -104,11 +104,11 @@ async def test_a_socket_the_kernel_will_not_watch_costs_that_connection_only(mon
         assert (await read_some(one, 1))[0].status == 200
 
 
-async def test_what_is_left_for_the_end_of_a_turn_is_called_once_and_before_it(
+async def test_call_at_end_runs_once_before_iteration_ended(
     pairs: list[tuple[socket.socket, socket.socket]],
 ) -> None:
     readiness, told = Poller(), []
-    readiness.turn_ended = lambda: told.append("turn ended")
+    readiness.iteration_ended = lambda: told.append("turn ended")
 
     def read(ours: socket.socket) -> None:
         ours.recv(1)

@@ -1,4 +1,4 @@
-"""The poller waits for a quick write outside Trio's loop only while no task has a client to read."""
+"""The poller blocks outside Trio's event loop for a fast write only while no client is read by its own task."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.support.compiled import interpreted_only
 
 
 @interpreted_only
-async def test_the_poller_keeps_nobody_waiting_whom_a_task_reads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_poller_does_not_block_while_a_task_reads_a_client(monkeypatch: pytest.MonkeyPatch) -> None:
     waits: list[float] = []
 
     def wait(_read: Sequence[int], _write: object, _failed: object, seconds: float) -> tuple[list[int], list[int], list[int]]:
@@ -27,7 +27,7 @@ async def test_the_poller_keeps_nobody_waiting_whom_a_task_reads(monkeypatch: py
 
     async def turn() -> list[float]:
         waits.clear()
-        readiness.end_turn()
+        readiness.end_iteration()
         await trio.testing.wait_all_tasks_blocked()
         return waits[:]
 

@@ -1,4 +1,4 @@
-"""The peer protocol's bytes: what goes in comes out, anything else is a ProtocolError, and version 1 is what it was."""
+"""The peer protocol's encoding: messages round-trip, other input raises ProtocolError, and released versions never change."""
 
 import random
 import re
@@ -73,7 +73,7 @@ def memberships(draw: st.DrawFn) -> Membership:
 
 
 def values_of(kind: object) -> st.SearchStrategy[object]:
-    """Values of a field by its type, so that a field added to a message is under test at once."""
+    """Strategies by field type, so that a field added to a message is tested automatically."""
     if kind is int:
         return numbers
     if kind is bool:
@@ -127,7 +127,7 @@ def read(data: bytes, *, pieces: int | None = None, limit: int = MAX_FRAME_BYTES
 
 
 @given(st.lists(messages, max_size=5), st.integers(1, 50))
-def test_messages_come_out_as_they_went_in(said: list[Message], step: int) -> None:
+def test_messages_round_trip(said: list[Message], step: int) -> None:
     data = wire_bytes(*said)
     assert read(data) == said
     assert read(data, pieces=1) == said
@@ -135,29 +135,29 @@ def test_messages_come_out_as_they_went_in(said: list[Message], step: int) -> No
 
 
 @given(messages)
-def test_pings_between_messages_are_not_seen(message: Message) -> None:
+def test_pings_between_messages_are_skipped(message: Message) -> None:
     assert read(PING + wire_bytes(message) + PING + wire_bytes(message) + PING) == [message, message]
 
 
 @given(messages)
-def test_a_message_that_is_cut_off_is_waited_for(message: Message) -> None:
+def test_an_incomplete_message_is_buffered(message: Message) -> None:
     data = wire_bytes(message)
     for cut in range(len(data)):
         reader = FrameReader("node-2")
         assert reader.receive_data(data[:cut]) == []
-        assert reader.kept_bytes == cut
+        assert reader.buffered_bytes == cut
         assert reader.receive_data(data[cut:]) == [message]
-        assert reader.kept_bytes == 0
+        assert reader.buffered_bytes == 0
 
 
 @given(messages)
-def test_a_body_that_is_shorter_than_it_says_or_longer_is_refused(message: Message) -> None:
-    """Every truncation and every extension under a valid checksum: a message has one encoding and no other is taken."""
+def test_a_truncated_or_extended_body_is_rejected(message: Message) -> None:
+    """Try every truncation and extension with a valid checksum: each message has exactly one encoding."""
     data = wire_bytes(message)
     kind, body = data[8], data[FRAME_HEADER_BYTES:]
     for changed in (*(body[:cut] for cut in range(len(body))), body + b"\0"):
         refitted = b"".join(frame(kind, changed))
-        if kind == 22:  # the data of a snapshot is whatever is left of the body
+        if kind == 22:  # snapshot data extends to the end of the body
             assert_refused_or_canonical(refitted)
         else:
             with pytest.raises(ProtocolError):
@@ -170,7 +170,7 @@ def assert_refused_or_canonical(data: bytes) -> None:
         found = reader.receive_data(data)
     except ProtocolError:
         return
-    assert wire_bytes(*found) == data[: len(data) - reader.kept_bytes]
+    assert wire_bytes(*found) == data[: len(data) - reader.buffered_bytes]
 
 
 @given(messages, st.data())
@@ -181,7 +181,7 @@ def test_a_flipped_bit_is_never_another_message(message: Message, data: st.DataO
     flipped = bytearray(original)
     flipped[at // 8] ^= 1 << at % 8
     try:
-        assert read(bytes(flipped) + follower) == []  # a length that grew: still waiting
+        assert read(bytes(flipped) + follower) == []  # the length increased, so the reader waits for more
     except ProtocolError:
         pass
 
@@ -197,7 +197,7 @@ def test_noise_raises_nothing_but_protocol_errors(noise: bytes) -> None:
 
 
 @given(st.sampled_from([*range(26), 255]), st.binary(max_size=120))
-def test_noise_in_a_valid_frame_is_refused_or_means_exactly_these_bytes(kind: int, body: bytes) -> None:
+def test_a_random_body_is_rejected_or_is_a_canonical_encoding(kind: int, body: bytes) -> None:
     data = b"".join(frame(kind, body))
     if data != PING:
         assert_refused_or_canonical(data)
@@ -210,7 +210,9 @@ def test_noise_in_a_valid_frame_is_refused_or_means_exactly_these_bytes(kind: in
 
 
 @given(messages, st.data())
-def test_a_changed_byte_under_a_valid_checksum_means_exactly_these_bytes(message: Message, data: st.DataObject) -> None:
+def test_a_changed_byte_with_a_valid_checksum_is_rejected_or_is_a_canonical_encoding(
+    message: Message, data: st.DataObject
+) -> None:
     original = wire_bytes(message)
     body = bytearray(original[FRAME_HEADER_BYTES:])
     body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))
@@ -224,25 +226,25 @@ def test_a_changed_byte_under_a_valid_checksum_means_exactly_these_bytes(message
         ("version", struct.pack("<II", 2, crc32c(b"\2\0\0\0\x17\2")) + b"\x17\2"),
         ("type 31", b"".join(frame(31, b""))),
         ("unknown flags", b"".join(frame(30, bytes(120) + b"\x10"))),
-        ("has none", b"".join(frame(30, bytes(120) + b"\x08\0"))),
-        ("type 1 ", encode_hello(Hello(CLUSTER, "a", "b"))),
+        ("contains none", b"".join(frame(30, bytes(120) + b"\x08\0"))),
+        ("type 1$", encode_hello(Hello(CLUSTER, "a", "b"))),
         ("unknown flags", b"".join(frame(16, struct.pack("<QQQB", 1, 2, 3, 4)))),
         ("unknown flags", b"".join(frame(18, struct.pack("<QQQQIB", 1, 2, 3, 4, 0, 2)))),
         ("entries in 0 bytes", b"".join(frame(18, struct.pack("<QQQQIB", 1, 2, 3, 4, 2**32 - 1, 0)))),
         ("shorter than", b"".join(frame(18, struct.pack("<QQQQIB QqIB", 1, 2, 3, 4, 1, 0, 1, 1, 2**32 - 1, 1)))),
         ("unknown kind", b"".join(frame(18, struct.pack("<QQQQIB QqIB", 1, 2, 3, 4, 1, 0, 1, 1, 0, 77)))),
-        ("out of order", b"".join(frame(22, struct.pack("<QQQqI", 1, 2, 3, 4, 8) + b"\1\2\1b\1a\0\0"))),
+        ("unsorted", b"".join(frame(22, struct.pack("<QQQqI", 1, 2, 3, 4, 8) + b"\1\2\1b\1a\0\0"))),
         ("does not decode", b"".join(frame(22, struct.pack("<QQQqI", 1, 2, 3, 4, 6) + b"\1\1\1\xff\0\0"))),
         ("does not decode", b"".join(frame(22, struct.pack("<QQQqI", 1, 2, 3, 4, 0)))),
         ("of 1 bytes", b"\1\0\0\0"),
         ("of 4294967295 bytes", b"\xff" * 4),
     ],
 )
-def test_what_is_malformed_is_named(what: str, data: bytes) -> None:
+def test_the_error_describes_the_malformed_frame(what: str, data: bytes) -> None:
     reader = FrameReader("a")
     with pytest.raises(ProtocolError, match=what):
         reader.receive_data(data)
-    with pytest.raises(ProtocolError, match="over"):
+    with pytest.raises(ProtocolError, match="earlier protocol error"):
         reader.receive_data(PING)
 
 
@@ -260,8 +262,8 @@ def test_a_block_and_a_large_body_fit_and_nothing_longer_than_the_limit() -> Non
     assert read(data, pieces=MIB, limit=len(data)) == [said]
 
 
-def test_a_claimed_length_costs_nothing_until_the_bytes_arrive() -> None:
-    """Sixteen hundred readers that were promised 16 MiB each."""
+def test_a_declared_length_allocates_nothing_until_the_bytes_arrive() -> None:
+    """Create 1,600 readers that each expect a frame of 16 MiB."""
     claim = struct.pack("<I", MAX_FRAME_BYTES - 8)
     tracemalloc.start()
     try:
@@ -273,7 +275,7 @@ def test_a_claimed_length_costs_nothing_until_the_bytes_arrive() -> None:
         tracemalloc.stop()
 
 
-def test_no_more_than_one_frame_is_kept_however_it_arrives() -> None:
+def test_at_most_one_frame_is_buffered_however_the_input_is_split() -> None:
     said = InstallSnapshot(1, "node-2", Snapshot(SnapshotMeta(1, 1, Membership(("a",))), bytes(MIB)))
     data = wire_bytes(said) * 3
     reader = FrameReader("node-2")
@@ -288,14 +290,14 @@ def test_no_more_than_one_frame_is_kept_however_it_arrives() -> None:
     finally:
         tracemalloc.stop()
     assert peak < 3 * MIB, "a frame, its payload, and the growth of the buffer"
-    assert reader.kept_bytes == 0
+    assert reader.buffered_bytes == 0
 
 
 # -- the handshake --------------------------------------------------------------------------------------------------------
 
 
 @given(st.binary(min_size=16, max_size=16), names, names, st.tuples(st.integers(1, 255), st.integers(1, 255)).map(sorted))
-def test_a_hello_comes_out_as_it_went_in(cluster_id: bytes, sender: str, receiver: str, versions: list[int]) -> None:
+def test_a_hello_round_trips(cluster_id: bytes, sender: str, receiver: str, versions: list[int]) -> None:
     hello = Hello(cluster_id, sender, receiver, *versions)
     data = encode_hello(hello)
     assert HandshakeReader().receive_data(data) == hello
@@ -306,7 +308,7 @@ def test_a_hello_comes_out_as_it_went_in(cluster_id: bytes, sender: str, receive
 
 
 @given(st.text(max_size=400))
-def test_a_refusal_carries_its_reason_as_far_as_there_is_room(reason: str) -> None:
+def test_a_refusal_truncates_a_long_reason(reason: str) -> None:
     said = HandshakeReader().receive_data(encode_refusal(reason.replace("\ud800", "?").encode(errors="replace").decode()))
     assert isinstance(said, Refusal)
     assert said.reason
@@ -321,24 +323,27 @@ def test_the_longest_names_fit_the_handshake() -> None:
 @pytest.mark.parametrize(
     ("what", "data"),
     [
-        ("spoke before", encode_hello(Hello(CLUSTER, "a", "b")) + b"x"),
-        ("spoke before", encode_hello(Hello(CLUSTER, "a", "b")) * 2),
+        ("before the handshake was complete", encode_hello(Hello(CLUSTER, "a", "b")) + b"x"),
+        ("before the handshake was complete", encode_hello(Hello(CLUSTER, "a", "b")) * 2),
         ("are allowed", struct.pack("<I", 513 - 8)),
         ("are allowed", b"GET / HTTP/1.1\r\n\r\n"),
         ("are allowed", b"\x16\x03\x01\x02\x00\x01\x00"),
-        ("not a peer", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPS", 1, 1, 0, CLUSTER) + b"\1\0a\1\0b"))),
-        ("not a peer", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 2, 1, 0, CLUSTER) + b"\1\0a\1\0b"))),
-        ("not a peer", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 7, CLUSTER) + b"\1\0a\1\0b"))),
-        ("a text of 0", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\0\0\1\0b"))),
-        ("a text of 129", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\x81\0" + b"a" * 140))),
+        ("not from an ayder node", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPS", 1, 1, 0, CLUSTER) + b"\1\0a\1\0b"))),
+        ("not from an ayder node", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 2, 1, 0, CLUSTER) + b"\1\0a\1\0b"))),
+        ("not from an ayder node", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 7, CLUSTER) + b"\1\0a\1\0b"))),
+        ("a string field has 0", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\0\0\1\0b"))),
+        (
+            "a string field has 129",
+            b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\x81\0" + b"a" * 140)),
+        ),
         ("UTF-8", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\1\0\xff\1\0b"))),
         ("printable", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\2\0a\n\1\0b"))),
-        ("behind the end", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\1\0a\1\0b!"))),
+        ("after the end", b"".join(frame(1, struct.pack("<4sBBH16s", b"AYPR", 1, 1, 0, CLUSTER) + b"\1\0a\1\0b!"))),
         ("before the handshake", wire_bytes(TimeoutNow(1, "a"))),
         ("before the handshake", PING),
     ],
 )
-def test_a_handshake_that_is_malformed_is_named(what: str, data: bytes) -> None:
+def test_the_error_describes_the_malformed_handshake(what: str, data: bytes) -> None:
     with pytest.raises(ProtocolError, match=what):
         HandshakeReader().receive_data(data)
 
@@ -348,14 +353,14 @@ def test_a_handshake_that_is_malformed_is_named(what: str, data: bytes) -> None:
     [
         (Hello(CLUSTER, "a", "b"), None),
         (Hello(CLUSTER, "a", "b", 1, 200), None),
-        (Hello(bytes(16), "a", "b"), "cluster 0000"),
-        (Hello(CLUSTER, "a", "c"), "c was called, this is b"),
-        (Hello(CLUSTER, "b", "b"), "own name"),
-        (Hello(CLUSTER, "a", "b", 5, 6), "protocol versions 5 to 6, here 1 to 4"),
+        (Hello(bytes(16), "a", "b"), "mismatch: received 0000"),
+        (Hello(CLUSTER, "a", "c"), "addressed to c, but reached b"),
+        (Hello(CLUSTER, "b", "b"), "both ends of the connection"),
+        (Hello(CLUSTER, "a", "b", 5, 6), "a supports 5 to 6, b supports 1 to 4"),
     ],
 )
-def test_who_may_talk_to_whom(hello: Hello, objection: str | None) -> None:
-    found = hello.objection(cluster_id=CLUSTER, node_id="b")
+def test_refusal_reasons(hello: Hello, objection: str | None) -> None:
+    found = hello.refusal_reason(cluster_id=CLUSTER, node_id="b")
     assert (found is None) if objection is None else (found is not None and objection in found)
 
 
@@ -416,8 +421,8 @@ def test_marks_are_sent_from_version_4_on() -> None:
     assert for_version(MARKED, 4) == MARKED
 
 
-def test_each_version_is_what_it_was() -> None:
-    """A file has what its version added."""
+def test_each_version_matches_its_golden_bytes() -> None:
+    """Each file contains the messages that its version added."""
     kept: dict[str, str] = {}
     for version in range(OLDEST_VERSION, NEWEST_VERSION + 1):
         text = (GOLDEN / f"peer-protocol-v{version}.txt").read_text(encoding="ascii")

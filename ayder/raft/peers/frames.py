@@ -1,14 +1,11 @@
-"""Frames on a connection between peers: layout, checksum, length limit, and splitting a byte stream into them.
-
-Owns: those, the numbers of the frame types, and the reading of a body from front to back. Must not know: the bodies, sockets,
-time.
+"""Framing of the peer protocol: layout, checksum, size limit, and splitting a byte stream into frames.
 
 A frame, little-endian::
 
     u32 length of all that follows the crc | u32 crc32c of the length and of all that follows it | u8 type | u8 version | body
 
-Invariants: the length is checked before the body is kept; at most one incomplete frame is kept, and no more of it than has
-arrived. Source: guarantee H-8; docs/peer-protocol.md.
+Invariants: the length is validated before the body is buffered; at most one incomplete frame is buffered, and memory is
+allocated only for bytes that have arrived. See guarantee H-8.
 """
 
 from __future__ import annotations
@@ -28,15 +25,15 @@ _COVERED = struct.Struct("<IBB")
 FRAME_HEADER_BYTES = _HEADER.size
 _LENGTH_BYTES = 4
 _PREFIX_BYTES = 8
-"""Length and crc, which the length does not count."""
+"""Size of the length and CRC fields, which are not included in the length."""
 _TYPE_BYTES = 2
-"""Type and version, which it counts."""
+"""Size of the type and version fields, which are included in the length."""
 _PEEK_BYTES = 128
 """How much of an oversized frame is inspected to decide whether it is exempt from the limit."""
 
 
 class FrameType(enum.IntEnum):
-    """The number of each frame type. It never changes its meaning."""
+    """Frame type numbers. A number never changes its meaning."""
 
     HELLO = 1
     REFUSAL = 2
@@ -59,11 +56,11 @@ class FrameType(enum.IntEnum):
 
 
 class ProtocolError(Exception):
-    """The peer broke the protocol, or this node must not talk with it. The connection ends, and nothing else."""
+    """The peer violated the protocol or is not allowed to connect. Only the affected connection is closed."""
 
 
 def frame(kind: FrameType, head: bytes, *payloads: bytes) -> list[bytes]:
-    """A frame whose body is ``head`` and ``payloads``, in pieces to be sent in this order; payloads are not copied."""
+    """Encode a frame whose body is ``head`` followed by ``payloads``, as a list of buffers. Payloads are not copied."""
     length = _TYPE_BYTES + len(head)
     for payload in payloads:
         length += len(payload)
@@ -77,10 +74,10 @@ _Decoded = TypeVar("_Decoded")
 
 
 class Frames:
-    """Splits a byte stream into frames and verifies each; keeps at most one that is not complete yet.
+    """Splits a byte stream into frames and verifies their checksums. At most one incomplete frame is buffered.
 
-    ``is_exempt`` decides whether a frame may be longer than ``limit``. It gets the frame's total size and as many of its first
-    bytes as have arrived, and is asked again whenever more arrive.
+    ``is_exempt`` decides whether a frame may exceed ``limit``. It receives the frame's total size and the leading bytes that
+    have arrived, and is called again whenever more arrive.
     """
 
     __slots__ = ("_broken", "_is_exempt", "_partial", "limit")
@@ -92,19 +89,18 @@ class Frames:
         self._broken = False
 
     @property
-    def kept_bytes(self) -> int:
-        """The bytes kept of the frame that is not complete yet."""
+    def buffered_bytes(self) -> int:
+        """The number of buffered bytes of the incomplete frame."""
         return len(self._partial)
 
     def receive(self, data: bytes, decode: Callable[[int, memoryview], _Decoded | None]) -> list[_Decoded]:
-        """The decoded bodies of the frames whose last byte is in ``data``. ``decode(type, body)`` may give ``None`` for no
-        result.
+        """Return ``decode(type, body)`` for each frame that ``data`` completes, omitting results that are ``None``.
 
-        Raises ``ProtocolError``, then and on every later call.
+        Raises ``ProtocolError`` for invalid input, and again on every later call.
         """
         if self._broken:
-            raise ProtocolError("the connection is over")
-        self._broken = True  # until this call ends without an error
+            raise ProtocolError("the connection is unusable after an earlier protocol error")
+        self._broken = True  # reset below unless an exception is raised
         found: list[_Decoded] = []
         start = 0
         if self._partial:
@@ -123,7 +119,7 @@ class Frames:
         return found
 
     def _complete(self, data: bytes) -> int:
-        """Append to the incomplete frame what it lacks, as far as ``data`` has it; returns how many bytes that were."""
+        """Append bytes from ``data`` to the incomplete frame, up to its end, and return how many were used."""
         partial, taken = self._partial, 0
         if len(partial) < _LENGTH_BYTES:
             taken = min(_LENGTH_BYTES - len(partial), len(data))
@@ -136,13 +132,13 @@ class Frames:
         return taken
 
     def _frame_end(self, data: memoryview | bytearray, start: int) -> int:
-        """Where the frame that begins at ``start`` ends, 0 while its length has not arrived."""
+        """Return the end offset of the frame at ``start``, or 0 if its length field has not arrived yet."""
         if start + _LENGTH_BYTES > len(data):
             return 0
         length = int.from_bytes(data[start : start + _LENGTH_BYTES], "little")
         size = _PREFIX_BYTES + length
         if length < _TYPE_BYTES or (size > self.limit and not self._is_exempt(size, bytes(data[start : start + _PEEK_BYTES]))):
-            raise ProtocolError(f"a frame of {length} bytes, {self.limit - _PREFIX_BYTES} are allowed")
+            raise ProtocolError(f"invalid frame length of {length} bytes; at most {self.limit - _PREFIX_BYTES} are allowed")
         return start + size
 
     def _decode(
@@ -151,16 +147,16 @@ class Frames:
         """Verify the frame at ``start`` and decode its body."""
         _, crc, kind, version = _HEADER.unpack_from(view, start)
         if crc32c(view[start + _PREFIX_BYTES : end], crc32c(view[start : start + _LENGTH_BYTES])) != crc:
-            raise ProtocolError("a frame fails its checksum")
+            raise ProtocolError("a frame has an incorrect checksum")
         if version != _VERSION:
-            raise ProtocolError(f"a frame of type {kind} has version {version}: a newer release of ayder sent it")
+            raise ProtocolError(f"a frame of type {kind} has unknown version {version}; it was sent by a newer release of ayder")
         decoded = decode(kind, view[start + FRAME_HEADER_BYTES : end])
         if decoded is not None:
             found.append(decoded)
 
 
 class Body:
-    """A body that is read from front to back. Every read raises ``ProtocolError`` when too few bytes are left."""
+    """A sequential reader for a frame body. Reading past the end raises ``ProtocolError``."""
 
     __slots__ = ("_at", "_view")
 
@@ -169,39 +165,39 @@ class Body:
         self._at = 0
 
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
-        """The next fields, as ``layout`` says."""
+        """Read the fields described by ``layout``."""
         return layout.unpack(self.take(layout.size))
 
     def take(self, count: int) -> memoryview:
-        """The next bytes."""
+        """Read ``count`` bytes."""
         start, self._at = self._at, self._at + count
         if self._at > len(self._view):
-            raise ProtocolError("a frame is shorter than what it says it holds")
+            raise ProtocolError("a frame is shorter than its contents require")
         return self._view[start : self._at]
 
-    def text(self, longest: int) -> str:
-        """The next text, of 1 to ``longest`` bytes."""
+    def text(self, max_bytes: int) -> str:
+        """Read a length-prefixed UTF-8 string of 1 to ``max_bytes`` bytes."""
         length = self.take(2)
         size = length[0] | length[1] << 8
-        if not 0 < size <= longest:
-            raise ProtocolError(f"a text of {size} bytes where 1 to {longest} are allowed")
+        if not 0 < size <= max_bytes:
+            raise ProtocolError(f"a string field has {size} bytes, but must have 1 to {max_bytes}")
         try:
             return str(self.take(size), "utf-8")
         except UnicodeDecodeError as error:
-            raise ProtocolError("a text is not UTF-8") from error
+            raise ProtocolError("a string field is not valid UTF-8") from error
 
     @property
     def left(self) -> int:
-        """How many bytes were not read yet."""
+        """The number of unread bytes."""
         return len(self._view) - self._at
 
     def end(self) -> None:
         """Raise ``ProtocolError`` unless every byte was read."""
         if self.left:
-            raise ProtocolError(f"{self.left} bytes behind the end of a message")
+            raise ProtocolError(f"{self.left} unexpected bytes after the end of a message")
 
 
 def encode_text(value: str) -> bytes:
-    """A text as ``Body.text`` reads it: u16 length, UTF-8."""
+    """Encode a string for ``Body.text``: a u16 length followed by UTF-8."""
     encoded = value.encode()
     return len(encoded).to_bytes(2, "little") + encoded

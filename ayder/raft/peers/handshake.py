@@ -1,14 +1,11 @@
-"""The handshake between peers: the first frame each way names sender, receiver, cluster and protocol versions.
+"""The peer handshake. The first frame in each direction names the sender, receiver, cluster and protocol versions.
 
-Owns: that frame, its length limit, the conditions for a connection. Must not know: which nodes are members, certificates,
-sockets.
+The dialer sends a ``Hello``. The listener replies with its own ``Hello``, or with a ``Refusal`` that gives the reason and
+ends the connection. Neither side sends anything else until it has received the other's hello, so bytes that arrive together
+with a hello are a protocol error.
 
-A connection begins with a ``Hello`` of the dialer. The other side answers with its own, or with a ``Refusal`` that gives the
-reason and ends the connection. Neither side sends anything else before it has the other's hello, so bytes after a hello break the
-protocol.
-
-Invariant: a peer gets no more than 512 bytes of memory before its name is known. The layout of a hello never changes (its version
-stays 1): two releases use it to agree on a version. Source: guarantees H-8, O-1; docs/peer-protocol.md.
+Invariants: at most 512 bytes of a frame are buffered for an unidentified peer; the layout of a hello never changes (its frame
+version stays 1), because different releases use it to negotiate a protocol version. See guarantees H-8 and O-1.
 """
 
 from __future__ import annotations
@@ -35,12 +32,12 @@ __all__ = [
 
 CLUSTER_ID_BYTES = 16
 HANDSHAKE_BYTES = 512
-"""The longest frame that is taken from a peer before its hello."""
+"""Maximum frame size until the handshake is complete."""
 OLDEST_VERSION = 1
 NEWEST_VERSION = 4
-"""The versions of the protocol that this release speaks; two peers use the newest that both speak."""
+"""The range of protocol versions that this release supports. Two peers use the newest version they have in common."""
 FIRST_WITH_REPORTS = 3
-"""Since this version a connection begins with a ``PeerReport``, and may be refused after it."""
+"""The first version in which a connection starts with a ``PeerReport`` and can still be refused after it."""
 
 _MAGIC = b"AYPR"
 _MAX_NAME_BYTES = 128
@@ -50,7 +47,7 @@ _HELLO = struct.Struct("<4sBBH16s")
 
 @attrs.frozen(slots=True)
 class Hello:
-    """The sender, the receiver it means, their cluster, and the versions of the protocol that the sender speaks."""
+    """A handshake message: the cluster, the sender, the intended receiver, and the sender's range of protocol versions."""
 
     cluster_id: bytes
     sender: NodeId
@@ -61,58 +58,61 @@ class Hello:
     def __attrs_post_init__(self) -> None:
         assert len(self.cluster_id) == CLUSTER_ID_BYTES and 0 < self.oldest <= self.newest, self
 
-    def objection(self, *, cluster_id: bytes, node_id: NodeId, oldest: int = OLDEST_VERSION) -> str | None:
-        """Why a node of this name and cluster must refuse the sender; ``None`` when it need not.
+    def refusal_reason(self, *, cluster_id: bytes, node_id: NodeId, oldest: int = OLDEST_VERSION) -> str | None:
+        """Return the reason why node ``node_id`` of cluster ``cluster_id`` must refuse this hello, or ``None``.
 
-        ``oldest`` is the oldest protocol version that the node still speaks.
+        ``oldest`` is the oldest protocol version that the node still accepts.
         """
         if self.cluster_id != cluster_id:
-            return f"cluster {self.cluster_id.hex()} is not ours, {cluster_id.hex()}"
+            return f"cluster id mismatch: received {self.cluster_id.hex()}, expected {cluster_id.hex()}"
         if self.newest < oldest or self.oldest > NEWEST_VERSION:
-            return f"protocol versions {self.oldest} to {self.newest}, here {oldest} to {NEWEST_VERSION}"
+            return (
+                f"no common protocol version: {self.sender} supports {self.oldest} to {self.newest}, {node_id} supports "
+                f"{oldest} to {NEWEST_VERSION}"
+            )
         if self.receiver != node_id:
-            return f"{self.receiver} was called, this is {node_id}"
+            return f"the handshake is addressed to {self.receiver}, but reached {node_id}"
         if self.sender == node_id:
-            return "it has our own name"
+            return f"both ends of the connection have the node id {node_id}"
         return None
 
 
 @attrs.frozen(slots=True)
 class Refusal:
-    """The answer to a hello that is refused."""
+    """The reply to a hello that is not accepted."""
 
     reason: str
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The frame of a hello."""
+    """Encode a hello as a frame."""
     head = _HELLO.pack(_MAGIC, hello.oldest, hello.newest, 0, hello.cluster_id)
     return b"".join(frame(FrameType.HELLO, head + encode_text(hello.sender) + encode_text(hello.receiver)))
 
 
 def encode_refusal(reason: str) -> bytes:
-    """The frame of a refusal. A reason that is too long is cut."""
+    """Encode a refusal as a frame, truncating the reason if it is too long."""
     return b"".join(frame(FrameType.REFUSAL, encode_text(reason.encode()[:_MAX_REASON_BYTES].decode(errors="ignore") or "?")))
 
 
 class HandshakeReader:
-    """Decodes the first frame of a peer."""
+    """Decodes the first frame that a peer sends."""
 
     def __init__(self) -> None:
         self._frames = Frames(HANDSHAKE_BYTES)
 
     def receive_data(self, data: bytes) -> Hello | Refusal | None:
-        """The hello or refusal once it is complete. Raises ``ProtocolError``, also for bytes after it: those come too early."""
+        """Return the hello or refusal once it is complete. Raises ``ProtocolError`` if it is invalid or more bytes follow it."""
         found: list[Hello | Refusal] = self._frames.receive(data, _decode_handshake)
-        if len(found) > 1 or (found and self._frames.kept_bytes):
-            raise ProtocolError("spoke before it was welcome")
+        if len(found) > 1 or (found and self._frames.buffered_bytes):
+            raise ProtocolError("received more data before the handshake was complete")
         return found[0] if found else None
 
 
 def _name(body: Body) -> NodeId:
     name = body.text(_MAX_NAME_BYTES)
-    if not name.isprintable():  # it goes into log lines
-        raise ProtocolError("a name is not printable")
+    if not name.isprintable():  # node ids appear in log lines
+        raise ProtocolError("a node id contains unprintable characters")
     return name
 
 
@@ -122,11 +122,11 @@ def _decode_handshake(kind: int, view: memoryview) -> Hello | Refusal:
     if kind == FrameType.HELLO:
         magic, oldest, newest, reserved, cluster_id = _HELLO.unpack(body.take(_HELLO.size))
         if magic != _MAGIC or reserved or not 0 < oldest <= newest:
-            raise ProtocolError("not a peer of ayder")
+            raise ProtocolError("the handshake is not from an ayder node")
         found = Hello(cluster_id, _name(body), _name(body), oldest, newest)
     elif kind == FrameType.REFUSAL:
         found = Refusal(body.text(_MAX_REASON_BYTES))
     else:
-        raise ProtocolError(f"a frame of type {kind} before the handshake")
+        raise ProtocolError(f"received a frame of type {kind} before the handshake")
     body.end()
     return found

@@ -1,17 +1,13 @@
-"""Incoming peer connections: handshake, authentication, and delivery of one message at a time.
+"""Incoming peer connections: handshake, authentication, and in-order delivery of messages.
 
-Owns: the listener's side of the handshake, one connection for each peer, the timeout of silent ones. Must not know: what a
-message means, how connections are accepted.
-
-``receive`` gets one message at a time. If it gives back a function, that is awaited before the next one, and the connection is
-not read meanwhile: that is the backpressure. A newer connection of the same peer replaces the older one, which the peer has given
-up. Messages that the older one has not delivered yet are dropped; one that is being delivered is finished before the newer
-connection is read.
+``receive`` is called with one message at a time. To apply backpressure it returns an async function, which is awaited before
+the connection is read again. A new connection from a peer replaces its previous one, which the peer has abandoned.
+Undelivered messages of the old connection are dropped, and a delivery in progress finishes before the new connection is read.
 
 The poller reads each connection, with or without TLS, together with the client sockets, while the connection's task sleeps.
 
-Invariants: of each peer at most one connection is read, and one waits for its turn; a message is delivered only in the name of
-the peer that the handshake has proven; only exceptions of ``receive`` leave this module.
+Invariants: for each peer, at most one connection is being read and at most one is waiting; a message is always attributed to
+the peer that the handshake identified; only exceptions raised by ``receive`` propagate from this module.
 """
 
 from __future__ import annotations
@@ -40,7 +36,7 @@ from ayder.raft.peers.link import (
     read_hello,
     read_some,
 )
-from ayder.raft.peers.tls import demand_name
+from ayder.raft.peers.tls import require_peer_name
 from ayder.raft.peers.wire import FrameReader
 from ayder.raft.poller import Poller
 from ayder.runtime.tls import TlsStream
@@ -48,16 +44,16 @@ from ayder.runtime.tls import TlsStream
 __all__ = ["InboundPeers"]
 
 _REFUSALS_LOGGED_EVERY_S = 1.0
-_LEAST_GROWTH_BYTES = 64 << 10
-"""An incomplete frame must grow by this much within the silence timeout; pings alone are far less."""
+_MIN_GROWTH_BYTES = 64 << 10
+"""Minimum growth of an incomplete frame within the silence timeout. Pings alone add far less."""
 logger = logging.getLogger("ayder.raft.peer_inbound")
 
 
 class _FrameGrowth:
-    """Notices a frame that never becomes complete, because its length was damaged on the way.
+    """Detects a frame that never completes because its length field was corrupted in transit.
 
-    Such a frame swallows what follows it. The pings in it keep the connection open, and a peer that sends little would not be
-    understood for hours.
+    Everything sent afterwards is taken for part of that frame. Pings keep the connection alive, so without this check the
+    messages of a mostly idle peer could go undelivered for hours.
     """
 
     def __init__(self, window_s: float) -> None:
@@ -66,13 +62,13 @@ class _FrameGrowth:
         self._bytes = 0
 
     def check(self, received: int, *, same_frame: bool) -> None:
-        """Count what was received. Raises ``ProtocolError`` when the same frame has hardly grown for the length of the window."""
+        """Count received bytes. Raises ``ProtocolError`` if the same frame has barely grown during the whole window."""
         now = trio.current_time()
         self._bytes += received
-        if not same_frame or self._bytes >= _LEAST_GROWTH_BYTES:
+        if not same_frame or self._bytes >= _MIN_GROWTH_BYTES:
             self._since, self._bytes = now, 0
         elif now - self._since > self._window_s:
-            raise ProtocolError("a frame does not come to its end")
+            raise ProtocolError("an incomplete frame has stopped growing; its length is probably corrupt")
 
 
 @attrs.define(slots=True, eq=False)
@@ -80,39 +76,39 @@ class _Connection:
     sender: NodeId
     stream: trio.abc.Stream
     newest_version: int
-    """The newest protocol version that the peer speaks."""
+    """The newest protocol version that the peer supports."""
     reader: FrameReader
     growth: _FrameGrowth
     unhandled: deque[Message] = attrs.field(factory=deque)
-    """Messages that were read and not handled yet."""
+    """Decoded messages that have not been delivered yet."""
     pause: Callable[[], Awaitable[None]] | None = None
-    """What must be called and awaited before the next message is handled."""
+    """An async function to await before the next message is delivered."""
     run_id: int = 0
-    """The process of the peer, as its report named it; 0: it sent none."""
+    """The id of the peer's process, from its ``PeerReport``, or 0 if it has sent none."""
     heard_at: float = 0.0
-    """When something came on it last."""
+    """The Trio time at which data last arrived."""
     ended: trio.Event = attrs.field(factory=trio.Event)
-    over: str = ""
-    """Why the connection ended; empty while it lasts."""
+    end_reason: str = ""
+    """The reason why the connection ended, or an empty string while it is open."""
     waiting: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-    """The scope in which its task waits for data or for its turn."""
+    """The cancel scope in which the connection's task waits for data or for the read lock."""
 
-    def is_over(self) -> bool:
-        """Whether it was ended; another task may do that while its own task waits."""
-        return bool(self.over)
+    def has_ended(self) -> bool:
+        """Return whether the connection has ended. Another task can end it during any ``await``."""
+        return bool(self.end_reason)
 
     def end(self, why: str) -> None:
-        """Have its task stop reading."""
-        self.over = self.over or why
+        """Record the reason and make the connection's task stop reading."""
+        self.end_reason = self.end_reason or why
         self.ended.set()
         self.waiting.cancel()
 
 
 class InboundPeers:
-    """The connections that peers have made to this node.
+    """The connections that peers have opened to this node.
 
-    ``counters`` has an entry for each peer that may connect. ``heard`` is called with the name of each peer that connects.
-    For ``strange_cluster`` and ``receiving`` see ``PeerNetwork``.
+    ``counters`` has an entry for each peer that may connect. ``heard`` is called with the node id of each peer that connects.
+    ``PeerNetwork`` describes the other callbacks.
     """
 
     def __init__(
@@ -124,58 +120,61 @@ class InboundPeers:
         counters: dict[NodeId, PeerCounters],
         receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None],
         heard: Callable[[NodeId], None],
-        strange_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None,
+        foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None,
         receiving: Callable[[NodeId], None] = lambda _peer: None,
         poller: Poller | None = None,
     ) -> None:
         self.refused = 0
-        """How many connections were refused."""
+        """The number of refused connections."""
         self._oldest_version = OLDEST_VERSION
         self._node_id = node_id
         self.cluster_id = cluster_id
-        """That of this node; peers of another one are refused."""
+        """This node's cluster id. Peers with a different one are refused."""
         self._limits = limits
         self._counters = counters
         self._receive = receive
         self._heard = heard
-        self._strange_cluster = strange_cluster
+        self._foreign_cluster = foreign_cluster
         self._receiving = receiving
         self._poller = poller
         self._handshakes = 0
-        """Connections without a hello yet."""
+        """The number of connections whose handshake is in progress."""
         self._current: dict[NodeId, _Connection] = {}
         """The newest connection of each peer."""
-        self._turns: dict[NodeId, trio.Lock] = {}
-        """Held by the connection of a peer that is read."""
+        self._read_locks: dict[NodeId, trio.Lock] = {}
+        """For each peer, a lock held by the connection that is being read."""
         self._next_refusal_log = 0.0
         self._unlogged_refusals = 0
 
     def is_connected(self, peer: NodeId) -> bool:
-        """Whether this peer has a connection to this node."""
+        """Return whether ``peer`` has a connection to this node."""
         return peer in self._current
 
     def newest_version(self, peer: NodeId) -> int:
-        """The newest protocol version that the connected peer speaks; 0 when it has no connection to this node."""
+        """Return the newest protocol version that ``peer`` supports, or 0 if it has no connection to this node."""
         return self._current[peer].newest_version if peer in self._current else 0
 
-    def demand_version(self, oldest: int) -> None:
-        """Speak no protocol version before ``oldest`` from now on. Connections of peers that know none of them end."""
+    def require_version(self, oldest: int) -> None:
+        """Stop accepting protocol versions older than ``oldest``, and disconnect peers that support nothing newer."""
         self._oldest_version = oldest
         for connection in self._current.values():
             if connection.newest_version < oldest:
-                connection.end(f"it speaks protocol versions up to {connection.newest_version}, here from {oldest} on")
+                connection.end(
+                    f"the peer supports protocol versions up to {connection.newest_version}, but this node requires "
+                    f"{oldest} or newer"
+                )
 
     def forget(self, peer: NodeId) -> None:
-        """The peer was removed from the cluster: end its connection."""
+        """Close the connection of a peer that was removed from the cluster."""
         if peer in self._current:
-            self._current[peer].end("it is no member any more")
+            self._current[peer].end("the peer is no longer a cluster member")
 
     async def serve(self, stream: trio.abc.Stream, origin: str) -> None:
-        """Serve one connection until it ends. ``origin`` is its address, for the log."""
+        """Serve one connection until it ends. ``origin`` is the remote address, for log messages."""
         try:
             connection = await self._accept_hello(stream)
             if connection is not None:
-                await self._take_turn(connection)
+                await self._read_exclusively(connection)
         except (LinkLost, ProtocolError) as error:
             self._log_refusal(origin, str(error))
         finally:
@@ -184,74 +183,78 @@ class InboundPeers:
     # -- handshake -----------------------------------------------------------------------------------------------
     async def _accept_hello(self, stream: trio.abc.Stream) -> _Connection | None:
         if self._handshakes >= self._limits.max_handshakes:
-            raise ProtocolError("too many connections have not said their name")
+            raise ProtocolError("too many handshakes are in progress")
         self._handshakes += 1
         try:
-            with deadline(self._limits.handshake_timeout_s, "no hello"):
+            with deadline(self._limits.handshake_timeout_s, "no handshake was received"):
                 if isinstance(stream, TlsStream):
                     await stream.tls.handshake()
                 hello = await read_hello(stream)
-                objection = self._objection(hello, stream)
-                if objection:
-                    await stream.send_all(encode_refusal(objection))
-                    raise ProtocolError(objection)
+                refusal_reason = self._refusal_reason(hello, stream)
+                if refusal_reason:
+                    await stream.send_all(encode_refusal(refusal_reason))
+                    raise ProtocolError(refusal_reason)
                 await stream.send_all(encode_hello(self._answer(hello)))
             reader = FrameReader(hello.sender, max_frame_bytes=self._limits.max_frame_bytes)
             growth = _FrameGrowth(self._limits.silence_timeout_s)
             connection = _Connection(hello.sender, stream, hello.newest, reader, growth)
-            await self._refuse_double(connection)
+            await self._refuse_duplicate(connection)
         finally:
             self._handshakes -= 1
         return self._register(connection) if hello.sender in self._counters else None
 
-    async def _refuse_double(self, connection: _Connection) -> None:
-        """Raise ``ProtocolError`` when another process of the same name is connected, and lives.
+    async def _refuse_duplicate(self, connection: _Connection) -> None:
+        """Raise ``ProtocolError`` if another live process with the same node id is already connected.
 
-        After a restart the connection of the process before may still be open here. It ends soon, or nothing comes on it.
+        After a restart, the connection of the previous process may still be open. Such a connection closes soon or stays
+        silent, which distinguishes it from a duplicate.
         """
         older = self._current.get(connection.sender)
         if older is None or not older.run_id or connection.newest_version < FIRST_WITH_REPORTS:
             return
-        with deadline(self._limits.handshake_timeout_s, "no report"):
+        with deadline(self._limits.handshake_timeout_s, "no peer report was received"):
             while not connection.unhandled:
                 connection.unhandled += connection.reader.receive_data(await read_some(connection.stream))
         first = connection.unhandled[0]
         if not isinstance(first, PeerReport) or first.run_id == older.run_id:
             return
-        half_s = self._limits.double_timeout_s / 2
+        half_s = self._limits.duplicate_timeout_s / 2
         halfway = trio.current_time() + half_s
         with trio.move_on_after(2 * half_s):
             await older.ended.wait()
-        if self._current.get(connection.sender) is older and not older.is_over() and older.heard_at >= halfway:
-            reason = f"another process runs as {connection.sender} and is connected: one of them was started on a copy"
-            with suppress(LinkLost), deadline(self._limits.handshake_timeout_s, "the peer stays"):
+        if self._current.get(connection.sender) is older and not older.has_ended() and older.heard_at >= halfway:
+            reason = (
+                f"another process runs as {connection.sender} and is already connected; one of them was started from a "
+                "copy of the data directory"
+            )
+            with suppress(LinkLost), deadline(self._limits.handshake_timeout_s, "the refused peer did not disconnect"):
                 await connection.stream.send_all(encode_refusal(reason))
-                while True:  # closed with unread bytes, the connection could end before the peer has read why
+                while True:  # closing with unread input would reset the connection, and the peer might miss the reason
                     await read_some(connection.stream)
             raise ProtocolError(reason)
 
     def _answer(self, hello: Hello) -> Hello:
         return Hello(self.cluster_id, self._node_id, hello.sender, self._oldest_version)
 
-    def _objection(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
+    def _refusal_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
         if hello.cluster_id != self.cluster_id:
-            if self._objection_within(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
-                self._strange_cluster(hello.sender, hello.cluster_id)  # this node may join that cluster now
+            if self._member_refusal_reason(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
+                self._foreign_cluster(hello.sender, hello.cluster_id)  # the callback may make this node join that cluster
             if hello.cluster_id != self.cluster_id:
-                return f"cluster {hello.cluster_id.hex()} is not ours, {self.cluster_id.hex()}"
-        return self._objection_within(hello, stream)
+                return f"cluster id mismatch: received {hello.cluster_id.hex()}, expected {self.cluster_id.hex()}"
+        return self._member_refusal_reason(hello, stream)
 
-    def _objection_within(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
-        """The objection to a peer that is of this cluster."""
-        objection = hello.objection(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
-        if objection is None and hello.sender not in self._counters:
-            objection = f"{hello.sender} is not a member"
-        if objection is None:
+    def _member_refusal_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
+        """Return the reason to refuse a peer whose cluster id matches, or ``None``."""
+        refusal_reason = hello.refusal_reason(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
+        if refusal_reason is None and hello.sender not in self._counters:
+            refusal_reason = f"{hello.sender} is not a member of the cluster"
+        if refusal_reason is None:
             try:
-                demand_name(stream, hello.sender)
+                require_peer_name(stream, hello.sender)
             except ProtocolError as error:
-                objection = str(error)
-        return objection
+                refusal_reason = str(error)
+        return refusal_reason
 
     def _register(self, connection: _Connection) -> _Connection:
         older = self._current.get(connection.sender)
@@ -262,45 +265,47 @@ class InboundPeers:
         return connection
 
     def _log_refusal(self, origin: str, reason: str) -> None:
-        """Log at most one line a second, so that repeated attempts do not fill the disk."""
+        """Count a refusal and log it, at most once per second, so that repeated attempts do not fill the disk."""
         self.refused += 1
         now = trio.current_time()
         if now < self._next_refusal_log:
             self._unlogged_refusals += 1
             return
         self._next_refusal_log = now + _REFUSALS_LOGGED_EVERY_S
-        logger.warning("refused a peer connection from %s: %s (%d others before it)", origin, reason, self._unlogged_refusals)
+        logger.warning(
+            "refused a peer connection from %s: %s (%d earlier refusals were not logged)", origin, reason, self._unlogged_refusals
+        )
         self._unlogged_refusals = 0
 
     # -- messages ------------------------------------------------------------------------------------------------
-    async def _take_turn(self, connection: _Connection) -> None:
+    async def _read_exclusively(self, connection: _Connection) -> None:
         sender = connection.sender
-        turn = self._turns.setdefault(sender, trio.Lock())
-        mine = False
+        lock = self._read_locks.setdefault(sender, trio.Lock())
+        has_lock = False
         try:
             with connection.waiting:
-                await turn.acquire()
-                mine = True
-            if mine and not connection.is_over():
-                logger.info("%s connected to us", sender)
+                await lock.acquire()
+                has_lock = True
+            if has_lock and not connection.has_ended():
+                logger.info("accepted a connection from %s", sender)
                 await self._read(connection)
         except (LinkLost, ProtocolError) as error:
             connection.end(str(error))
         finally:
             connection.ended.set()
-            if mine:
-                turn.release()
+            if has_lock:
+                lock.release()
             if self._current.get(sender) is connection:
                 del self._current[sender]
-            if mine:
-                logger.info("the connection of %s is over: %s", sender, connection.over or "this node stops")
+            if has_lock:
+                logger.info("the connection from %s ended: %s", sender, connection.end_reason or "this node is stopping")
 
     async def _read(self, connection: _Connection) -> None:
-        """Read the connection and have its messages handled, until it is over."""
+        """Read the connection and deliver its messages until it ends."""
         connection.heard_at = trio.current_time()
         io = non_blocking_io(connection.stream)
         self._handle(connection)
-        while not connection.is_over():
+        while not connection.has_ended():
             if connection.pause is not None:
                 await connection.pause()
                 connection.pause = None
@@ -308,57 +313,57 @@ class InboundPeers:
             elif self._poller is not None and io is not None:
                 await self._until_paused(connection, self._poller, io)
             else:
-                with deadline(self._limits.silence_timeout_s, "nothing was heard") as connection.waiting:
+                with deadline(self._limits.silence_timeout_s, "no data was received") as connection.waiting:
                     data = await read_some(connection.stream)
                 self._received(connection, data)
 
     async def _until_paused(self, connection: _Connection, poller: Poller, io: NonBlockingIO) -> None:
-        """Have the poller read the connection until it is over, its messages must wait, or the peer is silent."""
+        """Let the poller read the connection until it ends, ``receive`` applies backpressure, or the peer times out."""
         silence_s = self._limits.silence_timeout_s
         poller.watch(io.descriptor, partial(self._readable, connection, io))
         try:
-            while not connection.is_over() and connection.pause is None:
+            while not connection.has_ended() and connection.pause is None:
                 silent_at = connection.heard_at + silence_s
                 if trio.current_time() >= silent_at:
-                    raise LinkLost(f"nothing was heard for {silence_s:g} s")
+                    raise LinkLost(f"no data was received for {silence_s:g} s")
                 with trio.CancelScope(deadline=silent_at) as connection.waiting:
                     await trio.sleep_forever()
         finally:
             poller.forget(io.descriptor)
 
     def _readable(self, connection: _Connection, io: NonBlockingIO) -> None:
-        """Callback of the poller: data have arrived, or the end of the connection."""
-        if connection.is_over() or connection.pause is not None:
+        """Read the socket once. The poller calls this when data or the end of the stream has arrived."""
+        if connection.has_ended() or connection.pause is not None:
             return
         try:
             data = io.recv(READ_BYTES)
             if data:
                 self._received(connection, data)
             else:
-                connection.end("the peer closed it")
+                connection.end("the peer closed the connection")
         except BlockingIOError:
             return
         except (OSError, ProtocolError) as error:
             connection.end(str(error))
 
     def _received(self, connection: _Connection, data: bytes) -> None:
-        if connection.is_over():
+        if connection.has_ended():
             return
         reader = connection.reader
         connection.heard_at = trio.current_time()
         self._counters[connection.sender].received_bytes += len(data)
-        kept = reader.kept_bytes
+        buffered = reader.buffered_bytes
         connection.unhandled += reader.receive_data(data)
-        same_frame = kept > 0 and reader.kept_bytes == kept + len(data)
+        same_frame = buffered > 0 and reader.buffered_bytes == buffered + len(data)
         connection.growth.check(len(data), same_frame=same_frame)
         if same_frame:
             self._receiving(connection.sender)
         self._handle(connection)
 
     def _handle(self, connection: _Connection) -> None:
-        """Have the messages that were read handled, until the next one must wait or the connection is over."""
+        """Deliver decoded messages until ``receive`` applies backpressure or the connection ends."""
         sender, unhandled = connection.sender, connection.unhandled
-        while unhandled and connection.pause is None and not connection.is_over():
+        while unhandled and connection.pause is None and not connection.has_ended():
             message = unhandled.popleft()
             if isinstance(message, PeerReport):
                 connection.run_id = message.run_id

@@ -1,9 +1,7 @@
-"""Limits, counters and deadlines of peer connections, and reads and writes that report a failed connection as ``LinkLost``.
+"""Limits, counters, deadlines and I/O helpers shared by incoming and outgoing peer connections.
 
-Owns: those, and the reading of hellos. Must not know: messages, when a connection is made.
-
-Every fault of the network or of the peer is raised as ``LinkLost`` or ``ProtocolError``. Those end a connection; any other
-exception is a defect of this node, and callers do not catch it.
+Every network failure or misbehaving peer results in ``LinkLost`` or ``ProtocolError``, which end only that connection. Any
+other exception is a bug in this node, and callers do not catch it.
 """
 
 from __future__ import annotations
@@ -37,44 +35,44 @@ __all__ = [
 
 READ_BYTES = 256 << 10
 _WRITE_BYTES = 256 << 10
-"""Data are sent in pieces of this size, each with its own write timeout; smaller pieces are joined up to it."""
+"""Size of one write, which has its own timeout. Larger buffers are split, and smaller ones are joined up to this size."""
 
 
 @attrs.frozen(kw_only=True)
 class PeerLimits:
-    """Bounds of the peer network. Seconds and bytes; the bytes are per peer."""
+    """Limits and timeouts of the peer network. Queue limits apply to each peer separately."""
 
     max_frame_bytes: int = MAX_FRAME_BYTES
     """Maximum size of a frame, except for an append of a single entry. Part of the protocol: the same on every node."""
     max_queued_bytes: int = MAX_FRAME_BYTES
     max_queued_messages: int = 4096
     handshake_timeout_s: float = 5.0
-    """From the connection to the hello of the other side, TLS included."""
+    """Maximum time from connecting to receiving the other side's hello, including the TLS handshake."""
     write_timeout_s: float = 10.0
-    """A connection whose peer takes less than 256 KiB in this time is closed."""
+    """A connection is closed if the peer accepts less than 256 KiB in this time."""
     ping_interval_s: float = 1.0
     """A sender that has sent nothing for this time sends a ping."""
     silence_timeout_s: float = 10.0
     """A connection on which nothing arrives for this time is closed."""
-    double_timeout_s: float = 2.5
-    """When another process of the same name connects, the one that is connected has this time to show that it lives."""
+    duplicate_timeout_s: float = 2.5
+    """When a second process connects with the same node id, the time in which the first must show that it is alive."""
     min_backoff_s: float = 0.05
     max_backoff_s: float = 1.0
     max_handshakes: int = 64
-    """Connections without a hello yet, of all peers; one more is closed at once."""
+    """Maximum number of incoming handshakes in progress. Further connections are closed immediately."""
 
     def __attrs_post_init__(self) -> None:
         if self.max_queued_bytes < self.max_frame_bytes:
-            raise ValueError("max_queued_bytes must have room for the longest frame")
+            raise ValueError("max_queued_bytes must be at least max_frame_bytes")
         if self.silence_timeout_s < 3 * self.ping_interval_s:
             raise ValueError("silence_timeout_s must be at least three times ping_interval_s")
-        if self.double_timeout_s < 2 * self.ping_interval_s:
-            raise ValueError("double_timeout_s must be at least twice ping_interval_s")
+        if self.duplicate_timeout_s < 2 * self.ping_interval_s:
+            raise ValueError("duplicate_timeout_s must be at least twice ping_interval_s")
 
 
 @attrs.define(slots=True)
 class PeerCounters:
-    """The counters of one peer since this node started."""
+    """Traffic counters for one peer since this node started."""
 
     connects: int = 0
     sent_messages: int = 0
@@ -82,24 +80,24 @@ class PeerCounters:
     received_messages: int = 0
     received_bytes: int = 0
     dropped_messages: int = 0
-    """Messages that were not sent: the queue was full, or the peer could not be reached."""
+    """Messages discarded because the queue was full or the peer was unreachable."""
 
 
 class LinkLost(Exception):
-    """The connection failed; the text says why."""
+    """The connection failed. The message gives the reason."""
 
 
 class Refused(ProtocolError):
-    """The peer answered the hello with a refusal."""
+    """The peer replied with a ``Refusal``."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"it refused: {reason!r}")
+        super().__init__(f"the peer refused the connection: {reason!r}")
         self.reason = reason
 
 
 @contextmanager
 def _reporting_loss() -> Iterator[None]:
-    """Raise errors of the network as ``LinkLost``."""
+    """Convert network errors to ``LinkLost``."""
     try:
         yield
     except (trio.BrokenResourceError, trio.ClosedResourceError, OSError) as error:
@@ -107,7 +105,7 @@ def _reporting_loss() -> Iterator[None]:
 
 
 def _innermost(error: BaseException) -> str:
-    """The text of the original error: Trio wraps those of TLS, and of each address that was tried."""
+    """Return the message of the root cause. Streams wrap socket and TLS errors, and Trio groups failed connection attempts."""
     while isinstance(error, BaseExceptionGroup) or error.__cause__ is not None:
         error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__ or error
     return str(error) or type(error).__name__
@@ -115,7 +113,7 @@ def _innermost(error: BaseException) -> str:
 
 @contextmanager
 def deadline(seconds: float, what: str) -> Iterator[trio.CancelScope]:
-    """Limit the time of the block. Raises ``LinkLost`` when it is over, and for every error of the network."""
+    """Run the block with a timeout. Raises ``LinkLost`` on a network error, or on expiry with ``what`` in its message."""
     with trio.move_on_after(seconds) as scope, _reporting_loss():
         yield scope
     if scope.cancelled_caught:
@@ -142,28 +140,28 @@ def non_blocking_io(stream: trio.abc.Stream) -> NonBlockingIO | None:
 
 
 async def read_some(stream: trio.abc.ReceiveStream, max_bytes: int = READ_BYTES) -> bytes:
-    """The bytes that have arrived, at least one. Raises ``LinkLost``, also at the end of the stream."""
+    """Wait for data and return at least one byte. Raises ``LinkLost`` on an error or at the end of the stream."""
     with _reporting_loss():
         data = await stream.receive_some(max_bytes)
     if not data:
-        raise LinkLost("the peer closed it")
+        raise LinkLost("the peer closed the connection")
     return bytes(data)
 
 
 async def write(stream: trio.abc.SendStream, pieces: list[bytes], timeout_s: float) -> int:
-    """Send all pieces; returns the number of bytes. Raises ``LinkLost``, also when the peer stops taking any."""
+    """Send all buffers and return the byte count. Raises ``LinkLost`` on an error or if the peer stops reading."""
     total = 0
     for part in _joined(pieces):
         view = memoryview(part)
         for at in range(0, len(part), _WRITE_BYTES):
-            with deadline(timeout_s, "the peer took nothing"):
+            with deadline(timeout_s, "sending was blocked"):
                 await stream.send_all(view[at : at + _WRITE_BYTES])
         total += len(part)
     return total
 
 
 def _joined(pieces: list[bytes]) -> Iterator[bytes]:
-    """The same bytes with small neighbours joined: many small messages are one send, a large payload is not copied."""
+    """Join adjacent small buffers, so that many small messages need one send. Large buffers are not copied."""
     small: list[bytes] = []
     size = 0
     for piece in pieces:
@@ -180,7 +178,7 @@ def _joined(pieces: list[bytes]) -> Iterator[bytes]:
 
 
 async def read_hello(stream: trio.abc.ReceiveStream) -> Hello:
-    """Read the hello of the peer. Raises ``LinkLost`` and ``ProtocolError`` (``Refused`` is one); the caller bounds the time."""
+    """Read the peer's hello. Raises ``LinkLost`` or ``ProtocolError``, such as ``Refused``. The caller sets the deadline."""
     reader = HandshakeReader()
     while (answer := reader.receive_data(await read_some(stream, HANDSHAKE_BYTES))) is None:
         pass

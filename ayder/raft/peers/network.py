@@ -1,14 +1,11 @@
-"""The peer network of one node: a listener, and one outgoing connection to every other member.
+"""A node's peer network: a listener, and one outgoing connection to every other member.
 
-Owns: sockets, the addresses of the members, the lifetime of connections. Must not know: what a message means, consensus, the log.
-
-Every node dials every other one, and a connection carries only messages of its dialer, requests and answers alike. Raft's
-messages are one-way, so an answer need not be matched with a request. Between two nodes there are two connections, which fail
+Every node dials every other node, and a connection carries only the dialer's messages, both requests and replies. Raft
+messages are one-way, so replies need not be matched to requests. The two connections between a pair of nodes fail
 independently.
 
-Invariants: a fault of a peer or of the network ends connections and nothing else; exceptions of ``receive``, ``next_append`` and
-``lost`` (other than ``ProtocolError`` by ``receive``) leave through ``run``; without TLS no byte leaves this machine. Source:
-guarantee H-8; docs/peer-protocol.md.
+Invariants: a faulty peer or network only causes connections to close; exceptions from ``receive`` (except ``ProtocolError``),
+``next_append`` and ``lost`` propagate from ``run``; without TLS, no data leaves this machine. See guarantee H-8.
 """
 
 from __future__ import annotations
@@ -29,12 +26,12 @@ from ayder.raft.peers.handshake import CLUSTER_ID_BYTES, NEWEST_VERSION, OLDEST_
 from ayder.raft.peers.inbound import InboundPeers
 from ayder.raft.peers.link import PeerCounters, PeerLimits
 from ayder.raft.peers.outbound import OutboundPeer
-from ayder.raft.peers.tls import PeerContexts, PeerTls, demand_loopback, demand_name
+from ayder.raft.peers.tls import PeerContexts, PeerTls, require_loopback, require_peer_name
 from ayder.raft.poller import Poller
 from ayder.runtime import platform
 from ayder.runtime.tls import TlsSocket, TlsStream
 
-__all__ = ["NetworkFacts", "PeerClocks", "PeerFacts", "PeerLimits", "PeerNetwork", "PeerTls"]
+__all__ = ["NetworkStatus", "PeerClocks", "PeerLimits", "PeerNetwork", "PeerStatus", "PeerTls"]
 
 Address = tuple[str, int]
 _BACKLOG = 128
@@ -42,7 +39,7 @@ _BACKLOG = 128
 
 @attrs.frozen(slots=True)
 class PeerClocks:
-    """What the clocks of a peer showed in its last ``PeerReport``, in milliseconds since 1970."""
+    """A peer's clock readings from its latest ``PeerReport``, in milliseconds since the Unix epoch."""
 
     wall_ms: int
     log_time_ms: int
@@ -51,73 +48,77 @@ class PeerClocks:
 
 
 @attrs.frozen(slots=True)
-class PeerFacts:
-    """The state of the connections with one peer, for metrics. The counters are a copy."""
+class PeerStatus:
+    """A snapshot of the state of the connections to and from one peer."""
 
     connected: bool
     """Whether this node has a connection to the peer."""
     connected_to_us: bool
     """Whether the peer has a connection to this node."""
     rtt_s: float | None
-    """The time from the last hello to its answer."""
+    """Round-trip time of the latest hello, in seconds."""
     queued_messages: int
     queued_bytes: int
     counters: PeerCounters
     refusal: str = ""
-    """Why the peer refuses this node; empty when it accepts it, or does not answer."""
-    has_double: bool = False
-    """Whether it refuses this node because another process of the same name is connected with it."""
+    """The reason why the peer refuses this node. Empty if the peer accepted the connection or did not reply."""
+    has_duplicate: bool = False
+    """Whether the peer refuses this node because another process with the same node id is connected to it."""
     newest_version: int = 0
-    """The newest protocol version that the peer named in its last hello; 0: not known."""
+    """The newest protocol version that the peer announced in its latest hello, or 0 if unknown."""
     clocks: PeerClocks | None = None
-    """``None`` until the peer reported."""
+    """The peer's clock readings, or ``None`` until it has sent a report."""
     erased_index: LogIndex = 0
-    """The newest erasure of which the files of the peer have nothing left, as it reported."""
+    """The log index of the latest erasure that the peer reports as complete in its files."""
 
 
 @attrs.frozen(slots=True)
-class NetworkFacts:
-    """The state of the peer network, for metrics."""
+class NetworkStatus:
+    """A snapshot of the state of the peer network."""
 
-    peers: dict[NodeId, PeerFacts]
+    peers: dict[NodeId, PeerStatus]
     refused_connections: int
     unroutable_messages: int
-    """Messages to nodes that are not members."""
+    """The number of messages addressed to nodes that are not members."""
 
 
 def _ignore_loss(_peer: NodeId) -> None:
-    """The default of ``lost``, ``unreachable`` and ``receiving``."""
+    """Do nothing. This is the default callback."""
 
 
-def _ignore_strangers(_peer: NodeId, _cluster_id: bytes) -> None:
-    """The default of ``strange_cluster``."""
+def _ignore_foreign_cluster(_peer: NodeId, _cluster_id: bytes) -> None:
+    """Do nothing. This is the default callback."""
 
 
 def _no_greeting(_peer: NodeId, _version: int) -> None:
-    """The default of ``greet``."""
+    """Do nothing. This is the default callback."""
 
 
 def _nothing() -> int:
-    """The default of ``log_time_ms`` and ``erased_index``."""
+    """Return 0. This is the default for ``log_time_ms`` and ``erased_index``."""
     return 0
 
 
 class PeerNetwork:
-    """Sends messages to the other members and receives theirs.
+    """Sends messages to the other cluster members and receives their messages.
 
-    ``addresses`` says where each member listens; this node's own entry is ignored. ``receive`` gets one message at a time from
-    each peer; if it gives back a function, that is awaited before that peer is read again. ``next_append`` gives the next append,
-    or a function that reads it from the disk; ``None`` when there is nothing to send *now*, and it is called again after
-    ``wake``. ``poller`` reads the connections. ``lost`` is called when a connection to a peer ended: messages in flight
-    may be lost. ``greet`` is called with a peer and the protocol version when this node has connected to it, and gives the first
-    message of the connection. ``unreachable`` is called when an attempt to connect failed. ``log_time_ms`` gives log time,
-    ``erased_index`` the newest erasure of which the files of this node have nothing left.
-    ``receiving`` is called when more bytes of an incomplete message have arrived from a peer.
-    ``strange_cluster`` is called with a peer and a cluster id, when the peer must be refused only because it names that one. The
-    node may ``join`` it before it returns.
+    ``addresses`` maps each member to its listening address; this node's own entry is ignored. ``poller`` reads the incoming
+    connections. The callbacks are:
 
-    Raises ``ValueError`` when a cluster id has not 16 bytes or a plain connection would leave this machine, ``OSError`` when a
-    certificate cannot be used.
+    * ``receive`` is called with each message, one at a time per peer. If it returns an async function, that function is
+      awaited before the peer is read again.
+    * ``receiving`` is called when more bytes of an incomplete message arrive.
+    * ``next_append`` returns the next append for a peer, or an async function that reads it from disk. After it returns
+      ``None``, it is called again following ``wake``.
+    * ``greet`` is called with the peer and protocol version of a new outgoing connection, and returns its first message.
+    * ``lost`` is called when an outgoing connection ends. Messages in flight may have been lost.
+    * ``unreachable`` is called when a connection attempt fails.
+    * ``log_time_ms`` returns the log time, and ``erased_index`` the latest erasure that is complete in this node's files.
+    * ``foreign_cluster`` is called with a peer and its cluster id if that id is the only reason to refuse the peer. The
+      callback may call ``join`` before it returns.
+
+    Raises ``ValueError`` if the cluster id is not 16 bytes long or a connection without TLS would leave this machine, and
+    ``OSError`` if the certificate cannot be used.
     """
 
     def __init__(
@@ -137,14 +138,14 @@ class PeerNetwork:
         receiving: Callable[[NodeId], None] = _ignore_loss,
         log_time_ms: Callable[[], int] = _nothing,
         erased_index: Callable[[], LogIndex] = _nothing,
-        strange_cluster: Callable[[NodeId, bytes], None] = _ignore_strangers,
+        foreign_cluster: Callable[[NodeId, bytes], None] = _ignore_foreign_cluster,
         jitter: Callable[[], float] = random.SystemRandom().random,
         poller: Poller | None = None,
     ) -> None:
         if len(cluster_id) != CLUSTER_ID_BYTES:
-            raise ValueError(f"a cluster id has {CLUSTER_ID_BYTES} bytes, not {len(cluster_id)}")
+            raise ValueError(f"a cluster id must have {CLUSTER_ID_BYTES} bytes, not {len(cluster_id)}")
         if tls is None:
-            demand_loopback([bind[0]])
+            require_loopback([bind[0]])
         self.node_id = node_id
         self._cluster_id = cluster_id
         self._bind = bind
@@ -157,7 +158,7 @@ class PeerNetwork:
         self._erased_index = erased_index
         self._jitter = jitter
         self.tls = tls
-        """The files of the certificate; ``None``: all members are on this machine."""
+        """The certificate files, or ``None`` if TLS is off, which requires all members to be on this machine."""
         self._contexts = tls.contexts() if tls else None
         self._poller = poller
         self._counters: dict[NodeId, PeerCounters] = {}
@@ -169,16 +170,16 @@ class PeerNetwork:
         self._erased: dict[NodeId, LogIndex] = {}
         self._oldest_version = OLDEST_VERSION
         self.bound: list[Address] = []
-        """The addresses of the listener, once ``run`` has started."""
+        """The listening addresses, available once ``run`` has started."""
         self._inbound = InboundPeers(
             node_id, cluster_id, limits=limits, counters=self._counters, poller=poller,
-            receive=receive, receiving=receiving, heard=self._heard, strange_cluster=strange_cluster,
+            receive=receive, receiving=receiving, heard=self._heard, foreign_cluster=foreign_cluster,
         )  # fmt: skip
         self.set_addresses(addresses)
 
-    # -- for the node: none of these waits -----------------------------------------------------------------------
+    # -- non-blocking interface
     def send(self, to: NodeId, message: Message) -> None:
-        """Queue a message. It may be lost, and is counted then. Raises ``ValueError`` when it does not fit a frame."""
+        """Queue a message. It may be dropped, which is counted. Raises ``ValueError`` if it exceeds the frame size limit."""
         assert message.sender == self.node_id, message
         peer = self._outbound.get(to)
         if peer is None:
@@ -187,16 +188,16 @@ class PeerNetwork:
             peer.send(self._stamped(message))
 
     def wake(self, to: NodeId) -> None:
-        """There may be an append for this peer: its stream calls ``next_append`` until that gives ``None``."""
+        """Signal that an append may be ready for a peer. ``next_append`` is then called until it returns ``None``."""
         peer = self._outbound.get(to)
         if peer is not None:
             peer.wake()
 
     def set_addresses(self, addresses: Mapping[NodeId, Address]) -> None:
-        """Connect to new members, drop removed ones. Raises ``ValueError`` for an address beyond loopback without TLS."""
+        """Connect to new members and disconnect removed ones. Raises ``ValueError`` for a non-loopback address without TLS."""
         wanted = {peer: address for peer, address in addresses.items() if peer != self.node_id}
         if self._contexts is None:
-            demand_loopback(host for host, _ in wanted.values())
+            require_loopback(host for host, _ in wanted.values())
         before, self._addresses = self._addresses, wanted
         for peer in before.keys() - wanted.keys():
             self._outbound.pop(peer).stop()
@@ -210,13 +211,13 @@ class PeerNetwork:
                 self._outbound[peer].redial()
 
     def use_contexts(self, contexts: PeerContexts) -> None:
-        """The certificate was renewed: new connections use this one."""
+        """Use new TLS contexts for future connections, after a certificate rotation. Open connections are unaffected."""
         assert self._contexts is not None, "the peers expect plain connections"
         self._contexts = contexts
 
     @property
     def is_polled(self) -> bool:
-        """Whether the poller reads the connections of peers."""
+        """Whether incoming peer connections are read by the poller."""
         return self._poller is not None
 
     @property
@@ -226,33 +227,32 @@ class PeerNetwork:
 
     @property
     def oldest_version(self) -> int:
-        """The oldest protocol version that this node speaks. It may be raised: peers that know only older ones are refused then,
-        and connections with them end."""
+        """The oldest protocol version that this node accepts. Raising it disconnects peers that support only older ones."""
         return self._oldest_version
 
     @oldest_version.setter
     def oldest_version(self, oldest: int) -> None:
         assert self._oldest_version <= oldest <= NEWEST_VERSION, (self._oldest_version, oldest)
         self._oldest_version = oldest
-        self._inbound.demand_version(oldest)
+        self._inbound.require_version(oldest)
         for outbound in self._outbound.values():
-            outbound.demand_version(oldest)
+            outbound.require_version(oldest)
 
     def join(self, cluster_id: bytes) -> None:
-        """This node belongs to another cluster from now on. It has no connection yet."""
+        """Switch to another cluster id. The node must not have any established connections yet."""
         self._cluster_id = self._inbound.cluster_id = cluster_id
         for outbound in self._outbound.values():
             outbound.join(cluster_id)
 
     def reported(self, report: PeerReport) -> None:
-        """A peer said what its clocks show, and what it has erased: keep that for ``facts``."""
+        """Record the clock readings and erasure progress from a peer's report, for ``status``."""
         if report.sender in self._outbound:
             clocks = PeerClocks(report.wall_clock_ms, report.log_time_ms, system_clocks.boot_clock_ns())
             self._clocks[report.sender] = clocks
             self._erased[report.sender] = report.erased_index
 
     def _stamped(self, message: Message) -> Message:
-        """A report with what is true now; any other message as it is."""
+        """Fill in the current clocks and erasure progress if the message is a ``PeerReport``."""
         if not isinstance(message, PeerReport):
             return message
         return attrs.evolve(
@@ -266,13 +266,13 @@ class PeerNetwork:
         message = self._greet(peer, version)
         return None if message is None else self._stamped(message)
 
-    def facts(self) -> NetworkFacts:
-        """The state of all connections, for metrics."""
-        peers = {peer: self._facts_of(outbound) for peer, outbound in self._outbound.items()}
-        return NetworkFacts(peers, self._inbound.refused, self._unroutable)
+    def status(self) -> NetworkStatus:
+        """Return a snapshot of the state of all connections."""
+        peers = {peer: self._peer_status(outbound) for peer, outbound in self._outbound.items()}
+        return NetworkStatus(peers, self._inbound.refused, self._unroutable)
 
-    def _facts_of(self, outbound: OutboundPeer) -> PeerFacts:
-        return PeerFacts(
+    def _peer_status(self, outbound: OutboundPeer) -> PeerStatus:
+        return PeerStatus(
             connected=outbound.connected,
             connected_to_us=self._inbound.is_connected(outbound.peer),
             rtt_s=outbound.rtt_s,
@@ -280,7 +280,7 @@ class PeerNetwork:
             queued_bytes=outbound.queued_bytes,
             counters=attrs.evolve(outbound.counters),
             refusal=outbound.refusal,
-            has_double=outbound.has_double,
+            has_duplicate=outbound.has_duplicate,
             newest_version=outbound.newest_version,
             clocks=self._clocks.get(outbound.peer),
             erased_index=self._erased.get(outbound.peer, 0),
@@ -305,14 +305,14 @@ class PeerNetwork:
 
     def _heard(self, peer: NodeId) -> None:
         self._outbound[peer].newest_version = self._inbound.newest_version(peer)
-        self._outbound[peer].hurry()
+        self._outbound[peer].skip_backoff()
 
     # -- tasks ---------------------------------------------------------------------------------------------------
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Listen, and keep the connections, until cancelled. ``task_status`` reports that the listener is bound.
+        """Listen and maintain the connections until cancelled. ``task_status`` is notified once the listener is bound.
 
-        Raises ``OSError`` with the address as its ``filename`` when that cannot be bound, and exceptions of the node's own
-        functions (in an exception group).
+        Raises ``OSError``, with the address as its ``filename``, if the address cannot be bound. Exceptions from the
+        callbacks propagate in an exception group.
         """
         host, port = self._bind
         try:
@@ -331,7 +331,7 @@ class PeerNetwork:
             self._nursery = None
 
     def stop(self) -> None:
-        """End ``run``, with the listener and all connections."""
+        """Close the listener and all connections, and make ``run`` return."""
         if self._nursery is not None:
             self._nursery.cancel_scope.cancel()
 
@@ -339,14 +339,14 @@ class PeerNetwork:
         try:
             host, port = accepted.socket.getpeername()[:2]
             _limit_unacknowledged(accepted, self._limits.silence_timeout_s)
-        except OSError:  # the peer has closed it already
+        except OSError:  # the peer has already disconnected
             await trio.aclose_forcefully(accepted)
             return
         context = self._contexts.listening if self._contexts else None
         await self._inbound.serve(_over_tls(accepted, context, server_side=True), f"{host}:{port}")
 
     async def _dial(self, peer: NodeId) -> trio.abc.Stream:
-        """A connection to the peer, its certificate checked. Raises ``OSError``, Trio's stream errors and ``ProtocolError``."""
+        """Connect to a peer and verify its certificate. Raises ``OSError`` or ``ProtocolError``."""
         host, port = self._addresses[peer]
         stream: trio.abc.Stream
         stream = plain = await trio.open_tcp_stream(host, port)
@@ -355,7 +355,7 @@ class PeerNetwork:
             stream = _over_tls(plain, self._contexts.dialling if self._contexts else None, server_side=False)
             if isinstance(stream, TlsStream):
                 await stream.tls.handshake()
-            demand_name(stream, peer)
+            require_peer_name(stream, peer)
         except BaseException:
             await trio.aclose_forcefully(stream)
             raise
@@ -369,9 +369,9 @@ def _over_tls(plain: trio.SocketStream, context: ssl.SSLContext | None, *, serve
 
 
 def _limit_unacknowledged(stream: trio.SocketStream, seconds: float) -> None:
-    """Have the kernel, where it can, end a connection whose host has vanished and acknowledges nothing.
+    """Ask the kernel, where supported, to close the connection if sent data stays unacknowledged for ``seconds``.
 
-    Timeouts of this process would take hours to notice: pings are small, and the socket's buffer takes them.
+    The write timeout would take hours to detect a vanished host, because pings are small and fit in the socket buffer.
     """
     stream.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     platform.set_tcp_user_timeout(stream.setsockopt, seconds)

@@ -1,17 +1,15 @@
-"""The outgoing connection to one peer: reconnects with back-off, and sends queued messages and appends.
+"""The outgoing connection to one peer. It reconnects with backoff and sends queued messages and appends.
 
-Owns: the message queue and its limits, dialling, the order of sending. Must not know: what a message means, sockets.
+Small messages wait in a queue with limits on bytes and count. When the queue is full, the oldest are dropped: Raft retries
+whatever matters, and the newest message is the most useful. The queue is also cleared when the peer is unreachable, because
+its messages would be stale. Appends are never queued. The next one is requested only after the previous one has been written,
+so a slow peer delays only its own appends.
 
-Small messages wait in a queue that is limited in bytes and count. When it is full the oldest are dropped: Raft repeats what
-matters, and the newest message is the most useful. Appends are never queued: the next one is asked for when the connection has
-taken the one before, so a slow peer delays its own appends only. The queue of a peer that cannot be reached is dropped: its
-messages would be outdated.
+A task owns the connection. While that task is idle, ``send`` and ``wake`` write to the socket directly, which saves a task
+switch per message. The task sends whatever the socket does not accept immediately.
 
-A task owns the connection. While it has nothing to do, ``send`` and ``wake`` write to the socket
-themselves, which saves a task switch for each message; what the socket does not take at once is left to the task.
-
-Invariants: at most one connection; ``send`` and ``wake`` never wait; every wait of the task but that for an append has a
-deadline; the task and ``send`` never write at the same time.
+Invariants: there is at most one connection; ``send`` and ``wake`` never block; every wait in the task has a deadline, except
+reading an append from disk; the task and ``send`` never write at the same time.
 """
 
 from __future__ import annotations
@@ -52,17 +50,15 @@ from ayder.raft.peers.wire import PING, encode, first_version, for_version
 __all__ = ["OutboundPeer"]
 
 _SEND_BYTES = 256 << 10
-"""Queued messages are sent together until they have this size."""
+"""Queued messages are combined into one write until they reach this size."""
 logger = logging.getLogger("ayder.raft.peer_outbound")
 
 
 class OutboundPeer:
     """The connection from this node to one peer.
 
-    ``dial`` returns a stream to the peer, its certificate checked. ``greet`` is called with the protocol version when a
-    connection begins, and gives its first message. ``next_append`` gives the next append, or a function that reads it from the
-    disk, or ``None``. ``lost`` is called when a connection ends, ``unreachable`` when none could be made. ``jitter`` gives a
-    random number from 0 to 1.
+    ``dial`` returns a stream to the peer after verifying its certificate. ``jitter`` returns a random number from 0 to 1.
+    ``PeerNetwork`` describes the other callbacks.
     """
 
     def __init__(
@@ -81,13 +77,13 @@ class OutboundPeer:
         self.peer = hello.receiver
         self.connected = False
         self.rtt_s: float | None = None
-        """The time from the last hello to its answer."""
+        """Round-trip time of the latest hello, in seconds."""
         self.refusal = ""
-        """The reason of the peer's last refusal; empty when it accepted the last hello, or did not answer."""
-        self.has_double = False
-        """Whether the peer refuses this process because another one of the same name is connected with it."""
+        """The reason why the peer refuses this node. Empty if the peer accepted the connection or did not reply."""
+        self.has_duplicate = False
+        """Whether the peer refuses this node because another process with the same node id is connected to it."""
         self.newest_version = 0
-        """The newest protocol version that the peer named last; 0: it named none yet."""
+        """The newest protocol version that the peer announced in its latest hello, or 0 if unknown."""
         self.queued_bytes = 0
         self.counters = counters
         self._hello = hello
@@ -99,40 +95,40 @@ class OutboundPeer:
         self._greet = greet
         self._unreachable = unreachable
         self._queue: deque[tuple[int, list[bytes]]] = deque()
-        """Encoded messages: (bytes, pieces)."""
+        """Encoded messages, each as its total size and its buffers."""
         self._may_append = False
-        """Whether ``next_append`` may have something."""
+        """Whether ``next_append`` may return an append."""
         self._work = trio.Event()
-        """Wakes the task."""
+        """Set to wake the sending task."""
         self._read_append: Callable[[], Awaitable[Message | None]] | None = None
-        """Gives the next append, which must be read from the disk."""
+        """An async function that reads the next append from disk."""
         self._unsent: list[bytes] = []
-        """What the socket did not take at once."""
+        """The remainder of a direct write, which the task must send before anything else."""
         self._idle_io: NonBlockingIO | None = None
-        """The socket, while the task has nothing to do."""
+        """Direct access to the socket, set only while the task is idle."""
         self._sent_at = 0.0
-        """When something was sent last."""
+        """The Trio time of the latest write."""
         self._reachable = trio.Event()
-        """Ends the pause before the next attempt to connect."""
+        """Set to cut short the delay before the next connection attempt."""
         self._task = trio.CancelScope()
         self._attempt = trio.CancelScope()
-        """The current connection, or the attempt to make one."""
+        """The cancel scope of the current connection or connection attempt."""
         self._logged_failure = ""
-        """Why the last attempt failed; the same reason is not logged again."""
+        """The reason why the previous attempt failed, kept so that it is not logged repeatedly."""
         self._version = OLDEST_VERSION
-        """The protocol version agreed with the peer; the oldest one while there is no connection."""
+        """The negotiated protocol version, or the oldest version while disconnected."""
         self._oversized_bytes = 0
         """Size of the latest append if it exceeded the frame limit, which only a single entry may; otherwise 0."""
         self._logged_oversized_bytes = 0
 
-    # -- for the node: none of these waits -----------------------------------------------------------------------
+    # -- non-blocking interface
     @property
     def queued_messages(self) -> int:
-        """How many messages wait to be sent."""
+        """The number of messages waiting to be sent."""
         return len(self._queue)
 
     def send(self, message: Message) -> None:
-        """Queue a message; drop it if the peer may not know its kind. Raises ``ValueError`` when it does not fit a frame."""
+        """Queue a message, unless the negotiated version lacks its type. Raises ``ValueError`` if it exceeds the frame limit."""
         if first_version(message) > self._version:
             return
         pieces = self._encode(message)
@@ -144,39 +140,41 @@ class OutboundPeer:
         self._send_now()
 
     def wake(self) -> None:
-        """``next_append`` may have something."""
+        """Signal that ``next_append`` may return an append."""
         self._may_append = True
         self._send_now()
 
-    def hurry(self) -> None:
-        """The peer has connected to this node: try to connect to it without further delay."""
+    def skip_backoff(self) -> None:
+        """Shorten the current backoff, because the peer has connected to this node and is therefore up."""
         self._reachable.set()
 
     def redial(self) -> None:
-        """The address of the peer changed: replace the connection."""
+        """Replace the connection, for example because the peer's address changed."""
         self._attempt.cancel()
         self._reachable.set()
 
-    def demand_version(self, oldest: int) -> None:
-        """Speak no protocol version before ``oldest`` from now on. A connection to a peer that knows none of them ends."""
+    def require_version(self, oldest: int) -> None:
+        """Stop offering protocol versions older than ``oldest``, and disconnect if the peer supports nothing newer."""
         self._hello = attrs.evolve(self._hello, oldest=oldest)
         if self.connected and self.newest_version < oldest:
             self._attempt.cancel()
 
     def join(self, cluster_id: bytes) -> None:
-        """Name this cluster from the next connection on, which is made soon."""
+        """Reconnect with another cluster id."""
         self._hello = attrs.evolve(self._hello, cluster_id=cluster_id)
         self.redial()
 
     def stop(self) -> None:
-        """The peer was removed from the cluster: end the connection for good."""
+        """Disconnect permanently, because the peer was removed from the cluster."""
         self._task.cancel()
 
     def _encode(self, message: Message) -> list[bytes]:
         pieces = encode(for_version(message, self._version))
         size = sum(map(len, pieces))
         if size > self._limits.max_frame_bytes:
-            raise ValueError(f"{type(message).__name__} of {size} bytes, {self._limits.max_frame_bytes} fit a frame")
+            raise ValueError(
+                f"{type(message).__name__} of {size} bytes exceeds the frame limit of {self._limits.max_frame_bytes} bytes"
+            )
         return pieces
 
     def _encode_append(self, message: Message) -> list[bytes]:
@@ -195,7 +193,7 @@ class OutboundPeer:
 
     # -- the connection ------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Keep a connection to the peer until ``stop``. Raises only what ``next_append`` and ``lost`` raise."""
+        """Maintain a connection to the peer until ``stop`` is called. Only exceptions from the callbacks propagate."""
         with self._task:
             backoff = self._limits.min_backoff_s
             while True:
@@ -208,7 +206,7 @@ class OutboundPeer:
                 backoff = min(2 * backoff, self._limits.max_backoff_s)
 
     async def _pause(self, seconds: float) -> None:
-        """Wait before the next attempt. ``hurry`` ends the pause early, but never before the shortest one is over."""
+        """Wait before the next attempt. ``skip_backoff`` ends the wait early, but not before the minimum backoff has passed."""
         await trio.sleep(min(seconds, self._limits.min_backoff_s))
         with trio.move_on_after(max(0.0, seconds - self._limits.min_backoff_s)):
             await self._reachable.wait()
@@ -224,14 +222,14 @@ class OutboundPeer:
                 self._connecting_failed(str(error))
                 return
             try:
-                await self._converse(stream)
+                await self._serve_connection(stream)
             finally:
                 self.connected, self._version = False, OLDEST_VERSION
                 self._lost(self.peer)
                 await trio.aclose_forcefully(stream)
 
     async def _connect(self) -> trio.abc.Stream:
-        with deadline(self._limits.handshake_timeout_s, "no answer"):
+        with deadline(self._limits.handshake_timeout_s, "the peer did not reply"):
             stream = await self._dial()
             try:
                 began = trio.current_time()
@@ -239,13 +237,13 @@ class OutboundPeer:
                 answer = await read_hello(stream)
                 self.rtt_s = trio.current_time() - began
                 said = self._hello
-                objection = answer.objection(cluster_id=said.cluster_id, node_id=said.sender, oldest=said.oldest)
+                refusal_reason = answer.refusal_reason(cluster_id=said.cluster_id, node_id=said.sender, oldest=said.oldest)
                 if answer.sender != self.peer:
-                    objection = f"{self.peer} was called, {answer.sender} answered"
+                    refusal_reason = f"expected to reach {self.peer}, but {answer.sender} replied"
                 else:
                     self.newest_version = answer.newest
-                if objection:
-                    raise ProtocolError(objection)
+                if refusal_reason:
+                    raise ProtocolError(refusal_reason)
                 self._version = min(self._hello.newest, answer.newest)
             except BaseException:
                 await trio.aclose_forcefully(stream)
@@ -260,30 +258,30 @@ class OutboundPeer:
         while self._queue:
             self._drop_oldest()
 
-    async def _converse(self, stream: trio.abc.Stream) -> None:
+    async def _serve_connection(self, stream: trio.abc.Stream) -> None:
         self.connected = self._may_append = True
         self._unsent, self._read_append = [], None
         self._logged_failure = ""
-        if not self.has_double:
+        if not self.has_duplicate:
             self.refusal = ""
         self.counters.connects += 1
         logger.info("connected to %s", self.peer)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._until_lost, nursery.cancel_scope, self._await_end, stream)
             nursery.start_soon(self._until_lost, nursery.cancel_scope, self._send_all, stream)
-            if self.has_double:
+            if self.has_duplicate:
                 nursery.start_soon(self._until_accepted)
 
     async def _until_lost(
         self, both: trio.CancelScope, side: Callable[[trio.abc.Stream], Awaitable[None]], stream: trio.abc.Stream
     ) -> None:
-        """Run one side of the connection; when it fails, end both."""
+        """Run the sending or receiving half of the connection, and cancel both halves when it fails."""
         try:
             await side(stream)
         except Refused as refused:
-            if not self.has_double:
+            if not self.has_duplicate:
                 logger.error("%s refuses this node: %s", self.peer, refused.reason)
-            self.has_double, self.refusal = True, refused.reason
+            self.has_duplicate, self.refusal = True, refused.reason
             both.cancel()
         except (LinkLost, ProtocolError) as error:
             logger.info("lost the connection to %s: %s", self.peer, error)
@@ -291,7 +289,7 @@ class OutboundPeer:
             both.cancel()
 
     def _log_oversized_entry(self) -> None:
-        """Older releases close the connection without giving a reason, so the operator would only see a lagging follower."""
+        """Warn if the connection ended after an oversized entry, because older releases disconnect without giving a reason."""
         if self._oversized_bytes not in (0, self._logged_oversized_bytes):
             self._logged_oversized_bytes = self._oversized_bytes
             logger.warning(
@@ -301,19 +299,19 @@ class OutboundPeer:
             )  # fmt: skip
 
     async def _await_end(self, stream: trio.abc.Stream) -> None:
-        """Notice the end of the connection: the peer sends nothing on it but a refusal."""
+        """Wait for the connection to end. The only thing the peer may send on it is a refusal."""
         said = HandshakeReader().receive_data(await read_some(stream, HANDSHAKE_BYTES))
         if isinstance(said, Refusal) and self._version >= FIRST_WITH_REPORTS:
             raise Refused(said.reason)
-        raise ProtocolError("it spoke where it should listen")
+        raise ProtocolError("the peer sent unexpected data on an outgoing connection")
 
     async def _until_accepted(self) -> None:
-        """The double is gone when a connection outlasts the time in which a peer refuses it."""
-        await trio.sleep(2 * self._limits.double_timeout_s)
-        self.has_double, self.refusal = False, ""
+        """Clear ``has_duplicate`` once the connection has lasted longer than the peer would need to refuse it."""
+        await trio.sleep(2 * self._limits.duplicate_timeout_s)
+        self.has_duplicate, self.refusal = False, ""
 
     async def _send_all(self, stream: trio.abc.Stream) -> None:
-        """Send the greeting, then queued messages, then appends as long as there are any, and pings while there is nothing."""
+        """Send the greeting, then queued messages ahead of appends, and pings while idle."""
         io = non_blocking_io(stream)
         greeting = self._greet(self.peer, self._version)
         if greeting is not None:
@@ -335,8 +333,10 @@ class OutboundPeer:
                 await self._wait_for_work(stream, io)
 
     def _take_next(self) -> tuple[int, list[bytes]]:
-        """What to send next, (messages, pieces): queued messages, else an append. No pieces: there is nothing but what
-        ``_read_append`` gives."""
+        """Return the message count and buffers to send next: queued messages if there are any, otherwise an append.
+
+        The list is empty if nothing is ready, which includes an append that ``_read_append`` must first read from disk.
+        """
         if self._queue:
             return self._gather()
         if self._may_append:
@@ -350,7 +350,7 @@ class OutboundPeer:
         return 0, []
 
     def _gather(self) -> tuple[int, list[bytes]]:
-        """Take the oldest messages of the queue, at least one, for one send: (how many, pieces)."""
+        """Dequeue the oldest messages for one write, at least one, and return their count and buffers."""
         gathered: list[bytes] = []
         count = size = 0
         while self._queue and size < _SEND_BYTES:
@@ -362,13 +362,13 @@ class OutboundPeer:
         return count, gathered
 
     def _send_now(self) -> None:
-        """Send without waiting what there is, or wake the task for it."""
+        """Write pending messages directly if the task is idle, and wake the task if anything remains."""
         io = self._idle_io
-        if io is None or self._work.is_set() or not self._takes_all(io):
+        if io is None or self._work.is_set() or not self._send_directly(io):
             self._work.set()
 
-    def _takes_all(self, io: NonBlockingIO) -> bool:
-        """Send without waiting what there is; ``False`` when something is left to the task."""
+    def _send_directly(self, io: NonBlockingIO) -> bool:
+        """Write pending messages without blocking. Return ``False`` if work remains for the task."""
         while True:
             count, pieces = self._take_next()
             if not pieces:
@@ -380,7 +380,7 @@ class OutboundPeer:
             data = b"".join(pieces)
             try:
                 taken = io.send(data)
-            except OSError:  # it takes nothing now, or is broken: the task will see
+            except OSError:  # the socket is full or broken; the task retries and handles any error
                 taken = 0
             self._sent(taken, count)
             if taken < len(data):

@@ -1,11 +1,8 @@
-"""Authentication of peers: mutual TLS 1.3 with certificates of one authority; plain connections are allowed on loopback only.
+"""Peer authentication: mutual TLS 1.3 with a single certificate authority. Without TLS, only loopback is allowed.
 
-Owns: the TLS contexts, the check of certificate names, the rule for plain connections. Must not know: messages, which nodes are
-members, when certificates are renewed.
-
-A certificate belongs to a node when one of its DNS names equals the node id, byte for byte: no wildcard, no common name. The
-dialer checks that before it sends anything, the listener before it accepts a hello. Host names are not checked: nodes may move.
-Source: guarantee H-8.
+A certificate belongs to a node if one of its DNS names equals the node id exactly; wildcards and the common name are ignored.
+The dialer checks this before it sends any data, and the listener before it accepts a hello. Host names are not checked,
+because nodes may move. See guarantee H-8.
 """
 
 from __future__ import annotations
@@ -23,14 +20,14 @@ from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import ProtocolError
 from ayder.runtime.tls import TlsStream
 
-__all__ = ["PeerContexts", "PeerTls", "demand_loopback", "demand_name", "demand_named", "is_loopback"]
+__all__ = ["PeerContexts", "PeerTls", "is_loopback", "require_certificate_name", "require_loopback", "require_peer_name"]
 
 _FLIGHTS: Final = 3
-"""Turns of both sides in which a handshake of TLS 1.3 ends."""
+"""Rounds in which both sides advance an in-memory TLS 1.3 handshake, enough to complete it."""
 
 
 class PeerContexts(NamedTuple):
-    """The contexts of one certificate: new connections use them, open ones keep those they began with."""
+    """The TLS contexts for one certificate. An open connection keeps the context that it started with."""
 
     listening: ssl.SSLContext
     dialling: ssl.SSLContext
@@ -38,9 +35,9 @@ class PeerContexts(NamedTuple):
 
 @attrs.frozen(kw_only=True)
 class PeerTls:
-    """PEM files: the authority that signs every node of the cluster, and this node's certificate chain and key.
+    """Paths of PEM files: the cluster's certificate authority, and this node's certificate chain and private key.
 
-    The certificate serves both ways, so when it names purposes it needs both, server and client authentication.
+    The certificate is used in both directions, so an extended key usage must allow both server and client authentication.
     """
 
     ca: str
@@ -48,14 +45,14 @@ class PeerTls:
     key: str = attrs.field(repr=False)
 
     def contexts(self) -> PeerContexts:
-        """Both contexts from the files as they are now. Raises as ``listening``."""
+        """Load both contexts from the current files. Raises ``OSError`` if a file cannot be read or used."""
         return PeerContexts(self.listening(), self.dialling())
 
-    def proven_contexts(self, node_id: NodeId) -> PeerContexts:
-        """As ``contexts``, if peers with the same authority would accept this certificate as that of the node.
+    def verified_contexts(self, node_id: NodeId) -> PeerContexts:
+        """Load both contexts, and verify that peers with the same authority would accept the certificate for ``node_id``.
 
-        The dialer and the listener shake hands in memory, and each verifies the other: authority, dates, purposes and name.
-        Raises ``OSError``, ``ProtocolError``.
+        An in-memory handshake between the two contexts checks the issuer, validity period, key usage and name. Raises
+        ``OSError`` or ``ProtocolError``.
         """
         contexts = self.contexts()
         to_listener, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -65,40 +62,40 @@ class PeerTls:
             for side in (dialler, listener):
                 with suppress(ssl.SSLWantReadError):
                     side.do_handshake()
-        demand_named(listener.getpeercert(), node_id)
+        require_certificate_name(listener.getpeercert(), node_id)
         return contexts
 
     def listening(self) -> ssl.SSLContext:
-        """The context of the listener. Raises ``OSError`` (``ssl.SSLError`` is one) when a file cannot be read or used."""
+        """Create the context for incoming connections. Raises ``OSError`` if a file cannot be read or used."""
         context = self._context(ssl.PROTOCOL_TLS_SERVER)
         context.num_tickets = 0  # no resumption: every connection is verified
         return context
 
     def dialling(self) -> ssl.SSLContext:
-        """The context of the dialer. Raises as ``listening``."""
+        """Create the context for outgoing connections. Raises ``OSError`` if a file cannot be read or used."""
         return self._context(ssl.PROTOCOL_TLS_CLIENT)
 
     def _context(self, side: int) -> ssl.SSLContext:
         context = ssl.SSLContext(side)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
-        context.check_hostname = False  # ``demand_name`` is stricter
+        context.check_hostname = False  # ``require_peer_name`` is stricter
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cafile=self.ca)
         context.load_cert_chain(self.certificate, self.key, password="")  # an encrypted key is an error, not a prompt
         return context
 
 
-def demand_name(stream: trio.abc.Stream, node_id: NodeId) -> None:
-    """Raise ``ProtocolError`` unless the peer of a TLS stream, after its handshake, has a certificate for this node id.
+def require_peer_name(stream: trio.abc.Stream, node_id: NodeId) -> None:
+    """Raise ``ProtocolError`` unless the peer's certificate is for ``node_id``. Call this after the TLS handshake.
 
-    Other streams are accepted: they are on loopback.
+    Streams without TLS are accepted, because they are restricted to loopback.
     """
     if isinstance(stream, TlsStream):
-        demand_named(stream.tls.peer_certificate, node_id)
+        require_certificate_name(stream.tls.peer_certificate, node_id)
 
 
-def demand_named(certificate: Mapping[str, Any] | None, node_id: NodeId) -> None:
-    """Raise ``ProtocolError`` unless a certificate, as ``getpeercert`` gives it, is for this node id."""
+def require_certificate_name(certificate: Mapping[str, Any] | None, node_id: NodeId) -> None:
+    """Raise ``ProtocolError`` unless a certificate, in the format of ``getpeercert``, is for ``node_id``."""
     found = (certificate or {}).get("subjectAltName", ())
     names = [value for kind, value in found if kind == "DNS"]
     if node_id not in names:
@@ -106,7 +103,7 @@ def demand_named(certificate: Mapping[str, Any] | None, node_id: NodeId) -> None
 
 
 def is_loopback(host: str) -> bool:
-    """Whether a host, as written in the settings, is this machine for certain."""
+    """Return whether a configured host is ``localhost`` or a loopback address. Other names are not resolved."""
     if host == "localhost":
         return True
     try:
@@ -117,8 +114,8 @@ def is_loopback(host: str) -> bool:
     return bool((mapped or parsed).is_loopback)
 
 
-def demand_loopback(hosts: Iterable[str]) -> None:
-    """Raise ``ValueError`` if plain connections may not use one of these hosts."""
+def require_loopback(hosts: Iterable[str]) -> None:
+    """Raise ``ValueError`` if any of the hosts is not a loopback address and therefore requires TLS."""
     outside = sorted({host for host in hosts if not is_loopback(host)})
     if outside:
         raise ValueError(f"peers without TLS are allowed on loopback only, not on {', '.join(repr(host) for host in outside)}")

@@ -1,12 +1,10 @@
-"""The codec of messages between peers: one frame type with an encoder and a decoder for each message class.
+"""Encoding of peer messages. Each message class has one frame type, an encoder and a decoder.
 
-Owns: the body of every message. Must not know: sockets, time, which peers are connected, what a message makes a node do.
+Messages do not contain their sender, which the handshake has established, so a node cannot impersonate another. Entries do
+not contain their index, because they follow ``prev_index`` without gaps.
 
-The handshake has proven the sender, so no message names it, and a node cannot speak in the name of another. Entries follow
-``prev_index`` without gaps, so none carries its index.
-
-Invariants: the bytes of a frame are either the exact encoding of one message, or a ``ProtocolError``; a payload is copied once,
-from the input to its entry, and not at all on the way out. Source: docs/peer-protocol.md.
+Invariants: a frame either is the exact encoding of one message or raises ``ProtocolError``; a payload is copied once when
+decoded and not at all when encoded.
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ _MAX_ENTRY_FRAME_BYTES = 1 << 31
 """Maximum size of a frame that carries a single log entry: twice the maximum of ``raft.max_block_bytes``."""
 
 PING = b"".join(frame(FrameType.PING, b""))
-"""A frame without a message: the sender is alive."""
+"""The keepalive frame, which carries no message."""
 
 # -- bodies --------------------------------------------------------------------------------------------------------------
 
@@ -80,7 +78,7 @@ _SNAPSHOT_REQUEST = struct.Struct("<QQQQQ")
 _SNAPSHOT_CHUNK = struct.Struct("<QQQQI")
 
 _FIRST, _SECOND, _THIRD, _FOURTH = 1, 2, 4, 8
-"""The bits of a message's flags, in the order of the table in docs/peer-protocol.md."""
+"""The bits of a message's flags field, in the order in which the protocol specification lists them."""
 _KINDS = {int(kind): kind for kind in EntryKind}
 
 
@@ -89,12 +87,12 @@ def _flags(first: bool, second: bool = False, third: bool = False) -> int:
 
 
 def _unpack(layout: struct.Struct, view: memoryview, *, known_flags: int = 0) -> tuple[int, ...]:
-    """The fields of a body of fixed length. With ``known_flags`` the last one is the flags, and no other bit may be set."""
+    """Unpack a fixed-size body. With ``known_flags``, the last field holds flags, and no other bits may be set."""
     if len(view) != layout.size:
-        raise ProtocolError(f"a body of {len(view)} bytes where there must be {layout.size}")
+        raise ProtocolError(f"a message body has {len(view)} bytes, but must have {layout.size}")
     fields = layout.unpack(view)
     if known_flags and fields[-1] & ~known_flags:
-        raise ProtocolError(f"unknown flags {fields[-1]:#x}")
+        raise ProtocolError(f"a message has unknown flags {fields[-1]:#x}")
     return fields
 
 
@@ -137,18 +135,18 @@ def _decode_append_entries(sender: NodeId, view: memoryview) -> AppendEntries:
     body = Body(view)
     term, prev_index, prev_term, commit_index, count, flags = body.unpack(_APPEND)
     if flags & ~_FIRST:
-        raise ProtocolError(f"unknown flags {flags:#x}")
+        raise ProtocolError(f"a message has unknown flags {flags:#x}")
     barrier = None
     if flags:
         incarnation, index = body.unpack(_BARRIER)
         barrier = Barrier(incarnation, index)
     if count * _ENTRY.size > body.left:
-        raise ProtocolError(f"{count} entries in {body.left} bytes")
+        raise ProtocolError(f"an append cannot hold {count} entries in {body.left} bytes")
     heads = body.take(count * _ENTRY.size)
     entries = []
     for index, (entry_term, log_time_ms, length, kind) in enumerate(_ENTRY.iter_unpack(heads), prev_index + 1):
         if kind not in _KINDS:
-            raise ProtocolError(f"an entry of unknown kind {kind}: a newer release of ayder wrote it")
+            raise ProtocolError(f"a log entry has unknown kind {kind}; it was written by a newer release of ayder")
         entries.append(LogEntry(index, entry_term, _KINDS[kind], log_time_ms, bytes(body.take(length))))
     body.end()
     return AppendEntries(term, sender, prev_index, prev_term, tuple(entries), commit_index, barrier)
@@ -218,7 +216,7 @@ def _membership(encoded: bytes) -> Membership:
     except CorruptLog as error:
         raise ProtocolError(str(error)) from error
     if membership.encode() != encoded:
-        raise ProtocolError("a configuration has its names out of order or twice")
+        raise ProtocolError("a membership configuration has unsorted or duplicate node ids")
     return membership
 
 
@@ -292,7 +290,7 @@ def _encode_peer_report(message: PeerReport) -> list[bytes]:
 def _decode_marks(body: Body) -> tuple[EntryMark, ...]:
     (count,) = body.unpack(_MARK_COUNT)
     if not count:
-        raise ProtocolError("a report announces marks and has none")
+        raise ProtocolError("a peer report has the flag for entry marks set, but contains none")
     return tuple(EntryMark(*body.unpack(_MARK)) for _ in range(count))
 
 
@@ -373,39 +371,39 @@ _FIRST_WITH_MARKS = 4
 
 
 def first_version(message: Message) -> int:
-    """The version of the protocol that added this kind of message; it must not be sent to a peer that speaks an earlier one."""
+    """Return the protocol version that introduced this message type. It must not be sent to peers on older versions."""
     return _FIRST_VERSIONS.get(type(message), 1)
 
 
 def for_version(message: Message, version: int) -> Message:
-    """The message without the fields that were added after this protocol version."""
+    """Return the message without the fields that were introduced after ``version``."""
     if version < _FIRST_WITH_MARKS and isinstance(message, PeerReport):
         return attrs.evolve(message, marks=())
     return message
 
 
 def encode(message: Message) -> list[bytes]:
-    """The frame of a message, in pieces to be sent in this order; payloads are not copied."""
+    """Encode a message as a frame, returned as a list of buffers. Payloads are not copied."""
     return _ENCODERS[type(message)](message)
 
 
 class FrameReader:
-    """Decodes the messages of one peer, after the handshake."""
+    """Decodes the messages that one peer sends after the handshake."""
 
     def __init__(self, sender: NodeId, *, max_frame_bytes: int = MAX_FRAME_BYTES) -> None:
         self.sender = sender
         self._frames = Frames(max_frame_bytes, _may_be_single_entry)
 
     @property
-    def kept_bytes(self) -> int:
-        """The bytes kept of a frame that is not complete yet."""
-        return self._frames.kept_bytes
+    def buffered_bytes(self) -> int:
+        """The number of buffered bytes of the incomplete frame."""
+        return self._frames.buffered_bytes
 
     def receive_data(self, data: bytes) -> list[Message]:
-        """The messages whose last byte is in ``data``.
+        """Return the messages that ``data`` completes.
 
-        Raises ``ProtocolError``, then and on every later call. Messages before the error in ``data`` are lost with the
-        connection, as Raft permits.
+        Raises ``ProtocolError`` for invalid input, and again on every later call. Valid messages that precede the error in
+        ``data`` are lost with the connection, which Raft tolerates.
         """
         return self._frames.receive(data, self._decode)
 
@@ -414,5 +412,5 @@ class FrameReader:
         if decode is not None:
             return decode(self.sender, view)
         if kind != FrameType.PING or len(view):
-            raise ProtocolError(f"a frame of type {kind} where a message must be")
+            raise ProtocolError(f"expected a message, but received a frame of type {kind}")
         return None
