@@ -169,6 +169,29 @@ async def test_a_stopping_server_serves_a_request_that_it_has_not_read_yet(mock_
         assert await bodies(client) == [b"just in time"] and client.got_close_notify
 
 
+async def test_close_notify_waits_for_a_full_socket(mock_clock):
+    server = ServerState(Toy(), HttpConfig())
+    ours, theirs = socket_pair()
+    with theirs:
+        async with trio.open_nursery() as nursery:
+            client = ManualTls(theirs, client_context())
+            nursery.start_soon(client.handshake)
+            tls = await accept_tls(ours, server_context(), HANDSHAKE_TIMEOUT_S)
+            await nursery.start(server.run)
+            nursery.start_soon(serve_socket, server, tls, "192.0.2.1")
+            await client.read_until_idle()
+            filler = 0
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    filler += ours.send(bytes(1000))
+            next(iter(server.connections)).lost()
+            await trio.testing.wait_all_tasks_blocked()
+            while filler:
+                filler -= len(theirs.recv(filler))
+            assert await client.read_until_idle() == b"" and client.got_close_notify and ours.fileno() == -1
+            nursery.cancel_scope.cancel()
+
+
 async def test_a_slow_handshake_times_out(mock_clock):
     async with accepted(Toy()) as (_, sock):
         for byte in b"\x16\x03\x01\x02\x00":

@@ -263,7 +263,8 @@ async def test_an_idle_sender_writes_at_once_and_its_task_completes_a_partial_wr
         mock_clock.jump(stall_s)
         await trio.testing.wait_all_tasks_blocked()
         assert len(appends) == 2, "the next append is requested only when the peer has accepted this one"
-        assert reader.receive_data(await peer.read_until_idle()) == sent
+        is_intact = reader.receive_data(await peer.read_until_idle()) == sent  # a diff of these payloads would take minutes
+        assert is_intact
         outbound.stop()
         await peer.read_until_idle()
         assert peer.got_close_notify
