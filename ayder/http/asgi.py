@@ -46,9 +46,9 @@ from ayder.config.settings import HttpConfig
 from ayder.http.connection.answered_streams import AnsweredStreams
 from ayder.http.connection.asgi_requests import Receive, Scope, Send, answer_request
 from ayder.http.connection.http1 import MAX_READ_BYTES
-from ayder.http.connection.listener import ClientCounter, turn_away
+from ayder.http.connection.listener import ClientCounter, accept_tls, reject_client
 from ayder.http.connection.server_state import ServerState
-from ayder.http.connection.transport import serve_socket, serve_stream
+from ayder.http.connection.transport import serve_socket
 from ayder.http.messages import Application
 from ayder.http.serve import ServedNode
 from ayder.node.logs import set_up_logging
@@ -56,6 +56,7 @@ from ayder.node.node import open_node
 from ayder.node.process import is_reserved, raise_limit, share_heaps
 from ayder.node.survivors import keep_survivors
 from ayder.raft.poller import Poller
+from ayder.runtime.tls import TlsSocket, TlsStream
 
 __all__ = ["AsgiLaunch", "GuardedServer", "Opened", "app", "install"]
 
@@ -242,19 +243,18 @@ class GuardedServer(TCPServer):
 
     async def _turn_away(self, server: ServerState) -> None:
         if not isinstance(self.stream, trio.SSLStream):
-            await turn_away(server, self._take_socket())
+            await reject_client(server, self._take_socket())
 
     async def _serve(self, launch: AsgiLaunch, server: ServerState, peer: str) -> None:
         """Choose the protocol, by ALPN over TLS, by the first bytes on a plain connection, and serve it."""
         if isinstance(self.stream, trio.SSLStream):
-            try:
-                with trio.fail_after(self.config.ssl_handshake_timeout):
-                    await self.stream.do_handshake()
-            except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+            tls = await accept_tls(self._take_socket(), self.stream.context, self.config.ssl_handshake_timeout)
+            if tls is None:
                 return
-            if self.stream.selected_alpn_protocol() != "h2":
-                await serve_stream(server, self.stream, peer)
+            if tls.alpn_protocol != "h2":
+                await serve_socket(server, tls, peer)
                 return
+            self.stream = _NegotiatedTls(tls)
         else:
             sock = self._take_socket()
             left = await serve_socket(server, sock, peer, takes_over=True)
@@ -351,6 +351,21 @@ class GuardedH2Protocol(H2Protocol):
             self.connection.reset_stream(number, ErrorCodes.NO_ERROR)
         except ProtocolError:
             pass  # the client has ended it
+
+
+class _NegotiatedTls(TlsStream):
+    """A TLS stream whose handshake is complete, with the attributes of ``trio.SSLStream`` that hypercorn uses."""
+
+    def __init__(self, tls: TlsSocket) -> None:
+        super().__init__(tls)
+        self.socket = tls.socket
+        self.transport_stream = tls  # hypercorn reads only its ``socket``
+
+    async def do_handshake(self) -> None:
+        await trio.lowlevel.checkpoint()
+
+    def selected_alpn_protocol(self) -> str | None:
+        return self.tls.alpn_protocol
 
 
 class _Prefixed:

@@ -43,7 +43,7 @@ if TYPE_CHECKING:
     from ayder.node.growth import Growth
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
-    from ayder.raft.peers.network import PeerFacts
+    from ayder.raft.peers.network import PeerStatus
     from ayder.schemas.registry import SchemaRegistry
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
@@ -97,7 +97,7 @@ class NodeFacts(Protocol):
         """Count the time that passed while no node could, in milliseconds. Raises ``AyderError``."""
         ...
 
-    def peer_facts(self) -> Mapping[str, PeerFacts]:
+    def peer_facts(self) -> Mapping[str, PeerStatus]:
         """The state of the connections to the other nodes, by node id; empty for a node that is alone."""
         ...
 

@@ -245,5 +245,5 @@ class PeerCertificate(_Certificate):
         """See ``_Certificate``."""
         network = self._network()
         assert network is not None and network.tls is not None, "it has files"
-        contexts = network.tls.proven_contexts(self._node_id)
+        contexts = network.tls.verified_contexts(self._node_id)
         return lambda: network.use_contexts(contexts)

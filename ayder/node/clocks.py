@@ -177,7 +177,7 @@ class NodeClocks:
 
     def _told(self) -> list[tuple[NodeId, PeerClocks]]:
         """The clocks of the peers that told theirs lately."""
-        peers = self._network.facts().peers if self._network is not None else {}
+        peers = self._network.status().peers if self._network is not None else {}
         told = [(name, facts.clocks) for name, facts in peers.items() if facts.clocks is not None]
         return [(name, clocks) for name, clocks in told if _age_ms(clocks) < _PEER_CLOCK_HOLDS_MS]
 

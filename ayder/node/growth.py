@@ -141,7 +141,7 @@ class Growth:
         try:
             if place.tls is not None:
                 files = PeerTls(**attrs.asdict(place.tls))
-                await trio.to_thread.run_sync(files.proven_contexts, self._broker.config.raft.node_id)
+                await trio.to_thread.run_sync(files.verified_contexts, self._broker.config.raft.node_id)
             network = self._directory.new_network(place)
         except (OSError, ProtocolError) as error:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"the certificate files of this node cannot be used: {error}") from error

@@ -36,14 +36,14 @@ class Joining:
         self._learnt = b""
         self._called = trio.Event()
         if broker.config.cluster.name == ClusterConfig().name:  # else the name says which cluster it is
-            directory.strange_cluster = self._called_by
+            directory.foreign_cluster = self._called_by
 
     def _called_by(self, peer: NodeId, cluster_id: bytes) -> None:
         """A member of ``cluster.nodes`` called this node by its name, in another cluster."""
         consensus, network = self._broker.driver.consensus, self._directory.network
         if self._learnt or not consensus.is_blank or network is None or not may_grow(self._broker.store):
             return
-        if any(one.connected or one.connected_to_us for one in network.facts().peers.values()):
+        if any(one.connected or one.connected_to_us for one in network.status().peers.values()):
             return
         logger.info("joins the cluster of a member", extra={"member": peer, "cluster_id": cluster_id.hex()})
         self._learnt = cluster_id

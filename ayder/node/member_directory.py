@@ -56,7 +56,7 @@ class MemberDirectory:
         self._broker = broker
         self.place = place
         """Where this node listens for the others; ``None`` while it is alone."""
-        self.strange_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
+        self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
         """Called when a peer knows this node by its name, but in another cluster."""
         self._kept = kept
         self._takes_snapshots = has_segment_files(broker.store)
@@ -92,7 +92,7 @@ class MemberDirectory:
             unreachable=self._cannot_reach,
             log_time_ms=driver.clock_ms,
             erased_index=lambda: self._broker.erased.clean_index,
-            strange_cluster=self._called_by_stranger,
+            foreign_cluster=self._called_by_stranger,
             poller=driver.poller,
         )
 
@@ -103,14 +103,14 @@ class MemberDirectory:
 
     def erased_by_peers(self) -> dict[NodeId, LogIndex]:
         """Up to which erasure the other nodes are done, as they reported."""
-        peers = {} if self.network is None else self.network.facts().peers
+        peers = {} if self.network is None else self.network.status().peers
         return {name: facts.erased_index for name, facts in peers.items()}
 
     def _cannot_reach(self, peer: NodeId) -> None:
         self._broker.driver.consensus.rollback.cannot_reach(peer)
 
     def _called_by_stranger(self, peer: NodeId, cluster_id: bytes) -> None:
-        self.strange_cluster(peer, cluster_id)
+        self.foreign_cluster(peer, cluster_id)
 
     def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
         """The first message of a connection to a peer, if it knows reports."""
@@ -147,7 +147,7 @@ class MemberDirectory:
         removal = self.removal()
         if removal is not None:
             return [removal.message]
-        facts = self.network.facts().peers if self.network is not None else {}
+        facts = self.network.status().peers if self.network is not None else {}
         refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(facts.items()) if one.refusal]
         connected = [name for name, one in facts.items() if one.connected and one.connected_to_us]
         consensus = self._broker.driver.consensus
@@ -244,7 +244,7 @@ class MemberDirectory:
     def _notice_doubles(self) -> None:
         """While a peer prefers another process of this name, this node has no vote."""
         assert self.network is not None
-        refusing = frozenset(name for name, one in self.network.facts().peers.items() if one.has_double)
+        refusing = frozenset(name for name, one in self.network.status().peers.items() if one.has_duplicate)
         self._broker.driver.consensus.rollback.refused_by = refusing
 
     def _log_findings(self) -> None:

@@ -53,7 +53,7 @@ from ayder.node.traffic_recorder import TrafficRecorder
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
 from ayder.raft.messages import SnapshotMeta
-from ayder.raft.peers.network import PeerFacts, PeerNetwork
+from ayder.raft.peers.network import PeerNetwork, PeerStatus
 from ayder.raft.system_clocks import wall_clock_ms
 from ayder.schemas.registry import SchemaRegistry
 from ayder.storage.capabilities import serves_member
@@ -144,10 +144,10 @@ class Node:
             supply("ayder_archive_lag_entries", lambda: archive.lag_entries)
             supply("ayder_archive_lag_seconds", lambda: archive.lag_seconds)
 
-    def peer_facts(self) -> Mapping[str, PeerFacts]:
+    def peer_facts(self) -> Mapping[str, PeerStatus]:
         """The state of the connections to the other nodes, by node id; empty for a node alone."""
         network = self.directory.network
-        return {} if network is None else network.facts().peers
+        return {} if network is None else network.status().peers
 
     @property
     def traffic_history(self) -> TrafficHistory:

@@ -79,7 +79,7 @@ class PeerReleases:
     def _current_versions(self) -> dict[NodeId, int]:
         if self._network is None:
             return {}
-        peers = self._network.facts().peers
+        peers = self._network.status().peers
         versions = {name: peer.newest_version or self._versions.get(name, 0) for name, peer in peers.items()}
         self._versions = {name: version for name, version in versions.items() if version}
         return self._versions

@@ -77,7 +77,7 @@ class BatchWriter:
 
     def __init__(self, log: DriverLog, source: BatchSource, maintenance: MaintenanceTimer) -> None:
         self.poller = Poller()
-        self.poller.turn_ended = self._turn_ended
+        self.poller.iteration_ended = self._turn_ended
         self.may_wait = True
         """Whether the event loop has nothing better to do than to wait a moment: no task waits for a peer's data."""
         self.last_append_s = 0.0
@@ -122,7 +122,7 @@ class BatchWriter:
             token.run_sync_soon(partial(job.finished, job.run()))
 
         self._calls.append(make)
-        self.poller.end_turn()
+        self.poller.end_iteration()
         return await job.wait(partial(self._withdraw, make))
 
     def _withdraw(self, call: Callable[[], None]) -> bool:
@@ -136,17 +136,17 @@ class BatchWriter:
         """Return when everything that is there to be written is written. Until then no write waits for copies."""
         if self._idle.is_set():
             self._idle = trio.Event()
-        self.poller.end_turn()
+        self.poller.end_iteration()
         await self._idle.wait()
 
     def answers_left(self) -> None:
         """Clients were answered: look at the sockets once more before the next write."""
         self.has_answers_left = True
-        self.poller.end_turn()
+        self.poller.end_iteration()
 
     def _turn_ended(self) -> None:
         if self.has_answers_left and self._waits_for_clients():
-            self.poller.end_turn()
+            self.poller.end_iteration()
             return
         self.has_answers_left = False
         self.write_next()
@@ -207,4 +207,4 @@ class BatchWriter:
             if self._in_flight is not None:
                 self.last_append_s = time.perf_counter() - self._began
                 self._source.batch_written(self._in_flight, placements)
-        self.poller.end_turn()
+        self.poller.end_iteration()

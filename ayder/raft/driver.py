@@ -190,7 +190,7 @@ class Driver:
     def poke(self) -> None:
         """There may be something to write: begin at the end of the poller's turn, so that all records of a turn go into one
         block."""
-        self.poller.end_turn()
+        self.poller.end_iteration()
 
     def tend_log(self) -> None:
         """Call ``LogStore.idle`` soon: the log has work that no append brings about (``LogStore.end_segment``)."""

@@ -151,7 +151,7 @@ def main() -> int:
         return run(start, instruments=[*instruments, turns], **options)
 
     trio.run = instrumented  # type: ignore[assignment]
-    serve_sockets = Poller._turn
+    serve_sockets = Poller._run_iteration
 
     def measured(poller: Poller) -> None:
         """The poller has turns of its own, and may wait between them outside of Trio."""
@@ -160,7 +160,7 @@ def main() -> int:
         turns.before_io_wait(0)
         turns.after_io_wait(0)
 
-    Poller._turn = measured  # type: ignore[method-assign]
+    Poller._run_iteration = measured  # type: ignore[method-assign]
     return serve(sys.argv[2:])
 
 

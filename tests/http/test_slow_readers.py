@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import socket
 import threading
 
 import trio.testing
 
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.server_state import ServerState
-from ayder.http.connection.transport import serve_stream
+from ayder.http.connection.transport import serve_socket
 from ayder.http.messages import ChunkSender, Response
 from tests.http.sockets import request
 from tests.http.toy import Client, Toy
@@ -116,11 +117,12 @@ async def test_what_is_streamed_to_a_client_that_left_meanwhile_is_not_counted()
     application = Toy()
     application.stream = stream
     server = ServerState(application, HttpConfig())
-    ours, theirs = trio.testing.memory_stream_pair()
+    ours, theirs = socket.socketpair()
+    ours.setblocking(False)
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)
-        nursery.start_soon(serve_stream, server, ours, "192.0.2.1")
-        await theirs.send_all(request("/stream"))
+        nursery.start_soon(serve_socket, server, ours, "192.0.2.1")
+        theirs.sendall(request("/stream"))
         await reading.wait()
         next(iter(server.connections)).lost()
         await trio.testing.wait_all_tasks_blocked()
@@ -129,3 +131,4 @@ async def test_what_is_streamed_to_a_client_that_left_meanwhile_is_not_counted()
         await trio.testing.wait_all_tasks_blocked()
         assert server.held_answer_bytes == 0
         nursery.cancel_scope.cancel()
+    theirs.close()

@@ -96,10 +96,10 @@ async def test_the_refused_process_knows_why_until_it_is_accepted(
         await trio.sleep(2.5)
         await far.send_all(encode_refusal("another process"))
         await trio.testing.wait_all_tasks_blocked()
-        assert speaker.outbound.has_double and speaker.outbound.refusal == "another process"
+        assert speaker.outbound.has_duplicate and speaker.outbound.refusal == "another process"
     assert caplog.text.count("refuses this node: another process") == 1
     await Ear(pairs[2][1]).welcome()
     await trio.sleep(4)
-    assert speaker.outbound.has_double
+    assert speaker.outbound.has_duplicate
     await trio.sleep(2)
-    assert not speaker.outbound.has_double and speaker.outbound.refusal == "" and speaker.outbound.connected
+    assert not speaker.outbound.has_duplicate and speaker.outbound.refusal == "" and speaker.outbound.connected

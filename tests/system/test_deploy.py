@@ -30,7 +30,7 @@ import trio.testing
 
 from ayder.config.loading import load_config, token_hash
 from ayder.raft.peers.frames import ProtocolError
-from ayder.raft.peers.tls import PeerTls, demand_name
+from ayder.raft.peers.tls import PeerTls, require_certificate_name
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
 from tests.support.server import Server
@@ -227,12 +227,12 @@ def talk(dialler: PeerTls, listener: PeerTls, called: str, caller: str) -> bytes
         async def listen() -> None:
             nonlocal heard
             await server.do_handshake()
-            demand_name(server, caller)
+            require_certificate_name(server.getpeercert(), caller)
             heard = bytes(await server.receive_some())
 
         async def dial() -> None:
             await client.do_handshake()
-            demand_name(client, called)
+            require_certificate_name(client.getpeercert(), called)
             await client.send_all(b"hello")
 
         refusals: list[Exception] = []

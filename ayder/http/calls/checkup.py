@@ -18,7 +18,7 @@ from ayder.http.router import Route, Scope
 from ayder.node.machine import machine_facts
 from ayder.raft import system_clocks
 from ayder.raft.peers.handshake import NEWEST_VERSION
-from ayder.raft.peers.network import PeerClocks, PeerFacts
+from ayder.raft.peers.network import PeerClocks, PeerStatus
 
 __all__ = ["ROUTES"]
 
@@ -40,7 +40,7 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     return Work(run)
 
 
-def _member(name: str, peer: PeerFacts) -> dict[str, object]:
+def _member(name: str, peer: PeerStatus) -> dict[str, object]:
     spoken = peer.newest_version
     return {
         "node_id": name,
