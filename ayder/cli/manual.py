@@ -1,6 +1,6 @@
-"""Finds the manual: its pages, the examples and the files for deployment, by their names.
+"""Locates the pages of the manual, the examples and the deployment files by name.
 
-Owns: where they are: beside the modules in an installed package, at the root of a checkout. Must not know: what is in them.
+They are in ``ayder/manual`` in an installed package, and at the root of a checkout.
 """
 
 from __future__ import annotations
@@ -9,13 +9,14 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+import ayder
 from ayder.cli.outcomes import REFUSED, Ended, WrongUsage
 
-__all__ = ["directory", "files", "found"]
+__all__ = ["directory", "files", "find_file"]
 
-_PACKAGE: Final = Path(__file__).parents[1]
+_PACKAGE: Final = Path(ayder.__file__).parent
 _FOLDERS: Final = ("docs", "deploy", "examples")
-_MOST_PAGES: Final = 3
+_MAX_SUGGESTIONS: Final = 3
 _OLD_NAMES: Final = {
     "getting-started": "getting-started/quickstart",
     "http/topics": "guides/topics",
@@ -62,57 +63,58 @@ _OLD_NAMES: Final = {
     "plug-ins": "internals/plug-ins",
     "testing": "internals/testing",
 }
-"""Page names of releases 0.1.0 and 0.2.0, and the current name of each page."""
+"""Page names of releases 0.1.0 and 0.2.0, mapped to the current name of each page."""
 
 
 def directory() -> Path:
-    """The folder that has ``docs``, ``deploy`` and ``examples``. Raises ``Ended`` where the manual was not installed."""
+    """Return the directory that contains ``docs``, ``deploy`` and ``examples``. Raise ``Ended`` if it was not installed."""
     for place in (_PACKAGE / "manual", _PACKAGE.parent):
         if all((place / folder).is_dir() for folder in _FOLDERS):
             return place
-    raise Ended(REFUSED, "this installation has no manual: an image, for one, is built without it")
+    raise Ended(REFUSED, "this installation has no manual (the container image omits it); install ayder with pip to read it")
 
 
 def files() -> dict[str, Path]:
-    """By name: ``http/keys`` for ``docs/http/keys.md``, ``examples`` for its README, else the path, as ``deploy/nginx.conf``."""
+    """Return all files by name.
+
+    A page is named by its path below ``docs`` without the suffix (``guides/kv-store``), a README by its directory, and any other
+    file by its path (``deploy/nginx.conf``).
+    """
     root = directory()
-    found = [path for folder in _FOLDERS for path in sorted((root / folder).rglob("*")) if path.is_file()]
-    names = {_name(path.relative_to(root)): path for path in found if path.suffix != ".pyc"}
+    paths = [path for folder in _FOLDERS for path in sorted((root / folder).rglob("*")) if path.is_file()]
+    names = {_name(path.relative_to(root)): path for path in paths if path.suffix != ".pyc"}
     return names | {"changelog": root / "CHANGELOG.md"}
 
 
 def _name(path: Path) -> str:
     if path.name == "README.md":
-        return str(path.parent).removeprefix("docs/")
+        return "index" if path.parent == Path("docs") else str(path.parent).removeprefix("docs/")
     return str(path.relative_to("docs").with_suffix("")) if path.parts[0] == "docs" and path.suffix == ".md" else str(path)
 
 
-def _pages_about(word: str, known: Mapping[str, Path]) -> list[str]:
-    """The pages that have a word most often."""
-    counts = {
-        name: path.read_text(encoding="utf-8").lower().count(word.lower())
-        for name, path in known.items()
-        if path.suffix == ".md" and not name.startswith("internals/adr/")
-    }
-    return sorted(filter(counts.get, counts), key=lambda name: -counts[name])[:_MOST_PAGES]
+def find_file(name: str) -> Path:
+    """Return the file with this current or former name, or with an unambiguous suffix of one.
 
-
-def found(name: str) -> Path:
-    """The file of this name; its last part is enough where only one ends so. Raises ``WrongUsage``."""
+    Raise ``WrongUsage``, with suggestions, if there is no such file.
+    """
     known = files()
-    wanted = name.removeprefix("docs/").removesuffix(".md")
+    wanted = name.removeprefix("docs/").removesuffix(".md").removesuffix("/README").removesuffix("/")
     if wanted in known:
         return known[wanted]
-    near = [new for old, new in _OLD_NAMES.items() if old == wanted or old.endswith(f"/{wanted}")]
-    near = near or [one for one in known if one.endswith(f"/{wanted}")]
-    if len(near) == 1:
-        return known[near[0]]
-    if not near:
-        from difflib import get_close_matches  # noqa: PLC0415  (only mistakes need it)
+    # Former names come first, so that a new page cannot make an abbreviation from an earlier release ambiguous.
+    matches = [new for old, new in _OLD_NAMES.items() if f"/{old}".endswith(f"/{wanted}")]
+    matches = matches or [one for one in known if one.endswith(f"/{wanted}")]
+    if len(matches) == 1:
+        return known[matches[0]]
+    hint = "`ayder docs` lists all pages, and `ayder docs --search WORD` searches them"
+    if suggestions := matches or _similar_names(wanted, known):
+        hint = f"did you mean {' or '.join(suggestions)}? {hint}"
+    raise WrongUsage(f"the manual has no page {name!r}; {hint}")
 
-        by_last_part = {one.rpartition("/")[2]: one for one in known}
-        near = [by_last_part[one] for one in get_close_matches(wanted.rpartition("/")[2], by_last_part, n=3)]
-    hint = f"there is {', '.join(near)}" if near else "`ayder docs` lists all"
-    if not near and (telling := _pages_about(wanted, known)):
-        hint = f"{', '.join(telling)} {'say' if len(telling) > 1 else 'says'} most about it"
-    raise WrongUsage(f"the manual has no page {name!r}: {hint}")
+
+def _similar_names(wanted: str, known: Mapping[str, Path]) -> list[str]:
+    from difflib import get_close_matches  # noqa: PLC0415  (needed only after a typo)
+
+    by_last_part = {old.rpartition("/")[2]: new for old, new in [*_OLD_NAMES.items(), *((one, one) for one in known)]}
+    close = get_close_matches(wanted.rpartition("/")[2], by_last_part, n=_MAX_SUGGESTIONS)
+    return list(dict.fromkeys(by_last_part[one] for one in close))
