@@ -1,4 +1,4 @@
-"""What the tests of the documentation share: the pages, their fenced blocks, their headings."""
+"""Helpers for the documentation tests: reading pages, their code blocks and their anchors."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ ROOT = pathlib.Path(__file__).parents[3]
 DOCS = ROOT / "docs"
 PACKAGE = ROOT / "ayder"
 FIRST = "reference/http/README.md"
-"""The first page of the HTTP API: the rules, and links to the page of each call."""
+"""The HTTP API overview, with the common rules and the endpoint index."""
 _GUIDES = "topics producing consuming consumer-groups work-queues transactions kv-store schemas data-erasure rocket-topics"
 _REFERENCE = "http/admin http/cluster http/continuous-queries http/queries errors metrics"
 SUBJECTS = (*(f"guides/{name}.md" for name in _GUIDES.split()), *(f"reference/{name}.md" for name in _REFERENCE.split()))
-"""The pages with the calls."""
+"""The pages that document endpoints."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
@@ -27,7 +27,7 @@ def text_of(name: str) -> str:
 
 @attrs.frozen
 class Example:
-    """A block that runs, and the block after it that shows what it prints, if there is one."""
+    """An executable code block, and its expected output if the next block shows one."""
 
     line: int
     language: str
@@ -37,7 +37,7 @@ class Example:
 
 
 def examples(text: str) -> Iterator[Example]:
-    """Every ``sh`` and ``python`` block in order."""
+    """Yield every ``sh`` and ``python`` block in order."""
     blocks = [(text.count("\n", 0, found.start()) + 1, found[1], found[2]) for found in _BLOCK.finditer(text)]
     for (line, language, code), (_, shown_as, shown) in zip(blocks, [*blocks[1:], (0, "", "")], strict=False):
         if language in ("sh", "python"):
@@ -52,7 +52,7 @@ def without_blocks(text: str) -> str:
 
 
 def anchors(text: str) -> set[str]:
-    """The anchors of a page: those GitHub makes of its headings, and ``<a id="...">``."""
+    """Return the anchors of a page: those that GitHub derives from its headings, and ``<a id="...">``."""
     text = without_blocks(text)
     headings = re.findall(r"^#+ (.+)$", text, re.MULTILINE)
     made = {re.sub(r"[^\w\- ]", "", heading.lower()).strip().replace(" ", "-") for heading in headings}

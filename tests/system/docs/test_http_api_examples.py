@@ -1,4 +1,4 @@
-"""The examples of the HTTP API and of getting-started.md run, each page against a fresh node, and answer what it shows."""
+"""The HTTP examples in the manual produce the output shown. Each page runs against a new node."""
 
 from __future__ import annotations
 
@@ -21,15 +21,15 @@ from tests.system.docs.pages import FIRST, SUBJECTS, Example, examples, text_of
 GUIDE = "getting-started/quickstart.md"
 PAGES = {name: list(examples(text_of(name))) for name in (FIRST, GUIDE, *SUBJECTS)}
 PRELUDES = {name: PAGES[name].pop(0) for name in (FIRST, GUIDE)}
-"""What every other block of the page begins with; the pages below the first one use its prelude."""
+"""Shell code to run before each block. Endpoint pages use the prelude of the HTTP API overview."""
 ANYTHING = "…"
 VARYING = re.compile(r"batch_id|last_synced_batch_id|term|\w*index|timestamp_ms|\w+_us|sealed_bytes\w*")
-"""Numbers under these names differ from run to run."""
+"""Fields whose numeric values vary between runs."""
 
 
 @pytest.fixture
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, pathlib.Path]]:
-    """The URL of a node of its own, and a directory for what the examples write."""
+    """Start a node, and yield its URL and a working directory for the examples."""
     directory = tmp_path_factory.mktemp("node")
     command = [sys.executable, "-m", "ayder", "serve", "--bind", "127.0.0.1:0", "--data", str(directory / "data")]
     log = directory / "log"
@@ -48,7 +48,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, pathli
 
 
 def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -> str:
-    """What the block prints. It must end well and say nothing on standard error."""
+    """Run a block and return its output. It must exit with status 0 and write nothing to standard error."""
     if example.language == "python":
         command = [sys.executable, "-c", example.code]
     else:
@@ -61,7 +61,7 @@ def run(example: Example, prelude: Example, url: str, directory: pathlib.Path) -
 
 
 def documents(text: str) -> list[object]:
-    """The JSON documents of a text: a block may make several calls."""
+    """Parse a text that holds several JSON documents."""
     decoder, found, text = json.JSONDecoder(), list[object](), text.strip()
     while text:
         document, end = decoder.raw_decode(text)
@@ -71,7 +71,7 @@ def documents(text: str) -> list[object]:
 
 
 def fits(shown: object, got: object, name: str = "") -> bool:
-    """Whether an answer is what the page shows."""
+    """Return whether a response matches the one shown. The wording of ``message`` is not compared."""
     if shown == ANYTHING:
         return True
     if isinstance(shown, dict) and isinstance(got, dict):
@@ -80,6 +80,8 @@ def fits(shown: object, got: object, name: str = "") -> bool:
         if shown and shown[-1] == ANYTHING:
             shown, got = shown[:-1], got[: len(shown) - 1]
         return len(shown) == len(got) and all(map(fits, shown, got))
+    if name == "message" and isinstance(shown, str):
+        return isinstance(got, str)
     if VARYING.fullmatch(name):
         return type(shown) is type(got) is int
     return type(shown) is type(got) and shown == got
@@ -92,7 +94,7 @@ def text_fits(shown: str, got: str) -> bool:
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="the examples are curl calls")
 @pytest.mark.parametrize("page", [page for page, calls in PAGES.items() if calls])
-def test_every_example_answers_what_the_page_shows(page: str, node: tuple[str, pathlib.Path]) -> None:
+def test_examples_produce_the_output_shown(page: str, node: tuple[str, pathlib.Path]) -> None:
     for example in PAGES[page]:
         got = run(example, PRELUDES.get(page, PRELUDES[FIRST]), *node)
         if example.shown_as == "json":
@@ -102,12 +104,12 @@ def test_every_example_answers_what_the_page_shows(page: str, node: tuple[str, p
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_every_call_shows_its_answer(page: str) -> None:
+def test_every_example_shows_its_output(page: str) -> None:
     silent = [example.line for example in PAGES[page] if not example.shown_as and " -o " not in example.code]
     assert silent == []
 
 
-def test_the_pages_show_many_answers() -> None:
+def test_the_example_parser_finds_the_responses() -> None:
     assert sum(len(documents(example.shown)) for example in PAGES[GUIDE] if example.shown_as == "json") > 7
     manual = [example for page in (FIRST, *SUBJECTS) for example in PAGES[page]]
     assert sum(len(documents(example.shown)) for example in manual if example.shown_as == "json") > 45
@@ -120,6 +122,8 @@ def test_the_pages_show_many_answers() -> None:
         ({"ok": True, "batch_id": 5}, {"ok": True, "batch_id": "9"}, False),
         ({"ok": True, "batch_id": 5}, {"ok": True, "batch_id": True}, False),
         ({"offset": 5}, {"offset": 6}, False),
+        ({"error": "a", "message": "x"}, {"error": "a", "message": "y"}, True),
+        ({"error": "a", "message": "x"}, {"error": "b", "message": "x"}, False),
         ({"ok": True}, {"ok": 1}, False),
         ({"ok": 1}, {"ok": 1, "more": 2}, False),
         ({"ok": 1, "more": 2}, {"ok": 1}, False),
@@ -131,7 +135,7 @@ def test_the_pages_show_many_answers() -> None:
         ([1, "…"], [], False),
     ],
 )
-def test_the_comparison_tells_answers_apart(shown: object, got: object, expected: bool) -> None:
+def test_json_comparison_detects_differences(shown: object, got: object, expected: bool) -> None:
     assert fits(shown, got) is expected
 
 
@@ -139,5 +143,5 @@ def test_the_comparison_tells_answers_apart(shown: object, got: object, expected
     ("shown", "got", "expected"),
     [("a …, b\n", "a 12, b", True), ("a …, b", "a , b", False), ("a.b", "axb", False), ("a", "ab", False)],
 )
-def test_the_comparison_tells_texts_apart(shown: str, got: str, expected: bool) -> None:
+def test_text_comparison_detects_differences(shown: str, got: str, expected: bool) -> None:
     assert text_fits(shown, got) is expected

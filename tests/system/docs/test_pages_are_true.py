@@ -1,9 +1,10 @@
-"""The pages name what exists: modules, functions, settings, floors, headings of each other."""
+"""The modules, functions, settings and headings that the manual refers to exist."""
 
 from __future__ import annotations
 
 import ast
 import functools
+import importlib
 import pathlib
 import re
 import tomllib
@@ -17,17 +18,9 @@ from ayder.config.settings import settings
 from ayder.model.errors import ErrorCode
 from tests.system.docs.pages import DOCS, PACKAGE, ROOT, anchors, text_of, without_blocks
 
+_NAMING_CODE = "internals/architecture internals/raft reference/http/README reference/glossary guides/migrating"
 OWN = [
-    *(
-        DOCS / name
-        for name in (
-            "internals/architecture.md",
-            "reference/http/README.md",
-            "reference/glossary.md",
-            "internals/raft.md",
-            "guides/migrating.md",
-        )
-    ),
+    *(DOCS / f"{name}.md" for name in _NAMING_CODE.split()),
     *sorted((DOCS / "internals" / "adr").glob("*.md")),
     *sorted((DOCS / "operations").glob("*.md")),
 ]
@@ -47,7 +40,7 @@ def name_of(path: pathlib.Path) -> str:
 
 @functools.cache
 def names_in(module: str) -> frozenset[str]:
-    """``function``, ``Class`` and ``Class.method`` of a module, and what it assigns at its top or in a class."""
+    """Return the names that a module defines, as ``function``, ``Class``, ``Class.method`` or ``CONSTANT``."""
     names: set[str] = set()
 
     def walk(nodes: list[ast.stmt], prefix: str) -> None:
@@ -64,7 +57,7 @@ def names_in(module: str) -> frozenset[str]:
 
 
 @pytest.mark.parametrize("page", OWN, ids=name_of)
-def test_every_module_and_function_named_exists(page: pathlib.Path) -> None:
+def test_referenced_modules_and_functions_exist(page: pathlib.Path) -> None:
     named = re.findall(r"`([\w/]+\.py)(?::([\w.]+))?`", page.read_text(encoding="utf-8"))
     own = [(module, name) for module, name in named if not module.startswith("tests/")]
     assert [module for module, _ in own if module not in MODULES] == []
@@ -72,7 +65,7 @@ def test_every_module_and_function_named_exists(page: pathlib.Path) -> None:
     assert [module for module, _ in named if module.startswith("tests/") and not (ROOT / module).exists()] == []
 
 
-def test_the_rooms_are_in_the_order_of_the_contract() -> None:
+def test_the_package_table_follows_the_layers_contract() -> None:
     table = text_of("internals/architecture.md").partition("\n## Rooms\n")[2].partition("\n## ")[0]
     shown = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     tool: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
@@ -80,15 +73,15 @@ def test_the_rooms_are_in_the_order_of_the_contract() -> None:
     assert [*shown, "deprecated_imports", "spark"] == contract["layers"]
 
 
-@pytest.mark.parametrize("page", OWN, ids=name_of)
-def test_every_setting_named_exists(page: pathlib.Path) -> None:
+@pytest.mark.parametrize("page", sorted({*OWN, *DOCS.glob("guides/*.md"), *DOCS.glob("reference/**/*.md")}), ids=name_of)
+def test_referenced_settings_exist(page: pathlib.Path) -> None:
     known = {f"{section}.{attribute.name}" for section, attribute in settings()}
     sections = "|".join(sorted({section for section, _ in settings()}))
     named = re.findall(rf"[`\[]((?:{sections})\.(?!py\b|md\b)\w+)", page.read_text(encoding="utf-8"))
-    assert set(named) - known == set()
+    assert set(named) - known <= {"http.method"}  # a field path in the examples of queries
 
 
-def test_every_setting_has_its_row() -> None:
+def test_every_setting_is_documented() -> None:
     page = text_of("reference/configuration.md")
     missing = []
     for section, attribute in settings():
@@ -99,7 +92,7 @@ def test_every_setting_has_its_row() -> None:
 
 
 @pytest.mark.parametrize("page", ALL, ids=name_of)
-def test_links_lead_to_headings(page: pathlib.Path) -> None:
+def test_links_and_anchors_resolve(page: pathlib.Path) -> None:
     broken = []
     for target, heading in re.findall(r"\]\(([^)#\s]*)(?:#([^)\s]*))?\)", without_blocks(page.read_text(encoding="utf-8"))):
         path = (page.parent / target).resolve() if target else page
@@ -108,19 +101,19 @@ def test_links_lead_to_headings(page: pathlib.Path) -> None:
     assert broken == []
 
 
-def test_every_honoured_variable_of_the_predecessor_is_on_the_page() -> None:
+def test_every_supported_legacy_variable_is_documented() -> None:
     page = text_of("guides/migrating.md")
     assert [name for name in sorted(legacy_environment.HONOURED) if f"`{name}`" not in page and f"`{name}=" not in page] == []
 
 
-def test_error_codes_named_on_the_pages_exist() -> None:
+def test_error_codes_in_the_migration_guide_exist() -> None:
     known = {code.wire for code in ErrorCode}
     page = text_of("guides/migrating.md")
     assert set(re.findall(r"\b[45]\d\d `(\w+)`", page)) - known == set()
 
 
-def test_the_decision_records_are_numbered_once_and_have_their_parts() -> None:
-    """Several are written at a time, so one may be there before the number below it."""
+def test_adrs_have_unique_numbers_and_the_standard_sections() -> None:
+    """Gaps are allowed, because ADRs are written concurrently."""
     records = sorted((DOCS / "internals" / "adr").glob("[0-9]*.md"))
     numbers = [int(path.name[:4]) for path in records]
     assert numbers == sorted(set(numbers)) and numbers[:17] == list(range(1, 18))
@@ -130,7 +123,7 @@ def test_the_decision_records_are_numbered_once_and_have_their_parts() -> None:
     }
 
 
-def test_decisions_named_in_the_code_exist() -> None:
+def test_adrs_cited_in_the_source_exist() -> None:
     named = {number for path in MODULES.values() for number in re.findall(r"ADR (\d{4})", path.read_text(encoding="utf-8"))}
     assert named
     assert named <= {path.name[:4] for path in (DOCS / "internals" / "adr").glob("*.md")}
@@ -139,16 +132,33 @@ def test_decisions_named_in_the_code_exist() -> None:
 @pytest.mark.parametrize(
     "text", re.findall(r"^```toml\n(.*?)^```$", text_of("reference/configuration.md"), re.MULTILINE | re.DOTALL)
 )
-def test_the_configuration_files_shown_are_accepted(text: str) -> None:
+def test_example_configuration_files_are_valid(text: str) -> None:
     flags = {"raft.node_id": "a"} if "[cluster]" in text else {}
     assert load_config(flags, {}, text).warnings == ()
 
 
-def test_the_guarantees_that_the_code_cites_are_on_the_page() -> None:
-    """Every code of this form is one of a guarantee: nothing else is named like that."""
+def test_guarantees_cited_in_the_source_are_documented() -> None:
     known = set(re.findall(r"^\| ([A-Z]+-\d+) \|", text_of("reference/guarantees.md"), re.MULTILINE))
     families = "|".join(sorted({code.partition("-")[0] for code in known}))
     texts = [path.read_text(encoding="utf-8") for path in MODULES.values()]
     cited = {code for text in texts for code in re.findall(rf"\b(?:{families})-\d+\b", text)}
     assert len(cited) > 30
     assert cited - known == set()
+
+
+def test_the_index_links_to_every_page() -> None:
+    """Operations pages and HTTP reference pages have indexes of their own."""
+    linked = set(re.findall(r"\]\(([^)#]+)", text_of("README.md")))
+    pages = {str(page.relative_to(DOCS)) for page in DOCS.glob("*/*.md") if page.parent.name != "operations"}
+    assert pages - linked == set()
+
+
+def test_the_public_python_names_can_be_imported() -> None:
+    rows = re.findall(r"^\| `(ayder[\w.]+)` \| (.+) \|$", text_of("reference/python-api.md"), re.MULTILINE)
+    assert len(rows) >= 8
+    for name, description in rows:
+        names = set(re.findall(r"`(\w+)`", description))
+        if name in ("ayder.spark", "ayder.http.asgi"):  # one needs PySpark, and importing the other patches Hypercorn
+            assert names <= names_in(name.removeprefix("ayder.").replace(".", "/") + ".py")
+        else:
+            assert names <= set(dir(importlib.import_module(name)))

@@ -1,4 +1,4 @@
-"""docs/guides/recipes.md: the blocks of each recipe run in order, on a node that has what the recipe is about."""
+"""The blocks of each recipe in docs/guides/recipes.md run in order against a new node."""
 
 from __future__ import annotations
 
@@ -18,13 +18,12 @@ from tests.system.docs.pages import ROOT, examples, text_of
 from tests.system.docs.test_http_api_examples import documents, fits, text_fits
 
 RECIPES = {title: text for title, _, text in (part.partition("\n") for part in text_of("guides/recipes.md").split("\n## ")[1:])}
-del RECIPES["Run a node"]  # links to pages whose blocks test_operations.py runs
 pytestmark = pytest.mark.slow
 
 
 @attrs.define
 class Place:
-    """Where a recipe is tried: a folder with programs, the variables, and what stands for names and paths of the page."""
+    """The environment of a recipe: a directory with programs, variables, and replacements for addresses on the page."""
 
     folder: Path
     closing: ExitStack
@@ -47,7 +46,7 @@ def plain(place: Place) -> None:
     place.start(Server(place.folder / "node"))
 
 
-def beside_the_old_one(place: Place) -> None:
+def with_legacy_server(place: Place) -> None:
     plain(place)
     old = place.closing.enter_context(old_program())
     old.fill("carts", 0, [b"tea", b"milk"])
@@ -56,7 +55,7 @@ def beside_the_old_one(place: Place) -> None:
 
 
 PLACES: dict[str, Callable[[Place], None]] = {
-    "Move from the C program": beside_the_old_one,
+    "Import from the C implementation": with_legacy_server,
 }
 
 
@@ -69,7 +68,7 @@ def place(tmp_path: Path) -> Iterator[Place]:
 
 
 @pytest.mark.parametrize("title", RECIPES)
-def test_a_recipe_works(title: str, place: Place) -> None:
+def test_recipe_produces_the_output_shown(title: str, place: Place) -> None:
     PLACES.get(title, plain)(place)
     path = f"{place.folder / 'bin'}:{os.environ['PATH']}"
     blocks = list(examples(RECIPES[title]))
