@@ -1,5 +1,5 @@
 #!/bin/sh
-# Send as often as you like, have it once: idempotency keys, for one record and for a batch.
+# Idempotency keys: retry a record or a batch without storing it twice.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -8,19 +8,19 @@ must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2
 topic=payments-$$
 produce="$URL/broker/topics/$topic/produce"
 
-echo "1. a payment"
+echo "1. send a payment"
 must '"offset":0,"partition":0,' "$(call -d '10 EUR' "$produce?partition=0&idempotency_key=payment-1")"
 
-echo "2. the answer was lost, so it is sent again: the first offset, and duplicate is true"
+echo "2. retry it, as after a lost response: the offset is the same, and duplicate is true"
 must '"duplicate":true' "$(call -d '10 EUR' "$produce?partition=0&idempotency_key=payment-1")"
 
-echo "3. the same by header"
+echo "3. retry it with the key in a header"
 must '"duplicate":true' "$(call -H 'Idempotency-Key: payment-1' -d '10 EUR' "$produce?partition=0")"
 
-echo "4. the same key with another body is a mistake"
+echo "4. the same key with a different body is rejected"
 must '"error":"idempotency_key_reused"' "$(curl -sS -H "Authorization: Bearer $TOKEN" -d '99 EUR' "$produce?partition=0&idempotency_key=payment-1")"
 
-echo "5. a batch over two partitions, twice"
+echo "5. send a batch to two partitions, twice"
 batch='{"value":"20 EUR","key":"alice","partition":0}
 {"json":{"amount":30},"key":"bob","partition":1,"headers":{"currency":"EUR"}}'
 for duplicate in false true; do
@@ -28,7 +28,7 @@ for duplicate in false true; do
         -d "$batch" "$produce-ndjson?idempotency_key=batch-1")"
 done
 
-echo "6. one effect each"
+echo "6. each record was stored once"
 must '"high_watermark":2' "$(call "$URL/broker/topics/$topic/0/records")"
 must '"value":"{\"amount\":30}"' "$(call "$URL/broker/topics/$topic/1/records")"
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Follow a partition as server-sent events; come back with Last-Event-ID and miss nothing.
+# Follow a partition with server-sent events, and resume with Last-Event-ID.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -20,13 +20,13 @@ await() {
     done
 }
 
-echo "1. two records are there; follow from the start"
+echo "1. produce two records and subscribe from the start"
 produce one two
 curl -sS -N -H "Authorization: Bearer $TOKEN" -H 'Accept: text/event-stream' "$records?from=earliest" >"$seen" &
 follower=$!
 await 'id: 1'
 
-echo "2. a third is sent and comes at once"
+echo "2. a third record is pushed immediately"
 produce three
 await 'id: 2'
 kill "$follower" && wait "$follower" 2>/dev/null || :
@@ -35,7 +35,7 @@ sed 's/^/   /' "$seen"
 must '"value":"one"' "$(cat "$seen")"
 must '"value":"three"' "$(cat "$seen")"
 
-echo "3. gone for a while: two more are sent; Last-Event-ID brings exactly those"
+echo "3. disconnect, produce two more, and resume with Last-Event-ID to get exactly those"
 produce four five
 : >"$seen"
 curl -sS -N -H "Authorization: Bearer $TOKEN" -H 'Accept: text/event-stream' -H 'Last-Event-ID: 2' "$records" >"$seen" &
@@ -44,7 +44,7 @@ await 'id: 4'
 must '"value":"four"' "$(cat "$seen")"
 case $(cat "$seen") in *'id: 2'*) echo "$0: offset 2 came twice" >&2; exit 1 ;; esac
 
-echo "4. the topic is deleted: the stream says so and ends"
+echo "4. delete the topic: the stream reports that and ends"
 call -X DELETE "$URL/broker/topics/$topic" >/dev/null
 await 'topic_deleted'
 must 'event: end' "$(cat "$seen")"

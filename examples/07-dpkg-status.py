@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""Load every package record of /var/lib/dpkg/status, kill the server with SIGKILL in the middle, finish, prove that all is there.
+"""Load the package records of /var/lib/dpkg/status, kill the server with SIGKILL midway, and verify that nothing is lost.
 
-Starts its own server on a directory of its own. Needs curl and an interpreter that can run ``python -m ayder``. Each record is
-sent as JSON with its section as the key, in batches that carry an idempotency key; a batch whose answer was lost is sent again
-with the same key. At the end every record is there once, with the same bytes, and the records of a section are in the order they
-were sent in. Without that file, the files of Python's own library are the records.
+The script starts its own server in a temporary directory, and needs curl and an interpreter that can run ``python -m ayder``.
+Each record is sent as JSON with its section as the key, in batches with idempotency keys, so a batch whose response was lost
+can be retried. At the end, every record must be stored exactly once, unchanged, and in order within its section. If the dpkg
+file does not exist, the files of Python's standard library are used instead.
 """
 
 import base64
@@ -30,7 +30,7 @@ Record = tuple[str, str]  # key, value
 
 
 def real_records() -> tuple[str, list[Record]]:
-    """Data nobody here wrote: where it is from, and its records."""
+    """Return a description of the data source, and its records."""
     status = pathlib.Path("/var/lib/dpkg/status")
     if not status.exists():
         library = pathlib.Path(sysconfig.get_paths()["stdlib"])
@@ -44,7 +44,7 @@ def real_records() -> tuple[str, list[Record]]:
 
 
 class Server:
-    """The node, in a process of its own."""
+    """A node running in a child process."""
 
     def __init__(self, directory: pathlib.Path) -> None:
         self.directory = directory
@@ -70,7 +70,7 @@ class Server:
 
 
 def curl(*arguments: str, body: str = "") -> str:
-    """The body of a 2xx answer. Raises ``CalledProcessError`` when there is none: the outcome is unknown."""
+    """Return the body of a 2xx response. Raise ``CalledProcessError`` otherwise; the outcome is then unknown."""
     command = ["curl", "-sS", "--fail-with-body", "-m", "30", "-H", f"Authorization: Bearer {TOKEN}", *arguments]
     return subprocess.run(
         command, input=body.encode(), stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, check=True
@@ -78,21 +78,21 @@ def curl(*arguments: str, body: str = "") -> str:
 
 
 def send(server: Server, number: int, batch: list[Record]) -> dict[str, object]:
-    """One batch, all or nothing, with its number as the idempotency key."""
+    """Send one atomic batch, with its number in the idempotency key."""
     lines = "\n".join(json.dumps({"key": key, "value": value}, ensure_ascii=False) for key, value in batch)
     headers = ("-H", f"Content-Type: {RECORDS_TYPE}", "-H", f"Idempotency-Key: batch-{number}")
     answer: dict[str, object] = json.loads(
         curl(*headers, "--data-binary", "@-", f"{server.url}/broker/topics/{TOPIC}/produce-ndjson", body=lines)
     )
     if answer["count"] != len(batch):
-        sys.exit(f"batch {number} has {len(batch)} records, the answer says {answer}")
+        sys.exit(f"batch {number} has {len(batch)} records, but the response is {answer}")
     return answer
 
 
 def load(server: Server, batches: list[list[Record]]) -> tuple[int, int]:
-    """Send everything; the server dies once on the way. Returns how many answers were lost, and how many of those had happened.
+    """Send all batches, killing the server once. Return the number of lost responses, and how many of those were applied.
 
-    Raises ``CalledProcessError`` for a call that fails for any other reason.
+    Raise ``CalledProcessError`` if a request fails for any other reason.
     """
     curl("-d", json.dumps({"name": TOPIC, "partitions": PARTITIONS}), f"{server.url}/broker/topics")
     fatal = len(batches) // 2
@@ -115,7 +115,7 @@ def load(server: Server, batches: list[list[Record]]) -> tuple[int, int]:
 
 
 def read_all(server: Server) -> list[list[Record]]:
-    """Every record, by partition."""
+    """Return all records, by partition."""
     found: list[list[Record]] = []
     for partition in range(PARTITIONS):
         records: list[Record] = []
@@ -133,10 +133,10 @@ def read_all(server: Server) -> list[list[Record]]:
 
 
 def prove(sent: list[Record], found: list[list[Record]]) -> None:
-    """Count, bytes, order per key, one partition per key. Exits with a message at the first difference."""
+    """Verify the count, the bytes, the order per key and one partition per key. Exit at the first difference."""
     count = sum(len(records) for records in found)
     if count != len(sent):
-        sys.exit(f"{len(sent)} records were sent, {count} are there")
+        sys.exit(f"{len(sent)} records were sent, but {count} are stored")
     if sorted(sent) != sorted(record for records in found for record in records):
         sys.exit("the records are not the ones that were sent")
     for key in sorted({key for key, _ in sent}):
@@ -155,17 +155,17 @@ def main() -> None:
         server = Server(pathlib.Path(directory))
         try:
             server.start()
-            print(f"2. a server of our own on {server.url}")
+            print(f"2. started a server on {server.url}")
             lost, happened = load(server, batches)
             if not lost:
-                sys.exit("the server was to die on the way, and did not")
+                sys.exit("the server should have been killed during the load, but was not")
             print(
                 f"3. restarted and finished; {lost} answer was lost; that batch had {'happened' if happened else 'not happened'}"
             )
             prove(records, read_all(server))
             print("4. every record is there once, with its bytes, in order within its key")
             if not all(send(server, number, batch)["duplicate"] for number, batch in enumerate(batches)):
-                sys.exit("a batch was taken twice")
+                sys.exit("a batch was stored twice")
             prove(records, read_all(server))
             print("5. all batches sent once more: every one is known, nothing changed")
         finally:

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A lock: taken with a condition (cas=0), kept by its version, freed by itself when its owner is gone (ttl_ms).
+# A distributed lock: acquired with cas=0, renewed by version, and released by its TTL if the holder dies.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -9,23 +9,23 @@ field() { printf '%s\n' "$2" | sed "s/.*\"$1\":\([0-9]*\).*/\1/"; }
 
 lock="$URL/kv/examples/locks/report-$$"
 
-echo "1. ann takes the lock for a minute: only if nobody has it (cas=0)"
+echo "1. ann acquires the lock for a minute, provided that it is free (cas=0)"
 taken=$(call -X PUT -d ann "$lock?cas=0&ttl_ms=60000")
 must '"durable":true' "$taken"
 version=$(field cas "$taken")
 
-echo "2. bob cannot; he is told the version that is in his way"
+echo "2. bob fails to acquire it, and gets the current version"
 must "\"error\":\"cas_mismatch\"" "$(refused -X PUT -d bob "$lock?cas=0&ttl_ms=60000")"
 
-echo "3. who has it, and for how long?"
+echo "3. check who holds the lock, and for how long"
 must 'ann' "   $(call -H 'Accept: application/octet-stream' "$lock")"
 must '"ttl_ms":' "$(call "$lock/meta")"
 
-echo "4. ann needs longer: the version she holds is her proof that it is still hers"
+echo "4. ann renews it, using her version as proof of ownership"
 renewed=$(call -X PUT -H "If-Match: \"$version\"" -d ann "$lock?ttl_ms=300")
 must '"expires_at_ms":' "$renewed"
 
-echo "5. ann is gone. The lock frees itself, no earlier than she asked for, and bob has it"
+echo "5. ann disappears; the lock expires, no earlier than its TTL, and bob acquires it"
 tries=100
 until taken=$(refused -X PUT -d bob "$lock?cas=0&ttl_ms=60000") && [ "${taken#*\"ok\":true}" != "$taken" ]; do
     tries=$((tries - 1))
@@ -34,12 +34,12 @@ until taken=$(refused -X PUT -d bob "$lock?cas=0&ttl_ms=60000") && [ "${taken#*\
 done
 must '"ok":true' "$taken"
 
-echo "6. ann comes back late: her version is of the past, she can neither renew nor free bob's lock"
+echo "6. ann returns with a stale version, and can neither renew nor release bob's lock"
 old=$(field cas "$renewed")
 must '"error":"cas_mismatch"' "$(refused -X PUT -d ann "$lock?cas=$old&ttl_ms=60000")"
 must '"error":"cas_mismatch"' "$(refused -X DELETE "$lock?cas=$old")"
 
-echo "7. versions only grow, so a number handed on with the work tells late writers from the owner: $old < $(field cas "$taken")"
+echo "7. versions only increase, so they work as fencing tokens: $old < $(field cas "$taken")"
 [ "$old" -lt "$(field cas "$taken")" ]
 
 must '"deleted":true' "$(call -X DELETE "$lock?cas=$(field cas "$taken")")"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Live configuration: list it once, then watch every change as it happens; come back after a pause and miss nothing.
+# Live configuration: list the keys, watch for changes, and resume after a disconnect without missing any.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -24,26 +24,26 @@ watch() { # from the revision in $1 on
     watcher=$!
 }
 
-echo "1. the configuration as it is, and the revision it has"
+echo "1. list the current configuration and its revision"
 set_to theme blue
 set_to limits/daily 10
 listed=$(call "$space?prefix=$prefix/&values=1")
 must "\"key\":\"$prefix/limits/daily\"" "$listed"
 revision=${listed##*\"revision\":} revision=${revision%%,*}
 
-echo "2. watch from there: a change comes at once, in base64 as everything that may be bytes"
+echo "2. watch from that revision: changes arrive immediately, with values in base64"
 watch "$revision"
 set_to theme green
 await "$(printf green | base64)"
 sed 's/^/   /' "$seen"
 
-echo "3. a key that is deleted, and one that expires, are changes too"
+echo "3. deletions and expiries are reported too"
 call -X DELETE "$space/$prefix/limits/daily" >/dev/null
 call -X PUT -d 'maintenance at noon' "$space/$prefix/notice?ttl_ms=200" >/dev/null
 await '"type":"delete"'
 await '"type":"expire"'
 
-echo "4. the watcher is away for a while; its last id brings exactly what it missed, from any node of a cluster"
+echo "4. after a disconnect, the last event id resumes the watch, on any node of a cluster"
 kill "$watcher" && wait "$watcher" 2>/dev/null || :
 watcher=
 last=$(sed -n 's/^id: //p' "$seen" | tail -n 1)
@@ -54,7 +54,7 @@ await "$(printf 20 | base64)"
 must "$(printf red | base64)" "$(cat "$seen")"
 case $(cat "$seen") in *expire*) echo "$0: a change came twice" >&2; exit 1 ;; esac
 
-echo "5. without a stream: a poll that waits for the next change"
+echo "5. without a stream, long-poll for the next change"
 must '"type":"put"' "$(call "$space?watch=1&prefix=$prefix/&since=$last&wait_ms=1000")"
 
 for key in theme limits/daily; do call -X DELETE "$space/$prefix/$key" >/dev/null; done

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A rocket topic: memory only, fast, honest. What an epoch is, and what is refused.
+# A rocket (in-memory) topic: its responses, epochs and restrictions.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -9,7 +9,7 @@ must() { case $2 in *"$1"*) echo "   ok: $1" ;; *) echo "$0: expected $1 in: $2"
 topic=rocket-$$
 records="$URL/broker/topics/$topic/0/records"
 
-echo "1. a topic in memory that keeps its newest 100 bytes"
+echo "1. create an in-memory topic that keeps its newest 100 bytes"
 call -d '{"name":"'"$topic"'","partitions":1,"storage":"rocket","retention":{"max_bytes":100}}' "$URL/broker/topics" >/dev/null
 receipt=$(call --data-binary 'tick 1' "$URL/broker/topics/$topic/produce")
 echo "   $receipt"
@@ -17,20 +17,20 @@ must '"durable":false' "$receipt"
 must '"mode":"rocket"' "$receipt"
 epoch=$(printf %s "$receipt" | sed 's/.*"epoch":"\([0-9a-f]*\)".*/\1/')
 
-echo "2. reading names the epoch, so that the offset surely means the same record"
+echo "2. pass the epoch when reading, so that the offset refers to the same record"
 page=$(call "$records?offset=0&epoch=$epoch")
 must '"value":"tick 1"' "$page"
 must "\"epoch\":\"$epoch\"" "$page"
 
-echo "3. copies on disks cannot be asked of it"
+echo "3. an ack level is rejected, because nothing is written to disk"
 must '"error":"not_supported"' "$(refused --data-binary x "$URL/broker/topics/$topic/produce?ack=majority")"
 
-echo "4. the oldest go when more comes"
+echo "4. new records evict the oldest"
 seq 1 50 | sed 's/^/tick number /' | call --data-binary @- "$URL/broker/topics/$topic/produce-ndjson" >/dev/null
 must '"error":"offset_out_of_range"' "$(refused "$records?offset=0&epoch=$epoch")"
 must '"value":"tick number 50"' "$(call "$records?from=tail:1&epoch=$epoch")"
 
-echo "5. another life of the topic is another epoch (as after a restart or a change of leader): old offsets are refused, not misread"
+echo "5. a recreated topic has a new epoch, as after a restart or leader change, and rejects old offsets"
 call -X DELETE "$URL/broker/topics/$topic" >/dev/null
 call -d '{"name":"'"$topic"'","partitions":1,"storage":"rocket"}' "$URL/broker/topics" >/dev/null
 call --data-binary 'another tick' "$URL/broker/topics/$topic/produce" >/dev/null
@@ -38,6 +38,6 @@ answer=$(refused "$records?offset=0&epoch=$epoch")
 echo "   $answer"
 must '"error":"epoch_changed"' "$answer"
 
-echo "6. a topic never changes its storage"
+echo "6. a topic's storage type cannot change"
 must '"error":"topic_exists"' "$(refused -d '{"name":"'"$topic"'","storage":"sealed"}' "$URL/broker/topics")"
 call -X DELETE "$URL/broker/topics/$topic" >/dev/null

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Joins: orders with their payments, by several fields and within a minute; who stays alone; Avro on one side; page by page.
+# Joins: match orders with payments on several fields within a minute; outer joins, Avro and pagination.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -11,7 +11,7 @@ join() { call -d "{$sides,$1}" "$URL/broker/join"; }
 on='"on":{"left_keys":["shop","id"],"right_keys":["shop","order"]}'
 emit='"left_fields":["total"],"right_fields":["paid"]'
 
-echo "1. orders, and payments for most of them"
+echo "1. produce orders, and payments for most of them"
 must '"count":4' "$(call --data-binary @- "$URL/broker/topics/$orders/produce-ndjson?partition=0" <<'ORDERS'
 {"shop":"oslo","id":1,"total":120.00}
 {"shop":"oslo","id":2,"total":18.50}
@@ -27,22 +27,22 @@ must '"count":4' "$(call --data-binary @- "$URL/broker/topics/$payments/produce-
 PAYMENTS
 )"
 
-echo "2. pairs: the shop and the number must be equal, and 2 is not \"2\""
+echo "2. inner join on shop and number; keys are typed, so 2 is not \"2\""
 found=$(join "$on,\"emit\":{$emit}")
 must '"rows":3' "$found"
 must '"left":{"total":120.00},"right":{"paid":20.00}' "$found"
 
-echo "3. orders without a payment come too"
+echo "3. a left join includes unpaid orders"
 must '"outer_left":2' "$(join "$on,\"join\":{\"type\":\"left\"},\"emit\":{$emit}")"
 
-echo "4. both sides: the payment whose number is a text stays alone"
+echo "4. a full join also includes the unmatched payment whose number is a string"
 must '"outer_right":1' "$(join "$on,\"join\":{\"type\":\"full\"},\"emit\":{$emit,\"missing_as\":\"empty\"}")"
 
-echo "5. one row at a time: next_offsets and next_skip_rows say where to go on"
+echo "5. fetch one row at a time, continuing from next_offsets and next_skip_rows"
 must '"next_offsets":{"left":0,"right":0},"next_skip_rows":1' "$(join "$on,\"emit\":{$emit,\"max_rows\":1}")"
 must '"next_offsets":{"left":2,"right":1},"next_skip_rows":0' "$(join "$on,\"emit\":{$emit,\"max_rows\":1,\"skip_rows\":1}")"
 
-echo "6. the left side in Avro: a record of the text rome and the number 1"
+echo "6. use Avro on the left side: a record with the string rome and the number 1"
 avro=avro-$$
 schema='{\"type\":\"record\",\"name\":\"Order\",\"fields\":[{\"name\":\"shop\",\"type\":\"string\"},{\"name\":\"id\",\"type\":\"long\"}]}'
 must '"ok":true' "$(printf '\010rome\002' | call --data-binary @- "$URL/broker/topics/$avro/produce?partition=0")"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A backup, taken while the node goes on: verified, looked into, restored into a new directory, and read there.
+# Back up a running node, verify the backup, restore it into a new directory and read from it.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 installed=$(dirname "$0")/../.venv/bin/ayder  # by make serve
@@ -19,20 +19,20 @@ clean() {
     exit $status
 }
 
-echo "1. a topic with records, and a key"
+echo "1. create a topic with records, and a KV key"
 must '"created":true' "$(call -d "{\"name\":\"$topic\",\"partitions\":1}" "$URL/broker/topics")"
 trap clean EXIT
 must '"durable":true' "$(printf 'one\ntwo\nthree\n' | call --data-binary @- "$URL/broker/topics/$topic/produce-ndjson?partition=0")"
 must '"ok":true' "$(call -X PUT -d yesterday "$URL/kv/examples/$topic")"
 
-echo "2. everything so far on disk, in files that do not change any more"
+echo "2. take a snapshot, which puts everything so far in immutable files"
 must '"index":' "$(call -X POST "$URL/admin/snapshot")"
 
-echo "3. the backup; --fail-with-body and a status other than 0 say when it is not one"
+echo "3. download the backup; with --fail-with-body, curl exits nonzero on an error"
 call -o "$work/ayder.tar" "$URL/admin/backup"
 must '"durable":true' "$(call -d 'after the backup' "$URL/broker/topics/$topic/produce?partition=0")"
 
-echo "4. every byte is verified; tar shows what is inside; half of it is refused"
+echo "4. verify it and list it with tar; a truncated copy fails verification"
 must 'whole' "$($AYDER verify "$work/ayder.tar" | tail -1)"
 must 'ayder-backup.complete' "$(tar tf "$work/ayder.tar" | tail -1)"
 head -c 5000 "$work/ayder.tar" > "$work/half.tar"
@@ -40,7 +40,7 @@ if $AYDER restore "$work/half.tar" --data "$work/half" 2> "$work/said"; then exi
 must 'not a whole backup' "$(cat "$work/said")"
 [ ! -e "$work/half" ]
 
-echo "5. a node of its own is made of it"
+echo "5. restore it and start a second node"
 must 'restored into' "$($AYDER restore "$work/ayder.tar" --data "$work/data" --new-cluster | tail -1)"
 $AYDER serve --bind 127.0.0.1:0 --data "$work/data" > "$work/out" 2> "$work/log" &
 node=$!
@@ -52,6 +52,6 @@ until grep -qs ' listens on ' "$work/out"; do
 done
 copy=$(sed -n 's/.* listens on //p' "$work/out")
 
-echo "6. it has the three records of then, and the key; the fourth came later"
+echo "6. that node has the key and the first three records; the fourth came after the backup"
 must '"high_watermark":3' "$(there "$copy/broker/topics/$topic/0/records?offset=0")"
 must 'yesterday' "$(there -H 'Accept: application/octet-stream' "$copy/kv/examples/$topic")"

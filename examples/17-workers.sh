@@ -1,5 +1,5 @@
 #!/bin/sh
-# Two workers share a topic: each record goes to one of them; what a dead worker had goes to the other; what always fails is set aside.
+# A work queue: two workers share a topic, a dead worker's record is redelivered, and a failing record is dead-lettered.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -9,7 +9,7 @@ topic=mails-$$ dead=mails-dead-$$
 queue="$URL/broker/queue/$topic/mailer"
 receipt() { sed 's/.*"receipt":"\([0-9a-f]*\)".*/{"receipts":["\1"]/'; }
 
-# A worker: one record at a time, until it finds none for half a second. It fails to send mail to nobody.
+# Process one record at a time until none arrives for half a second. Mail to "nobody" always fails.
 worker() {
     while work=$(call -X POST "$queue/receive?limit=1&wait_ms=500") && case $work in *'"count":0'*) false ;; esac; do
         case $work in
@@ -19,20 +19,20 @@ worker() {
     done
 }
 
-echo "1. three tries for each record, then it becomes a dead letter"
+echo "1. allow three attempts per record before dead-lettering it"
 must '"created":true' "$(call "$URL/broker/topics" -d "{\"name\":\"$topic\",\"partitions\":2}")"
 must '"max_attempts":3' "$(call -X PUT "$queue" -d "{\"max_attempts\":3,\"backoff_ms\":[100],\"dead_letter\":\"$dead\"}")"
 must '"count":6' "$(printf 'mail to %s\n' ann ben nobody cho dan eve | call --data-binary @- "$URL/broker/topics/$topic/produce-ndjson?partition=0")"
 
-echo "2. a worker takes a record for a tenth of a second, and dies"
+echo "2. a worker leases a record for 100 ms and dies"
 must 'mail to ann' "$(call -X POST "$queue/receive?limit=1&lease_ms=100")"
 
-echo "3. two workers do the rest, and that record too"
+echo "3. two workers process the rest, including the redelivered record"
 worker first & worker second
 wait
 must '"ready":0,"in_flight":0,"delayed":0,"dead":1' "$(call "$queue")"
 
-echo "4. somebody found the address: try it again"
+echo "4. redrive the dead letter"
 must '"redriven":1' "$(call "$queue/redrive" -d '{"filter":{"field":"reason","op":"contains","value":"address"}}')"
 must 'mail to nobody' "$(call -X POST "$queue/receive")"
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Exactly once: a worker books payments. It is killed again and again, and every payment is booked once.
+# Exactly-once processing: a worker books each payment once, although it is killed repeatedly.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -9,12 +9,12 @@ field() { printf '%s\n' "$2" | sed -n "s/.*\"$1\":\"\{0,1\}\([0-9a-z]*\).*/\1/p"
 
 payments=payments-$$ booked=booked-$$ balance=balance-$$
 
-echo "1. twenty payments, of 1 to 20 EUR; a topic for what is booked; an account with nothing on it"
+echo "1. produce twenty payments of 1 to 20 EUR, and create an output topic and an empty account"
 must '"ok":true' "$(call -d "{\"name\":\"$booked\",\"partitions\":1}" "$URL/broker/topics")"
 must '"count":20' "$(seq 1 20 | call --data-binary @- "$URL/broker/topics/$payments/produce-ndjson?partition=0")"
 must '"ok":true' "$(call -X PUT -d 0 "$URL/kv/examples/$balance")"
 
-# Book the next payment: a record, the new balance, and the offset of the payment, all or nothing.
+# Book the next payment atomically: append a record, update the balance and commit the offset.
 book() { # PAGE BALANCE VERSION
     offset=$(field offset "$1") amount=$(field value "$1") committed=$(field committed_offset "$1")
     any -d "{\"operations\":[
@@ -28,11 +28,11 @@ next_payment() { call "$URL/broker/consume/$payments/$booked/0?limit=1"; }
 version() { field cas "$(call "$URL/kv/examples/$balance/meta")"; }
 euros() { call -H 'Accept: application/octet-stream' "$URL/kv/examples/$balance"; }
 
-echo "2. the first one"
+echo "2. book the first payment"
 page=$(next_payment) version=$(version)
 must '"committed_offset":0' "$(book "$page" 0 "$version")"
 
-echo "3. the same again, as a worker does that did not get the answer: nothing happens"
+echo "3. retry it, as after a lost response: nothing changes"
 must '"error":"condition_failed"' "$(book "$page" 0 "$version")"
 
 work() {
@@ -42,7 +42,7 @@ work() {
     done
 }
 
-echo "4. a worker for the others, killed (SIGKILL) after 0.2 s, 0.4 s and so on"
+echo "4. run workers for the rest, killing them (SIGKILL) after 0.2 s, 0.4 s and so on"
 for tenths in 2 4 6 8; do
     work 2> /dev/null &
     sleep "0.$tenths"
@@ -50,7 +50,7 @@ for tenths in 2 4 6 8; do
     echo "   booked up to offset $(field committed_offset "$(next_payment)"), the balance is $(euros) EUR"
 done
 
-echo "5. the last worker may finish: 210 EUR in 20 records, none lost and none twice"
+echo "5. let the last worker finish: 210 EUR in 20 records, none lost or duplicated"
 work
 must '210' "   $(euros)"
 must '"high_watermark":20' "$(call "$URL/broker/topics/$booked/0/records?offset=19")"

@@ -1,5 +1,5 @@
 #!/bin/sh
-# Hand every record of a topic to a REST API: each payment is made once, though answers get lost and workers die.
+# Deliver every record to a REST API: each payment is made once, despite lost responses and worker crashes.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -11,7 +11,7 @@ work=$(mktemp -d)
 service=
 trap '[ -z "$service" ] || kill "$service"; rm -rf "$work"' EXIT
 
-# The service knows a repetition by its key. The place of a record in the topic is a key that no other record has.
+# The service deduplicates by idempotency key. A record's position in the topic makes a unique key.
 pay() {
     key="$topic/$(field partition "$1")/$(field offset "$1")" tries=50
     until field value_b64 "$1" | base64 -d |
@@ -22,44 +22,44 @@ pay() {
     done
 }
 
-# The next page of the group: one record a line, the cursor in a header. In base64 a value has no quotes and no line breaks.
+# Read the group's next page as NDJSON, with the cursor in a header. Base64 values need no escaping.
 pay_page() {
     call -D "$work/headers" -o "$work/page" -H 'Accept: application/x-ndjson' \
         "$URL/broker/topics/$topic/records?group=$group&limit=5&encoding=b64"
     while read -r record; do pay "$record"; done <"$work/page"
 }
 
-# Only now is the page done with. Whoever dies before this line leaves it to the next worker.
+# Commit only after delivering the page. If the worker dies first, the next one reads the page again.
 commit() {
     cursor=$(sed -n 's/^[Aa]yder-[Nn]ext-[Cc]ursor: *\([A-Za-z0-9_-]*\).*/\1/p' "$work/headers")
     call -d "{\"topic\":\"$topic\",\"group\":\"$group\",\"cursor\":\"$cursor\"}" "$URL/broker/commit"
 }
 
-echo "1. a service that refuses one request in four, and the answer of another gets lost"
+echo "1. start a service that rejects one request in four and loses the response to another"
 python3 "$(dirname "$0")/services/receiver.py" >"$work/url" 2>"$work/log" &
 service=$!
 until [ -s "$work/url" ]; do kill -0 $service; sleep 0.1; done
 payments=$(cat "$work/url")/payments
 must '"count":0' "$(curl -sS "$payments")"
 
-echo "2. twelve payments, in any partition"
+echo "2. produce twelve payments across the partitions"
 for euro in 10 11 12 13 14 15 16 17 18 19 20 21; do
     call -d "$euro EUR" "$URL/broker/topics/$topic/produce" >"$work/receipt"
 done
 must '"durable":true' "$(cat "$work/receipt")"
 
-echo "3. a worker makes the first five, and dies before it can commit"
+echo "3. a worker delivers the first five and dies before it commits"
 pay_page
 must '"count":5' "$(curl -sS "$payments")"
 
-echo "4. the next one begins where the group stands, so it makes them again, and all others"
+echo "4. the next worker starts at the committed position, so it resends those five, then the rest"
 while :; do
     pay_page
     [ -s "$work/page" ] || break
     must '"ignored":false' "$(commit)"
 done
 
-echo "5. each was made once"
+echo "5. each payment was made once"
 must '"count":12' "$(curl -sS "$payments")"
 must '"lag":0' "$(call "$URL/broker/groups/$group")"
 

@@ -1,5 +1,5 @@
 #!/bin/sh
-# A webhook outbox: an order changes and its event is stored, or neither; each event arrives, those of one order one after the other.
+# A transactional outbox: an order and its event are stored atomically, and each order's webhooks arrive in order.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -12,14 +12,14 @@ work=$(mktemp -d)
 service=
 trap '[ -z "$service" ] || kill "$service"; rm -rf "$work"' EXIT
 
-# The new state of an order, if it still has the version that was read, and the event that tells of it.
+# Store an order's new state, if its version is unchanged, together with the event that announces it.
 change() { # ORDER VERSION STATE
     curl -sS -H "Authorization: Bearer $TOKEN" "$URL/broker/transaction" -d "{\"operations\":[
         {\"put\":{\"namespace\":\"examples\",\"key\":\"$outbox/$1\",\"value\":\"$3\",\"cas\":$2}},
         {\"produce\":{\"topic\":\"$outbox\",\"key\":\"$1\",\"value\":\"$1 $3\"}}]}"
 }
 
-# Deliver events until there are none for two seconds. The place of an event in the outbox tells the receiver of repetitions.
+# Deliver events until none arrives for two seconds. The receiver deduplicates by position in the outbox.
 worker() {
     while :; do
         event=$(call -X POST "$queue/receive?limit=1&wait_ms=2000&encoding=b64")
@@ -34,13 +34,13 @@ worker() {
     done
 }
 
-echo "1. somebody who wants to know of orders; he refuses one request in four, and the answer of another gets lost"
+echo "1. start a receiver that rejects one request in four and loses the response to another"
 python3 "$(dirname "$0")/services/receiver.py" >"$work/url" 2>"$work/log" &
 service=$!
 until [ -s "$work/url" ]; do kill -0 $service; sleep 0.1; done
 receiver=$(cat "$work/url")/orders
 
-echo "2. an outbox: events with one key stay in order; each is tried again after 0.1 s, and then every 0.5 s"
+echo "2. create an outbox queue with key ordering, which retries after 0.1 s and then every 0.5 s"
 must '"created":true' "$(call "$URL/broker/topics" -d "{\"name\":\"$outbox\",\"partitions\":4}")"
 must '"order":"key"' "$(call -X PUT "$queue" -d '{"order":"key","backoff_ms":[100,500]}')"
 
@@ -54,16 +54,16 @@ for order in ann ben cho; do
     must '"durable":true' "$done"
 done
 
-echo "4. a change by somebody who knows an old state only: it is refused, and nobody hears of it"
+echo "4. an update based on a stale version is rejected and produces no event"
 must '"error":"condition_failed"' "$(change ann 0 cancelled)"
 
-echo "5. two workers deliver"
+echo "5. two workers deliver the events"
 worker first & other=$!
 worker second
 wait $other
 must '"ready":0,"in_flight":0,"delayed":0' "$(call "$queue")"
 
-echo "6. nine events arrived, each once, and those of an order as they happened"
+echo "6. nine events arrived, once each, and in sequence for each order"
 seen=$(curl -sS "$receiver")
 must '"count":9' "$seen"
 for order in ann ben cho; do

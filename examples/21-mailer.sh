@@ -1,5 +1,5 @@
 #!/bin/sh
-# A mailer: mails are tried again while the mail server says "later", set aside when it says "never", and sent when that is mended.
+# A mailer: temporary failures are retried, and permanent ones are dead-lettered and redriven after a fix.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -12,8 +12,8 @@ work=$(mktemp -d)
 server=
 trap '[ -z "$server" ] || kill "$server"; rm -rf "$work"' EXIT
 
-# Send mails until there are none for two seconds. The key of a record is the recipient, its value the text. A mailer that dies
-# between mail and ack leaves the mail to the next one, which sends it again: with the same Message-ID, so that it can be told.
+# Send mail until none arrives for two seconds. The record key is the recipient, and the value is the text. If a mailer dies
+# between sending and acknowledging, the next one resends with the same Message-ID, so the duplicate can be detected.
 mailer() {
     while :; do
         mail=$(call -X POST "$queue/receive?limit=1&wait_ms=2000&encoding=b64")
@@ -33,28 +33,28 @@ mailer() {
     done
 }
 
-echo "1. a mail server with mailboxes for ann and ben"
+echo "1. start a mail server with mailboxes for ann and ben"
 mkdir "$work/boxes" "$work/boxes/ann" "$work/boxes/ben"
 python3 "$(dirname "$0")/services/mail_server.py" "$work/boxes" >"$work/url" 2>"$work/log" &
 server=$!
 until [ -s "$work/url" ]; do kill -0 $server; sleep 0.1; done
 smtp=$(cat "$work/url")
 
-echo "2. three tries for each mail, half a second apart; then it becomes a dead letter"
+echo "2. allow three attempts per message, half a second apart, before dead-lettering it"
 must '"created":true' "$(call "$URL/broker/topics" -d "{\"name\":\"$topic\",\"partitions\":1}")"
 must '"max_attempts":3' "$(call -X PUT "$queue" -d "{\"max_attempts\":3,\"backoff_ms\":[500],\"dead_letter\":\"$dead\"}")"
 
-echo "3. four mails, one of them to cho, who has no mailbox"
+echo "3. queue four messages, one of them to cho, who has no mailbox"
 for to in ann ben cho ann; do
     must '"durable":true' "$(call "$URL/broker/topics/$topic/produce?key=$to" -d "Dear $to, it is on its way.")"
 done
 mailer
 
-echo "4. three were sent; why the other one was not stands in its dead letter"
+echo "4. three were sent, and the dead letter of the fourth gives the reason"
 must '3' "   $(find "$work/boxes" -type f | wc -l)"
 must '550' "$(call "$URL/broker/topics/$dead/records")"
 
-echo "5. cho gets a mailbox, and what failed for want of one is sent now"
+echo "5. create cho's mailbox and redrive the failed message"
 mkdir "$work/boxes/cho"
 must '"redriven":1' "$(call "$queue/redrive" -d '{"filter":{"field":"reason","op":"contains","value":"550"}}')"
 mailer

@@ -1,6 +1,6 @@
 #!/bin/sh
-# Consume into PostgreSQL exactly once: rows and position change in one statement, so killed workers lose and repeat nothing.
-# Needs psql and a database to write to: PGHOST, PGUSER, PGDATABASE and the like say which one.
+# Consume into PostgreSQL exactly once: one statement stores the rows and the cursor, so a crash loses or repeats nothing.
+# Needs psql and a writable database, selected by PGHOST, PGUSER, PGDATABASE and similar variables.
 set -eu
 URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
@@ -13,7 +13,7 @@ work=$(mktemp -d)
 trap 'sql -c "DROP SCHEMA IF EXISTS $schema CASCADE"; rm -rf "$work"' EXIT
 send() { seq "$1" "$2" | sed 's/.*/{"euro":&}/' | call --data-binary @- "$URL/broker/topics/$topic/produce-ndjson"; }
 
-# Take the next page from where the table says. The page is stored only if nobody else has moved the cursor meanwhile.
+# Read the next page from the stored cursor. Store it only if no other worker has moved the cursor meanwhile.
 step() {
     cursor=$(sql -c "SELECT cursor FROM progress")
     call "$URL/broker/topics/$topic/records?limit=40&wait_ms=$1&cursor=$cursor" >"$2"
@@ -30,15 +30,15 @@ SQL
 worker() { while :; do step 1000 "$work/$1"; done; }
 stored() { sql -c "SELECT count(*) FROM sales"; }
 
-echo "1. two tables: what was sold, and how far the topic is read"
+echo "1. create two tables: the sales, and the cursor"
 sql -c "CREATE SCHEMA $schema" -c "CREATE TABLE sales (partition int, at_offset bigint, euro text)" \
     -c "CREATE TABLE progress (cursor text)" -c "INSERT INTO progress VALUES ('')"
 
-echo "2. two hundred sales"
+echo "2. produce two hundred sales"
 must '"count":100' "$(send 1 100)"
 must '"count":100' "$(send 101 200)"
 
-echo "3. two workers at once, killed as soon as they have stored something, while more is sold"
+echo "3. run two workers at once and kill them as soon as they have stored rows, while more sales arrive"
 for round in 1 2 3 4 5; do
     before=$(stored) tries=300
     worker "$round-a" & a=$!
@@ -53,10 +53,10 @@ for round in 1 2 3 4 5; do
     echo "   $(stored) are stored"
 done
 
-echo "4. one more worker, until nothing is left"
+echo "4. run one more worker until it has caught up"
 until grep -q '"count":0' "$work/last" 2>/dev/null; do step 0 "$work/last"; done
 
-echo "5. every sale is there once: count, different places, sum of 1 to 300"
+echo "5. each sale is stored once: check the count, the distinct positions and the sum of 1 to 300"
 must '300|300|45150' "$(sql -c "SELECT count(*), count(DISTINCT (partition, at_offset)), sum(euro::int) FROM sales")"
 
 must '"deleted":true' "$(call -X DELETE "$URL/broker/topics/$topic")"

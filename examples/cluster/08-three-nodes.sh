@@ -1,5 +1,5 @@
 #!/bin/sh
-# Three nodes on this machine: write, kill the leader with SIGKILL, go on writing, restart it, compare what every node has.
+# Failover on three local nodes: write, kill the leader with SIGKILL, keep writing, restart it and compare all nodes.
 set -eu
 here=$(cd "$(dirname "$0")/../.." && pwd)
 if [ -z "${AYDER:-}" ]; then
@@ -77,22 +77,22 @@ nodes=
 for n in 1 2 3; do nodes="$nodes{\"id\":\"node-$n\",\"host\":\"127.0.0.1\",\"raft_port\":$((BASE_PORT + 2 * n - 2))},"; done
 nodes="[${nodes%,}]"
 
-echo "1. three nodes, everything in $dir"
+echo "1. start three nodes in $dir"
 for n in 1 2 3; do start $n; done
 wait_ready 1 2 3
 first=$(leader 1)
 follower=$((first % 3 + 1))
 echo "   node-$first leads"
 
-echo "2. a topic, asked of a follower: it redirects, curl -L follows"
+echo "2. create a topic through a follower, which redirects to the leader"
 answer=$(call --fail-with-body -d "{\"name\":\"$topic\",\"partitions\":1}" -w ' redirects=%{num_redirects}' "$(url $follower)/broker/topics") ||
     fail "no topic: $answer"
 case $answer in *'"created":true'*'redirects=1') echo "   $answer" ;; *) fail "expected a created topic and one redirect: $answer" ;; esac
 
-echo "3. twenty orders, each sent to the next node"
+echo "3. send twenty orders, rotating over the nodes"
 write_all 1 20
 
-echo "4. SIGKILL for the leader, and on with the next twenty at once"
+echo "4. kill the leader with SIGKILL and immediately send twenty more"
 killed=$first
 kill -9 "$(pid "$killed")"
 wait "$(pid "$killed")" 2>/dev/null || true
@@ -102,16 +102,16 @@ second=$(leader $follower)
 [ -n "$second" ] && [ "$second" != "$killed" ] || fail "node-$follower says that node-$second leads, but node-$killed is dead"
 echo "   node-$second leads"
 
-echo "5. an order of the dead leader, sent again: the new one knows its key"
+echo "5. retry an order that the dead leader acknowledged: the new leader deduplicates it"
 answer=$(call -d 'order 1' "$(url "$second")/broker/topics/$topic/produce?partition=0&idempotency_key=order-1")
 case $answer in *'"offset":0,'*'"duplicate":true'*) echo "   $answer" ;; *) fail "order 1 was not recognised: $answer" ;; esac
 
-echo "6. node-$killed comes back while the last twenty are written"
+echo "6. restart node-$killed while the last twenty are written"
 start "$killed"
 write_all 41 60
 wait_ready 1 2 3
 
-echo "7. every node by itself: count, order, bytes"
+echo "7. check each node's own copy: count, order and bytes"
 number=0
 while [ $number -lt 60 ]; do echo "$number order $((number + 1))"; number=$((number + 1)); done >"$dir/expected"
 for n in 1 2 3; do

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""A mail server for the examples: ``mail_server.py DIRECTORY``.
+"""An SMTP server (RFC 5321) for the examples: ``mail_server.py DIRECTORY``.
 
-Who has a subdirectory there can get mail, and finds each as a file; others are refused for good (550). Like many servers, it
-turns away the first mail to each address (451, "greylisting"). Prints its URL, and runs until it is killed. Source: RFC 5321.
+Each subdirectory is a mailbox, with one file per message. Other recipients are rejected permanently (550). The first message
+to each address is rejected temporarily (451, greylisting). The server prints its URL and runs until it is killed.
 """
 
 import pathlib

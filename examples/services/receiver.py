@@ -1,9 +1,9 @@
 #!/usr/bin/env python3
-"""A REST service that the examples deliver to. Like others, it is at times overloaded, and some of its answers get lost.
+"""An unreliable REST service that the examples deliver to.
 
-``POST`` hands it a document; a repetition with the same ``Idempotency-Key`` is answered and changes nothing. ``GET`` lists the
-documents as they came, and how many requests that took. Of four requests one is answered 503, and one is carried out but not
-answered. Prints its URL, and runs until it is killed.
+``POST`` stores a document, and ignores a retry with the same ``Idempotency-Key``. ``GET`` lists the documents in order of
+arrival, with the number of requests. Of every four requests, one gets 503 and one is applied without a response. The service
+prints its URL and runs until it is killed.
 """
 
 import http.server
@@ -14,7 +14,7 @@ import threading
 
 class Receiver(http.server.BaseHTTPRequestHandler):
     documents: dict[str, str] = {}  # noqa: RUF012
-    """By idempotency key."""
+    """The stored documents, by idempotency key."""
     requests = itertools.count(1)
     lock = threading.Lock()
 
@@ -27,7 +27,7 @@ class Receiver(http.server.BaseHTTPRequestHandler):
         if number % 4 == 2:
             self.answer(503, {"error": "overloaded"})
         elif number % 4 == 0:
-            pass  # it is done, and the client does not learn it: the connection ends here
+            pass  # simulate a lost response: close the connection after applying the request
         else:
             self.answer(200, {"ok": True})
 
@@ -45,7 +45,7 @@ class Receiver(http.server.BaseHTTPRequestHandler):
         self.wfile.write(body)
 
     def log_message(self, *_arguments: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 if __name__ == "__main__":

@@ -1,10 +1,10 @@
-"""Two topics joined within a window, once by Spark and once by the node, and the answers compared.
+"""Join two topics within a time window, with both Spark and ayder, and compare the results.
 
     python examples/spark/windowed_join.py http://127.0.0.1:1109 dev
 
-Needs ``pip install '.[spark]'``, Java 17 and a running node. Makes the topics ``shown`` and ``clicked`` if need be, writes a
-few hundred advertisements shown and clicks on them, and pairs each click with what was shown to the same visitor at most five
-seconds before or after. Ends with an error when Spark and ``POST /broker/join`` disagree.
+Needs ``pip install '.[spark]'``, Java 17 and a running node. The script writes a few hundred ad impressions and clicks to the
+topics ``shown`` and ``clicked``, and pairs each click with the same visitor's impressions within five seconds. It fails if
+Spark and ``POST /broker/join`` disagree.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ START_MS = 1_700_000_000_000
 
 
 def call(url: str, token: str, path: str, body: Any, kind: str = "application/json") -> Any:
-    """One request; the answer's JSON."""
+    """Send a request and return the decoded JSON response."""
     data = body if isinstance(body, bytes) else json.dumps(body).encode()
     request = urllib.request.Request(url + path, data, {"Content-Type": kind, "Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request, timeout=30) as answer:
@@ -36,27 +36,27 @@ def call(url: str, token: str, path: str, body: Any, kind: str = "application/js
 
 
 def fill(url: str, token: str, topic: str, events: list[dict[str, Any]]) -> None:
-    """Write the events once, however often this runs: the idempotency key is the topic's name."""
+    """Write the events once, however often the script runs, by using the topic name as the idempotency key."""
     call(url, token, "/broker/topics", {"name": topic, "partitions": 1})
     lines = "\n".join(json.dumps(event) for event in events).encode()
     call(url, token, f"/broker/topics/{topic}/produce-ndjson?partition=0&idempotency_key={topic}", lines)
 
 
 def events(chance: random.Random, count: int, name: str) -> list[dict[str, Any]]:
-    """What happened to some visitors within two minutes."""
+    """Generate the events of some visitors over two minutes."""
     times = sorted(chance.randrange(120_000) for _ in range(count))
     return [{"visitor": chance.randrange(VISITORS), "at": START_MS + time, name: number} for number, time in enumerate(times)]
 
 
 def table(spark: SparkSession, url: str, token: str, topic: str, name: str) -> DataFrame:
-    """A topic's events as columns."""
+    """Read a topic's events as columns."""
     read = spark.read.format("ayder").options(url=url, token=token, topic=topic).load()
     parsed = f.from_json(f.col("value").cast("string"), f"visitor int, at long, {name} int")
     return read.select(parsed.alias("event")).select("event.*")
 
 
 def by_spark(spark: SparkSession, url: str, token: str) -> set[tuple[int, int]]:
-    """(shown, clicked) of every pair."""
+    """Return the (shown, clicked) pairs that Spark finds."""
     shown = table(spark, url, token, "shown", "shown").withColumnRenamed("at", "shown_at")
     clicked = table(spark, url, token, "clicked", "clicked").withColumnRenamed("at", "clicked_at")
     near = f.abs(f.col("shown_at") - f.col("clicked_at")) <= WINDOW_MS
@@ -64,7 +64,7 @@ def by_spark(spark: SparkSession, url: str, token: str) -> set[tuple[int, int]]:
 
 
 def by_node(url: str, token: str) -> set[tuple[int, int]]:
-    """The same from the node itself."""
+    """Return the (shown, clicked) pairs that ayder finds."""
     answer = call(url, token, "/broker/join", {
         "left": {"topic": "shown", "partition": 0, "offset": 0, "limit": 10_000},
         "right": {"topic": "clicked", "partition": 0, "offset": 0, "limit": 10_000},
@@ -77,7 +77,7 @@ def by_node(url: str, token: str) -> set[tuple[int, int]]:
 
 
 def main(url: str, token: str) -> None:
-    """Write, join twice, compare."""
+    """Write the events, run both joins and compare them."""
     chance = random.Random(7)
     fill(url, token, "shown", events(chance, 400, "shown"))
     fill(url, token, "clicked", events(chance, 150, "clicked"))
