@@ -46,7 +46,7 @@ def run(options: Options) -> int:
     data = os.path.abspath(options.data)
     command = [*_program(), "serve", "--data", data]
     command += ["--config", os.path.abspath(options.config)] if options.config else []
-    unit = manual.found("deploy/ayder.service").read_text(encoding="utf-8").partition("\n[Unit]\n")
+    unit = manual.find_file("deploy/ayder.service").read_text(encoding="utf-8").partition("\n[Unit]\n")
     text = _with(unit[1].lstrip() + unit[2], "ExecStart", " ".join(_quoted(word).replace("$", "$$") for word in command))
     archive = _archive_directory(options.config) if options.config else None
     if archive is not None:

@@ -20,4 +20,4 @@ from ayder.cli.diagnosis import findings
 def test_a_warning_names_its_page(warning: str, page: str, about: str) -> None:
     found = next(findings({"ready": {"reasons": [], "warnings": [warning]}}))
     assert found.mend == f"`ayder docs {page}` has what to do"
-    assert manual.found(page).read_text(encoding="utf-8").startswith(about)
+    assert manual.find_file(page).read_text(encoding="utf-8").startswith(about)
