@@ -15,53 +15,53 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from ayder.client.awaiting_http import AwaitingHttp
-from ayder.client.plans import Course, Effect, Exchange, Pages, Pause, Plan, Wait
+from ayder.client.awaiting_http import AsyncTransport
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
 
-__all__ = ["Awaiting"]
+__all__ = ["AsyncBackend"]
 
 T = TypeVar("T")
 
-LAST_WORDS_S = 2.0
+CLEANUP_TIMEOUT_S = 2.0
 """Who is cancelled may still use so much time, to give back what it holds."""
 
 
-class Awaiting:
+class AsyncBackend:
     """Under Trio or asyncio."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
-        self.http = AwaitingHttp(verify)
+        self.http = AsyncTransport(verify)
 
     async def run(self, plan: Plan[T]) -> T:
         """Carry out a plan; returns its result."""
-        course = Course(plan)
-        while course.goes_on():
-            with course:
-                course.result = await self._wait_for(course.effect)
-        return course.returned
+        runner = PlanRunner(plan)
+        while runner.advance():
+            with runner:
+                runner.result = await self._wait_for(runner.effect)
+        return runner.returned
 
     async def close(self) -> None:
         """Close the connections, also when cancelled."""
-        with anyio.move_on_after(LAST_WORDS_S, shield=True):
+        with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
             await self.http.close()
 
     async def checkpoint(self) -> None:
         """Let others run."""
         await anyio.lowlevel.checkpoint()
 
-    def iterate(self, items: Pages[T]) -> _AwaitedItems[T]:
+    def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
         """The items of all pages."""
-        return _AwaitedItems(self, items)
+        return _AsyncItems(self, items)
 
-    async def start(self, plan: Plan[bool]) -> Companion:
+    async def start(self, plan: Plan[bool]) -> BackgroundTask:
         """Carry out a plan in a task of its own."""
-        companion = Companion(self, anyio.create_task_group())
-        await companion.start(plan)
-        return companion
+        task = BackgroundTask(self, anyio.create_task_group())
+        await task.start(plan)
+        return task
 
-    def bell(self) -> TaskBell:
+    def event(self) -> TaskEvent:
         """For a plan that runs in another task."""
-        return TaskBell()
+        return TaskEvent()
 
     def lock(self) -> nullcontext[None]:
         """Nothing: between two waits a task is alone."""
@@ -73,8 +73,8 @@ class Awaiting:
                 return await self.http.exchange(effect)
             case Pause(seconds):
                 await anyio.sleep(seconds)
-            case Wait(TaskBell() as bell, seconds):
-                await bell.wait(seconds)
+            case Wait(TaskEvent() as wakeup, seconds):
+                await wakeup.wait(seconds)
             case Wait():
                 raise TypeError("a bell of another world")
             case _:
@@ -82,15 +82,15 @@ class Awaiting:
         return None
 
 
-class _AwaitedItems(Generic[T]):
+class _AsyncItems(Generic[T]):
     """An iterator for ``async for``; no generator, so that leaving the loop early leaves nothing to clean up."""
 
-    def __init__(self, world: Awaiting, items: Pages[T]) -> None:
-        self._world = world
+    def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
+        self._world = backend
         self._items = items
         self._page: deque[T] = deque()
 
-    def __aiter__(self) -> _AwaitedItems[T]:
+    def __aiter__(self) -> _AsyncItems[T]:
         return self
 
     async def __anext__(self) -> T:
@@ -102,11 +102,11 @@ class _AwaitedItems(Generic[T]):
         return self._page.popleft()
 
 
-class Companion:
+class BackgroundTask:
     """A task beside a block. The block is cancelled if the plan says that it makes no sense any more."""
 
-    def __init__(self, world: Awaiting, group: TaskGroup) -> None:
-        self._world = world
+    def __init__(self, backend: AsyncBackend, group: TaskGroup) -> None:
+        self._world = backend
         self._group = group
 
     async def start(self, plan: Plan[bool]) -> None:
@@ -124,7 +124,7 @@ class Companion:
         try:  # the group sees cancellations only: it would wrap any other error
             caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
         except BaseException as outer:
-            with anyio.move_on_after(LAST_WORDS_S, shield=True):
+            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
                 await self._world.run(end(outer))
             raise
         ours = cancelled is not None and bool(caught)
@@ -132,13 +132,13 @@ class Companion:
         return ours
 
 
-class TaskBell:
+class TaskEvent:
     """Wakes a task."""
 
     def __init__(self) -> None:
         self._event = anyio.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         self._event.set()
 
     async def wait(self, seconds: float) -> None:

@@ -14,14 +14,14 @@ import httpx2
 
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
 
-__all__ = ["AwaitingHttp"]
+__all__ = ["AsyncTransport"]
 
 _LIMITS = httpx2.Limits(max_connections=100, max_keepalive_connections=20, keepalive_expiry=20.0)
 """A node closes connections that are silent for 30 s."""
 _NOT_SENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.UnsupportedProtocol, httpx2.ProxyError)
 
 
-class AwaitingHttp:
+class AsyncTransport:
     """For the tasks of one event loop of Trio or asyncio."""
 
     def __init__(self, verify: ssl.SSLContext | bool) -> None:

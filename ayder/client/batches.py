@@ -19,7 +19,7 @@ T = TypeVar("T")
 def batch_call(
     path: str,
     lines: bytes,
-    once: str,
+    request_key: str,
     result: Callable[[Reply], T],
     *,
     partition: int | None = None,
@@ -27,6 +27,6 @@ def batch_call(
     timeout: float | None = None,
 ) -> Call[T]:
     """A typed batch for the topic at ``path``."""
-    headers = {"idempotency-key": once, "content-type": "application/vnd.ayder.records+ndjson"}
+    headers = {"idempotency-key": request_key, "content-type": "application/vnd.ayder.records+ndjson"}
     parameters = {"partition": partition, "ack": ack}
     return Call("POST", f"{path}/produce-ndjson", result, parameters, lines, headers, timeout=timeout)

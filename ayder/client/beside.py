@@ -13,18 +13,18 @@ from types import TracebackType
 from typing import Any, TypeVar
 
 from ayder.client.plans import Awaits, Blocks, Plan, W
-from ayder.client.session import Session, Thing
+from ayder.client.session import Resource, Session
 
-__all__ = ["Beside"]
+__all__ = ["BackgroundContext"]
 
-LAST_WORDS_S = 2.0
+CLEANUP_TIMEOUT_S = 2.0
 """Ctrl-C does not wait longer, neither for the work nor for what follows it."""
 
-B = TypeVar("B", bound="Beside[Blocks]")
-A = TypeVar("A", bound="Beside[Awaits]")
+B = TypeVar("B", bound="BackgroundContext[Blocks]")
+A = TypeVar("A", bound="BackgroundContext[Awaits]")
 
 
-class Beside(Thing[W]):
+class BackgroundContext(Resource[W]):
     """Subclasses say what happens before, beside and after the block."""
 
     def __init__(self, session: Session) -> None:
@@ -33,9 +33,9 @@ class Beside(Thing[W]):
         """The block has ended, and the work shall."""
         self.abandoned = False
         """The program is being interrupted: what is not done yet is left."""
-        self.bell = session.world.bell()
+        self.wakeup = session.backend.event()
         """Wakes the work."""
-        self._companion: Any = None
+        self._background: Any = None
 
     def begin(self) -> Plan[None]:
         """Before the block."""
@@ -53,35 +53,41 @@ class Beside(Thing[W]):
 
     def at_most(self, seconds: float) -> float:
         """How long a call of ``end`` may take that could take so long."""
-        return min(seconds, LAST_WORDS_S) if self.abandoned else seconds
+        return min(seconds, CLEANUP_TIMEOUT_S) if self.abandoned else seconds
 
     def _stop(self, error: BaseException | None) -> None:
         self.abandoned = error is not None and not isinstance(error, Exception)
         self.stopping = True
-        self.bell.ring()
+        self.wakeup.set()
 
     def __enter__(self: B) -> B:  # noqa: PYI019 - in blocking code only
         self.stopping = False
-        self.world.run(self.begin())
-        self._companion = self.world.start(self.work())
+        self.backend.run(self.begin())
+        self._background = self.backend.start(self.work())
         return self
 
     def __exit__(
-        self: Beside[Blocks], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self: BackgroundContext[Blocks],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> None:
         self._stop(error)
-        self._companion.join(LAST_WORDS_S if self.abandoned else None)
-        self.world.run(self.end(error))
+        self._background.join(CLEANUP_TIMEOUT_S if self.abandoned else None)
+        self.backend.run(self.end(error))
 
     async def __aenter__(self: A) -> A:  # noqa: PYI019 - in async code only
         self.stopping = False
-        await self.world.run(self.begin())
-        self._companion = await self.world.start(self.work())
+        await self.backend.run(self.begin())
+        self._background = await self.backend.start(self.work())
         return self
 
     def __aexit__(
-        self: Beside[Awaits], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self: BackgroundContext[Awaits],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
     ) -> Awaitable[bool]:
         self._stop(error)
-        ended: Awaitable[bool] = self._companion.join(error, self.end)
+        ended: Awaitable[bool] = self._background.join(error, self.end)
         return ended

@@ -11,27 +11,27 @@ import time
 from collections.abc import Iterator
 from typing import TypeVar, assert_never
 
-from ayder.client.blocking_http import BlockingHttp
-from ayder.client.plans import Course, Effect, Exchange, Pages, Pause, Plan, Wait
+from ayder.client.blocking_http import BlockingTransport
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
 
-__all__ = ["Blocking"]
+__all__ = ["BlockingBackend"]
 
 T = TypeVar("T")
 
 
-class Blocking:
+class BlockingBackend:
     """In the calling thread."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
-        self.http = BlockingHttp(verify)
+        self.http = BlockingTransport(verify)
 
     def run(self, plan: Plan[T]) -> T:
         """Carry out a plan; returns its result."""
-        course = Course(plan)
-        while course.goes_on():
-            with course:
-                course.result = self._wait_for(course.effect)
-        return course.returned
+        runner = PlanRunner(plan)
+        while runner.advance():
+            with runner:
+                runner.result = self._wait_for(runner.effect)
+        return runner.returned
 
     def iterate(self, items: Pages[T]) -> Iterator[T]:
         """The items of all pages."""
@@ -47,9 +47,9 @@ class Blocking:
         thread.start()
         return thread
 
-    def bell(self) -> ThreadBell:
+    def event(self) -> ThreadEvent:
         """For a plan that runs in another thread."""
-        return ThreadBell()
+        return ThreadEvent()
 
     def lock(self) -> threading.Lock:
         """For what several threads change."""
@@ -61,8 +61,8 @@ class Blocking:
                 return self.http.exchange(effect)
             case Pause(seconds):
                 time.sleep(seconds)
-            case Wait(ThreadBell() as bell, seconds):
-                bell.wait(seconds)
+            case Wait(ThreadEvent() as wakeup, seconds):
+                wakeup.wait(seconds)
             case Wait():
                 raise TypeError("a bell of another world")
             case _:
@@ -70,13 +70,13 @@ class Blocking:
         return None
 
 
-class ThreadBell:
+class ThreadEvent:
     """Wakes a thread."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         self._event.set()
 
     def wait(self, seconds: float) -> None:

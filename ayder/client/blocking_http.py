@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
 
-__all__ = ["BlockingHttp"]
+__all__ = ["BlockingTransport"]
 
 IDLE_S = 20.0
 """A node closes connections that are silent for 30 s."""
@@ -25,7 +25,7 @@ MOST_IDLE = 20
 _WITH_BODY = ("POST", "PUT")
 
 
-class BlockingHttp:
+class BlockingTransport:
     """Keeps connections for the next request. Threads may share it."""
 
     def __init__(self, verify: ssl.SSLContext | bool) -> None:

@@ -15,16 +15,16 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import quote
 
-from ayder.client.blocking import Blocking
+from ayder.client.blocking import BlockingBackend
 from ayder.client.erasures import ErasedKeys, Erasure, erase_call, progress_call
 from ayder.client.groups import Group
 from ayder.client.keys import Keys
 from ayder.client.nodes import Nodes
-from ayder.client.plans import Awaits, Blocks, Plan, Reply, W, World, call
+from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes
-from ayder.client.rules import Call, Rules, json_of
-from ayder.client.session import Session, Thing
+from ayder.client.rules import Call, RetryPolicy, json_of
+from ayder.client.session import Resource, Session
 from ayder.client.topics import Topic
 from ayder.client.transactions import Transaction
 
@@ -39,7 +39,7 @@ WORK_S = 60.0
 """A query over much history may take so long."""
 
 
-class _Client(Thing[W]):
+class _Client(Resource[W]):
     """What both clients do."""
 
     def __init__(
@@ -56,12 +56,12 @@ class _Client(Thing[W]):
         """
         super().__init__(_session(self._open(verify), url, token, timeout))
 
-    def _open(self, verify: ssl.SSLContext | bool) -> World:
+    def _open(self, verify: ssl.SSLContext | bool) -> Backend:
         """Where calls are carried out, with connections of its own."""
         raise NotImplementedError
 
     def __repr__(self) -> str:
-        return f"{type(self).__name__}({','.join(self._session.rules.addresses)!r})"
+        return f"{type(self).__name__}({','.join(self._session.policy.addresses)!r})"
 
     @call
     def topics(self) -> Plan[list[str]]:
@@ -78,7 +78,7 @@ class _Client(Thing[W]):
         after = None
         while True:
             listed = Call("GET", f"/broker/{kind}s", json_of, {"limit": 1000, "after": after}, changes=False)
-            page = yield from self._session.rules.ask(listed)
+            page = yield from self._session.policy.execute(listed)
             names += [one[kind] for one in page[f"{kind}s"]]
             after = page["next_after"]
             if after is None:
@@ -107,14 +107,14 @@ class _Client(Thing[W]):
     @call
     def query(self, query: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
         """Filter, group and aggregate records (docs/streams.md). The answer has ``rows`` and ``aggregates``."""
-        asked = Call("POST", "/broker/query", json_of, body=as_bytes(query), changes=False, timeout=timeout, wait_s=WORK_S)
-        return self._session.rules.ask(asked)
+        request = Call("POST", "/broker/query", json_of, body=as_bytes(query), changes=False, timeout=timeout, wait_s=WORK_S)
+        return self._session.policy.execute(request)
 
     @call
     def join(self, join: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
         """Pair the records of two sources (docs/streams.md)."""
-        asked = Call("POST", "/broker/join", json_of, body=as_bytes(join), changes=False, timeout=timeout, wait_s=WORK_S)
-        return self._session.rules.ask(asked)
+        request = Call("POST", "/broker/join", json_of, body=as_bytes(join), changes=False, timeout=timeout, wait_s=WORK_S)
+        return self._session.policy.execute(request)
 
     @call
     def erase(
@@ -130,13 +130,13 @@ class _Client(Thing[W]):
         ``stored`` names keys of the key-value store by namespace, which are deleted. ``wait`` on the result waits until all files
         are rid of them.
         """
-        answer = yield from self._session.rules.ask(erase_call(keys, topics, stored, timeout))
+        answer = yield from self._session.policy.execute(erase_call(keys, topics, stored, timeout))
         return Erasure(self._session, answer)
 
     @call
     def erasure(self, number: int, *, timeout: float | None = None) -> Plan[Erasure[W]]:
         """An earlier erasure by its ``id``, and how far it is."""
-        return Erasure(self._session, (yield from self._session.rules.ask(progress_call(number, timeout))))
+        return Erasure(self._session, (yield from self._session.policy.execute(progress_call(number, timeout))))
 
     @call
     def api(
@@ -160,7 +160,7 @@ class _Client(Thing[W]):
         changes = method.upper() not in ("GET", "HEAD", "OPTIONS")
         own = {"idempotency-key": idempotency_key} if idempotency_key else {}
         safe = repeatable if repeatable is not None else bool(idempotency_key) or not changes
-        asked = Call(
+        request = Call(
             method.upper(),
             quote(path, safe=_IN_PATHS),
             lambda reply: reply,
@@ -172,15 +172,15 @@ class _Client(Thing[W]):
             timeout=timeout,
             wait_s=wait,
         )
-        return self._session.rules.ask(asked)
+        return self._session.policy.execute(request)
 
 
 class Client(_Client[Blocks]):
     """Talks to a node or a cluster; each call blocks until its result is there. Threads may share it."""
 
-    def _open(self, verify: ssl.SSLContext | bool) -> World:
-        self._blocking = Blocking(verify)
-        return self._blocking
+    def _open(self, verify: ssl.SSLContext | bool) -> Backend:
+        self._blocking_backend = BlockingBackend(verify)
+        return self._blocking_backend
 
     def __enter__(self) -> Self:
         return self
@@ -190,20 +190,20 @@ class Client(_Client[Blocks]):
 
     def close(self) -> None:
         """Close the connections."""
-        self._blocking.http.close()
+        self._blocking_backend.http.close()
 
 
 class AsyncClient(_Client[Awaits]):
     """``Client`` for Trio and asyncio: calls are awaited, iterators are for ``async for``."""
 
-    def _open(self, verify: ssl.SSLContext | bool) -> World:
-        from ayder.client.awaiting import Awaiting  # noqa: PLC0415 - what only async code needs takes its time
+    def _open(self, verify: ssl.SSLContext | bool) -> Backend:
+        from ayder.client.awaiting import AsyncBackend  # noqa: PLC0415 - what only async code needs takes its time
 
-        self._awaiting = Awaiting(verify)
-        return self._awaiting
+        self._async_backend = AsyncBackend(verify)
+        return self._async_backend
 
     async def __aenter__(self) -> Self:
-        await self._awaiting.checkpoint()
+        await self._async_backend.checkpoint()
         return self
 
     def __aexit__(
@@ -213,12 +213,12 @@ class AsyncClient(_Client[Awaits]):
 
     async def close(self) -> None:
         """Close the connections, also when cancelled."""
-        await self._awaiting.close()
+        await self._async_backend.close()
 
 
-def _session(world: World, url: str | Sequence[str] | None, token: str | None, timeout: float) -> Session:
+def _session(backend: Backend, url: str | Sequence[str] | None, token: str | None, timeout: float) -> Session:
     given = url or os.environ.get("AYDER_URL") or DEFAULT_URL
     nodes = [one.strip() for one in given.split(",")] if isinstance(given, str) else list(given)
     secret = os.environ.get("AYDER_TOKEN", DEV_TOKEN) if token is None else token
-    rules = Rules(Nodes(nodes, random.random), secret, timeout, time.monotonic, world.run)
-    return Session(world, rules, lambda: os.urandom(12).hex(), lambda: datetime.now(UTC))
+    policy = RetryPolicy(Nodes(nodes, random.random), secret, timeout, time.monotonic, backend.run)
+    return Session(backend, policy, lambda: os.urandom(12).hex(), lambda: datetime.now(UTC))

@@ -61,15 +61,19 @@ def key_path(path: str, key: str) -> str:
     return f"{path}/{quote(_bytes(key), safe='')}"
 
 
-def put_call(path: str, key: str, value: Data, once: str, cas: int | None, ttl: float | None, timeout: float | None) -> Call[int]:
+def put_call(
+    path: str, key: str, value: Data, request_key: str, cas: int | None, ttl: float | None, timeout: float | None
+) -> Call[int]:
     """Its result is the new version."""
     parameters = {"cas": cas, "ttl_ms": None if ttl is None else max(1, round(ttl * 1000))}
-    return Call("PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": once}, timeout=timeout)
+    return Call(
+        "PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": request_key}, timeout=timeout
+    )
 
 
-def delete_call(path: str, key: str, once: str, cas: int | None, timeout: float | None) -> Call[bool]:
+def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout: float | None) -> Call[bool]:
     """Its result is whether there was such a key."""
-    return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers={"idempotency-key": once}, timeout=timeout)
+    return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers={"idempotency-key": request_key}, timeout=timeout)
 
 
 def get_call(path: str, key: str) -> Call[Entry | None]:
@@ -96,30 +100,30 @@ def watch_call(path: str, since: int | None, wait_s: float, prefix: str = "") ->
 
 
 def _listed(reply: Reply) -> tuple[list[Entry], bytes | None]:
-    facts = json_of(reply)
-    return [_entry(one) for one in facts["items"]], _name(facts, "next_after")
+    fields = json_of(reply)
+    return [_entry(one) for one in fields["items"]], _name(fields, "next_after")
 
 
-def _entry(facts: Mapping[str, Any]) -> Entry:
-    milliseconds = facts.get("expires_at_ms")
+def _entry(fields: Mapping[str, Any]) -> Entry:
+    milliseconds = fields.get("expires_at_ms")
     expires_at = None if milliseconds is None else datetime.fromtimestamp(milliseconds / 1000, UTC)
-    return Entry(_text(_name(facts, "key")), base64.b64decode(facts["value"]), facts["cas"], expires_at)
+    return Entry(_text(_name(fields, "key")), base64.b64decode(fields["value"]), fields["cas"], expires_at)
 
 
 def _changed(reply: Reply) -> tuple[list[Change], int]:
-    facts = json_of(reply)
+    fields = json_of(reply)
     changes = [
         Change(one["revision"], one["type"], _text(_name(one, "key")), _entry(one) if "value" in one else None)
-        for one in facts["changes"]
+        for one in fields["changes"]
     ]
-    return changes, facts["next_since"]
+    return changes, fields["next_since"]
 
 
-def _name(facts: Mapping[str, Any], field: str) -> bytes | None:
+def _name(fields: Mapping[str, Any], field: str) -> bytes | None:
     """A key in an answer: text, or base64 if it is not UTF-8."""
-    if f"{field}_b64" in facts:
-        return base64.b64decode(facts[f"{field}_b64"])
-    found = facts[field]
+    if f"{field}_b64" in fields:
+        return base64.b64decode(fields[f"{field}_b64"])
+    found = fields[field]
     return None if found is None else str(found).encode()
 
 

@@ -13,18 +13,18 @@ from typing import Any, Final
 
 from ayder.client.plans import Pause, Plan, W, call
 from ayder.client.rules import Call, json_of
-from ayder.client.session import Session, Thing
+from ayder.client.session import Resource, Session
 
 __all__ = ["ErasedKeys", "Erasure", "erase_call", "progress_call"]
 
 ErasedKeys = str | bytes | Iterable[str | bytes]
 """One key, or several."""
-LOOK_S: Final = 0.5
+POLL_INTERVAL_S: Final = 0.5
 WORK_S: Final = 10.0
 """The nodes may take so long before the answer: continuous queries stop first."""
 
 
-class Erasure(Thing[W]):
+class Erasure(Resource[W]):
     """One erasure. Nobody can read what it erased any more; ``wait`` for the files."""
 
     def __init__(self, session: Session, answer: Mapping[str, Any]) -> None:
@@ -47,7 +47,7 @@ class Erasure(Thing[W]):
     @call
     def refresh(self, *, timeout: float | None = None) -> Plan[bool]:
         """Ask again how far it is; returns ``done``."""
-        self.info = yield from self._session.rules.ask(progress_call(self.id, timeout))
+        self.info = yield from self._session.policy.execute(progress_call(self.id, timeout))
         return self.done
 
     @call
@@ -56,14 +56,14 @@ class Erasure(Thing[W]):
 
         Without ``timeout`` it outlives failures of all nodes; with one it raises ``Unavailable`` if none answers in that time.
         """
-        rules = self._session.rules
-        deadline = math.inf if timeout is None else rules.now() + timeout
-        while not self.done and (left := deadline - rules.now()) > 0:
-            yield Pause(min(LOOK_S, left))
+        policy = self._session.policy
+        deadline = math.inf if timeout is None else policy.now() + timeout
+        while not self.done and (left := deadline - policy.now()) > 0:
+            yield Pause(min(POLL_INTERVAL_S, left))
             if timeout is None:
-                self.info = yield from rules.insist(progress_call(self.id))
+                self.info = yield from policy.execute_until_available(progress_call(self.id))
             else:
-                self.info = yield from rules.ask(progress_call(self.id, max(left, LOOK_S)))
+                self.info = yield from policy.execute(progress_call(self.id, max(left, POLL_INTERVAL_S)))
         return self.done
 
 

@@ -8,7 +8,17 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-__all__ = ["AyderError", "Conflict", "Forbidden", "Invalid", "NotFound", "OutcomeUnknown", "Refused", "Unavailable", "refusal"]
+__all__ = [
+    "AyderError",
+    "Conflict",
+    "Forbidden",
+    "Invalid",
+    "NotFound",
+    "OutcomeUnknown",
+    "Refused",
+    "Unavailable",
+    "error_class",
+]
 
 
 class AyderError(Exception):
@@ -80,6 +90,6 @@ _BY_STATUS: Mapping[int, type[Refused]] = {
 }
 
 
-def refusal(status: int) -> type[AyderError]:
+def error_class(status: int) -> type[AyderError]:
     """The class for an answer without a result, if nothing happened before it."""
     return Unavailable if status == 429 or status >= 500 else _BY_STATUS.get(status, Invalid)

@@ -10,22 +10,22 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic
 
-from ayder.client.plans import Noun, Plan, W, World, call, pages
+from ayder.client.plans import Backend, Plan, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Record, as_bytes
 from ayder.client.rules import Call, json_of
-from ayder.client.session import Session, Thing, named
+from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Group", "GroupRecord"]
 
 
-class Group(Thing[W]):
+class Group(Resource[W]):
     """A consumer group: a name with committed offsets."""
 
     def __init__(self, session: Session, name: str) -> None:
         super().__init__(session)
         self.name = name
-        self._path = f"/broker/groups/{named(name)}"
+        self._path = f"/broker/groups/{path_segment(name)}"
 
     @pages
     def read(
@@ -40,8 +40,8 @@ class Group(Thing[W]):
         """The records behind those that the group committed. Reading commits nothing: see ``GroupRecord.commit``."""
         partitions = [partition] if isinstance(partition, int) else partition
         begin = None if start is None else from_parameter(start, self._session.now())
-        options = Options(begin, follow, limit, partitions, named(self.name) and self.name)
-        return Reader(self._session.rules, topic, partial(GroupRecord[W], group=self), options)
+        options = Options(begin, follow, limit, partitions, path_segment(self.name) and self.name)
+        return Reader(self._session.policy, topic, partial(GroupRecord[W], group=self), options)
 
     @call
     def commit(self, *records: Record) -> Plan[None]:
@@ -58,7 +58,7 @@ class Group(Thing[W]):
             {"topic": topic, "group": self.name, "partition": partition, "next_offset": offset}
             for (topic, partition), offset in newest.items()
         ]
-        return self._session.rules.ask(Call("POST", "/broker/commit", lambda _reply: None, body=as_bytes(commits)))
+        return self._session.policy.execute(Call("POST", "/broker/commit", lambda _reply: None, body=as_bytes(commits)))
 
     @call
     def seek(self, topic: str, to: Start, *, partition: int | None = None) -> Plan[None]:
@@ -72,29 +72,29 @@ class Group(Thing[W]):
         else:
             fields, path = {"to": where}, f"{self._path}/reset"
         fields |= {"topic": topic} if partition is None else {"topic": topic, "partition": partition}
-        return self._session.rules.ask(Call("POST", path, lambda _reply: None, body=as_bytes(fields)))
+        return self._session.policy.execute(Call("POST", path, lambda _reply: None, body=as_bytes(fields)))
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
         """Committed offsets and lag."""
-        return self._session.rules.ask(Call("GET", self._path, json_of, changes=False))
+        return self._session.policy.execute(Call("GET", self._path, json_of, changes=False))
 
     @call
     def delete(self) -> Plan[None]:
         """Forget the group."""
-        return self._session.rules.ask(Call("DELETE", self._path, lambda _reply: None))
+        return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
 
 
 @dataclass(frozen=True)
-class GroupRecord(Record, Noun[W], Generic[W]):
+class GroupRecord(Record, ResourceBase[W], Generic[W]):
     """A record that was read for a group."""
 
     group: Group[W] = field(kw_only=True, repr=False, compare=False)
 
     @property
-    def world(self) -> World:
-        """See ``Noun``."""
-        return self.group.world
+    def backend(self) -> Backend:
+        """See ``ResourceBase``."""
+        return self.group.backend
 
     @call
     def commit(self) -> Plan[None]:

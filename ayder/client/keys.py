@@ -11,8 +11,8 @@ from ayder.client.entries import Change, Entry, delete_call, get_call, list_call
 from ayder.client.locks import Lock
 from ayder.client.plans import Blocks, Plan, W, call, pages
 from ayder.client.records import Data
-from ayder.client.rules import Rules
-from ayder.client.session import Session, Thing, named
+from ayder.client.rules import RetryPolicy
+from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Keys"]
 
@@ -20,18 +20,18 @@ WAIT_S = 10.0
 """A node waits so long for the next change."""
 
 
-class Keys(Thing[W]):
+class Keys(Resource[W]):
     """A namespace of keys. In blocking code also like a dictionary: ``keys["theme"] = "dark"``."""
 
     def __init__(self, session: Session, namespace: str) -> None:
         super().__init__(session)
         self.namespace = namespace
-        self._path = f"/kv/{named(namespace)}"
+        self._path = f"/kv/{path_segment(namespace)}"
 
     @call
     def get(self, key: str) -> Plan[Entry | None]:
         """The entry of a key, ``None`` if it is absent."""
-        return self._session.rules.ask(get_call(self._path, key))
+        return self._session.policy.execute(get_call(self._path, key))
 
     @call
     def put(
@@ -49,21 +49,21 @@ class Keys(Thing[W]):
         ``cas`` is the version that the key must have, 0 for none: else it raises ``Conflict``, whose ``details["current"]`` is
         the present one. After ``ttl`` seconds the key is gone.
         """
-        once = idempotency_key or self._session.fresh_key()
-        return self._session.rules.ask(put_call(self._path, key, value, once, cas, ttl, timeout))
+        request_key = idempotency_key or self._session.new_key()
+        return self._session.policy.execute(put_call(self._path, key, value, request_key, cas, ttl, timeout))
 
     @call
     def delete(
         self, key: str, *, cas: int | None = None, idempotency_key: str | None = None, timeout: float | None = None
     ) -> Plan[bool]:
         """Delete a key; ``False`` if there was none."""
-        once = idempotency_key or self._session.fresh_key()
-        return self._session.rules.ask(delete_call(self._path, key, once, cas, timeout))
+        request_key = idempotency_key or self._session.new_key()
+        return self._session.policy.execute(delete_call(self._path, key, request_key, cas, timeout))
 
     @pages
     def items(self, prefix: str = "") -> _Items:
         """All entries whose key begins with ``prefix``, in the order of their bytes."""
-        return _Items(self._session.rules, self._path, prefix)
+        return _Items(self._session.policy, self._path, prefix)
 
     @pages
     def watch(self, prefix: str = "", *, since: int | None = None) -> _Changes:
@@ -71,7 +71,7 @@ class Keys(Thing[W]):
 
         Raises ``NotFound`` if changes after ``since`` are gone (``revision_compacted``): read ``items`` again.
         """
-        return _Changes(self._session.rules, self._path, prefix, since)
+        return _Changes(self._session.policy, self._path, prefix, since)
 
     def lock(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> Lock[W]:
         """A lock that one ``with`` block at a time holds, of all programs that ask for this key.
@@ -101,8 +101,8 @@ class Keys(Thing[W]):
 class _Items:
     """The ``Pages`` of a namespace."""
 
-    def __init__(self, rules: Rules, path: str, prefix: str) -> None:
-        self._rules = rules
+    def __init__(self, policy: RetryPolicy, path: str, prefix: str) -> None:
+        self._policy = policy
         self._path = path
         self._prefix = prefix
         self._after: bytes | None = b""
@@ -111,15 +111,15 @@ class _Items:
         """See ``Pages``."""
         if self._after is None:
             return None
-        page, self._after = yield from self._rules.ask(list_call(self._path, self._prefix, self._after))
+        page, self._after = yield from self._policy.execute(list_call(self._path, self._prefix, self._after))
         return page
 
 
 class _Changes:
     """The ``Pages`` of what happens in a namespace."""
 
-    def __init__(self, rules: Rules, path: str, prefix: str, since: int | None) -> None:
-        self._rules = rules
+    def __init__(self, policy: RetryPolicy, path: str, prefix: str, since: int | None) -> None:
+        self._policy = policy
         self._path = path
         self._prefix = prefix
         self._since = since
@@ -128,7 +128,7 @@ class _Changes:
     def next_page(self) -> Plan[Sequence[Change]]:
         """See ``Pages``."""
         wait_s = 0.0 if self._since is None else WAIT_S  # the first answer says where "now" is
-        ask = self._rules.ask if self._is_new else self._rules.insist
-        page, self._since = yield from ask(watch_call(self._path, self._since, wait_s, self._prefix))
+        execute = self._policy.execute if self._is_new else self._policy.execute_until_available
+        page, self._since = yield from execute(watch_call(self._path, self._since, wait_s, self._prefix))
         self._is_new = False
         return page

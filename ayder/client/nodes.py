@@ -15,10 +15,10 @@ from urllib.parse import urlsplit
 __all__ = ["Nodes", "address"]
 
 FIRST_PAUSE_S = 0.05
-LONGEST_PAUSE_S = 1.0
-SILENT_S = 1.0
+MAX_PAUSE_S = 1.0
+TIMEOUT_PAUSE_S = 1.0
 """A node that took a request and did not answer is left alone for so long."""
-REDIRECTS_S = 0.1
+REDIRECT_PAUSE_S = 0.1
 """A node that named another one is not asked again before."""
 FORWARD_S = 10.0
 """For so long nodes are asked to forward, when the leader they name cannot be reached from here."""
@@ -60,7 +60,7 @@ class Nodes:
         if leader == by:
             self.failed(by, now)
             return
-        self._leave(by, now, REDIRECTS_S)
+        self._back_off(by, now, REDIRECT_PAUSE_S)
         if by.startswith("https:") and not leader.startswith("https:"):  # the token would travel in the clear
             self._forward_until = now + FORWARD_S
             return
@@ -70,7 +70,7 @@ class Nodes:
 
     def busy(self, node: str, now: float, seconds: float) -> None:
         """It asked for some time (``Retry-After``)."""
-        self._leave(node, now, seconds)
+        self._back_off(node, now, seconds)
 
     def unreachable(self, node: str, now: float) -> None:
         """There is no way to it, at least from here."""
@@ -85,10 +85,12 @@ class Nodes:
     def failed(self, node: str, now: float, *, silent: bool = False) -> None:
         """It did not answer. The first time that may be for an old connection, so it is asked again at once."""
         failures = self._failures[node] = self._failures.get(node, 0) + 1
-        pause = SILENT_S if silent else min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), LONGEST_PAUSE_S) if failures > 1 else 0.0
-        self._leave(node, now, pause)
+        pause = (
+            TIMEOUT_PAUSE_S if silent else min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), MAX_PAUSE_S) if failures > 1 else 0.0
+        )
+        self._back_off(node, now, pause)
 
-    def _leave(self, node: str, now: float, seconds: float) -> None:
+    def _back_off(self, node: str, now: float, seconds: float) -> None:
         if node in self._free_at:
             self._free_at[node] = now + seconds * (1 + 0.2 * self._jitter())
 

@@ -20,8 +20,23 @@ from types import TracebackType
 from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 __all__ = [
-    "Awaits", "Bell", "Blocks", "Broken", "Course", "Exchange", "Noun", "Pages", "Pause", "Plan", "Reply", "Unreachable",
-    "W", "Wait", "World", "call", "pages",
+    "Awaits",
+    "Backend",
+    "Blocks",
+    "Broken",
+    "Event",
+    "Exchange",
+    "Pages",
+    "Pause",
+    "Plan",
+    "PlanRunner",
+    "Reply",
+    "ResourceBase",
+    "Unreachable",
+    "W",
+    "Wait",
+    "call",
+    "pages",
 ]  # fmt: skip
 
 P = ParamSpec("P")
@@ -62,7 +77,7 @@ class Unreachable(Exception):
     """There was no connection, so nothing was sent."""
 
     @property
-    def is_distrust(self) -> bool:
+    def is_certificate_error(self) -> bool:
         """Whether the certificate was refused, which no later attempt will change."""
         return "CERTIFICATE_VERIFY_FAILED" in str(self)
 
@@ -82,10 +97,10 @@ class Pause:
     seconds: float
 
 
-class Bell(Protocol):
+class Event(Protocol):
     """Wakes a plan that waits for it, from any thread of its world."""
 
-    def ring(self) -> None:
+    def set(self) -> None:
         """End the present wait, or the next one if nobody waits."""
 
 
@@ -93,7 +108,7 @@ class Bell(Protocol):
 class Wait:
     """Until the bell rings, at most ``seconds``."""
 
-    bell: Bell
+    wakeup: Event
     seconds: float
 
 
@@ -108,7 +123,7 @@ class Pages(Protocol[T_co]):
         """Wait for items; an empty page asks to be called again, ``None`` is the end."""
 
 
-class Course(Generic[T]):
+class PlanRunner(Generic[T]):
     """A plan that is being carried out: ``while course.goes_on(): with course: course.result = …``, then it has ``returned``."""
 
     effect: Effect
@@ -120,7 +135,7 @@ class Course(Generic[T]):
         self._failure: Exception | None = None
         self._plan = plan
 
-    def goes_on(self) -> bool:
+    def advance(self) -> bool:
         """Hand the plan what came of the last effect; returns whether it waits for another.
 
         No exception is being handled here: what the plan raises was not caused by one that it dealt with.
@@ -146,7 +161,7 @@ class Course(Generic[T]):
 
 
 # -- worlds -------------------------------------------------------------------------------------------------------
-class World(Protocol):
+class Backend(Protocol):
     """Carries out plans. What ``run`` and ``iterate`` return is for blocking code, or for ``await`` and ``async for``.
 
     ``start`` carries one out beside the caller. ``lock`` guards what several threads change between two waits.
@@ -160,7 +175,7 @@ class World(Protocol):
 
     def checkpoint(self) -> Any: ...
 
-    def bell(self) -> Bell: ...
+    def event(self) -> Event: ...
 
     def lock(self) -> AbstractContextManager[Any]: ...
 
@@ -176,11 +191,11 @@ class Awaits:
 W = TypeVar("W", Blocks, Awaits)
 
 
-class Noun(Generic[W]):
+class ResourceBase(Generic[W]):
     """Something with calls: a client, a topic, a record that can be committed."""
 
     @property
-    def world(self) -> World:
+    def backend(self) -> Backend:
         """Where its plans are carried out."""
         raise NotImplementedError
 
@@ -195,13 +210,13 @@ class call(Generic[S, P, T]):  # noqa: N801 - a decorator
     @overload
     def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Plan[T]]: ...
     @overload
-    def __get__(self, instance: Noun[Blocks], owner: type) -> Callable[P, T]: ...
+    def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, T]: ...
     @overload
-    def __get__(self, instance: Noun[Awaits], owner: type) -> Callable[P, Awaitable[T]]: ...
+    def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, Awaitable[T]]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None:
             return self.plan
-        return _bound(self.plan, instance, instance.world.run)
+        return _bound(self.plan, instance, instance.backend.run)
 
 
 class pages(Generic[S, P, T]):  # noqa: N801 - a decorator
@@ -214,13 +229,13 @@ class pages(Generic[S, P, T]):  # noqa: N801 - a decorator
     @overload
     def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Pages[T]]: ...
     @overload
-    def __get__(self, instance: Noun[Blocks], owner: type) -> Callable[P, Iterator[T]]: ...
+    def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, Iterator[T]]: ...
     @overload
-    def __get__(self, instance: Noun[Awaits], owner: type) -> Callable[P, AsyncIterator[T]]: ...
+    def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, AsyncIterator[T]]: ...
     def __get__(self, instance: Any, owner: type) -> Any:
         if instance is None:
             return self.start
-        return _bound(self.start, instance, instance.world.iterate)
+        return _bound(self.start, instance, instance.backend.iterate)
 
 
 def _bound(function: Callable[..., Any], instance: object, carry_out: Callable[[Any], Any]) -> Callable[..., Any]:

@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from ayder.client.batches import batch_call
-from ayder.client.beside import Beside
+from ayder.client.beside import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.plans import Plan, W, Wait, call
 from ayder.client.records import Data, Message
@@ -26,11 +26,11 @@ BATCH_RECORDS = 5_000
 BATCH_BYTES = 4 << 20
 WAITING_RECORDS = 10_000
 WAITING_BYTES = 16 << 20
-LOOK_S = 1.0
+MAX_WAIT_S = 1.0
 """No wait for a bell is longer."""
 
 
-class Producer(Beside[W]):
+class Producer(BackgroundContext[W]):
     """Sends records of one topic in the background. Leaving the ``with`` block waits for all of them, and raises what failed.
 
     Each batch has an idempotency key, and is repeated until it is stored or the client's ``timeout`` has passed. After a failure
@@ -42,11 +42,11 @@ class Producer(Beside[W]):
         super().__init__(session)
         self._path = path
         self._linger = linger
-        self._lock = session.world.lock()
-        self._room = session.world.bell()
+        self._lock = session.backend.lock()
+        self._progress = session.backend.event()
         self._waiting: deque[tuple[Message, bytes]] = deque()
         self._waiting_bytes = 0
-        self._on_its_way: list[tuple[Message, bytes]] = []
+        self._in_flight: list[tuple[Message, bytes]] = []
         self._flushing = False
         self._failure: AyderError | None = None
 
@@ -54,7 +54,7 @@ class Producer(Beside[W]):
     def unsent(self) -> Sequence[Message]:
         """The records that are not known to be stored, oldest first."""
         with self._lock:
-            return [message for message, _ in (*self._on_its_way, *self._waiting)]
+            return [message for message, _ in (*self._in_flight, *self._waiting)]
 
     @call
     def send(
@@ -70,53 +70,53 @@ class Producer(Beside[W]):
         message = Message(value, key, headers, partition, timestamp_ms)
         text = message.line()
         while self._is_full():
-            yield Wait(self._room, LOOK_S)
-        self._demand_no_failure()
+            yield Wait(self._progress, MAX_WAIT_S)
+        self._raise_failure()
         with self._lock:
             self._waiting.append((message, text))
             self._waiting_bytes += len(text)
             waiting = len(self._waiting)
         if waiting == 1 or self._fills_a_batch():
-            self.bell.ring()
+            self.wakeup.set()
 
     @call
     def flush(self) -> Plan[None]:
         """Wait until everything handed over so far is stored. Raises what failed."""
         self._flushing = True
-        self.bell.ring()
+        self.wakeup.set()
         while self._failure is None and self.unsent:
-            yield Wait(self._room, LOOK_S)
+            yield Wait(self._progress, MAX_WAIT_S)
         self._flushing = False
-        self._demand_no_failure()
+        self._raise_failure()
 
     # -- beside the block --------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
-        """See ``Beside``."""
+        """See ``BackgroundContext``."""
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """See ``Beside``. Sends batches until the block has ended and nothing waits."""
+        """See ``BackgroundContext``. Sends batches until the block has ended and nothing waits."""
         while not self.abandoned and (self._waiting or not self.stopping):
             if not self._waiting:
-                yield Wait(self.bell, LOOK_S)
+                yield Wait(self.wakeup, MAX_WAIT_S)
                 continue
             if self._linger and not (self.stopping or self._flushing or self._fills_a_batch()):
-                yield Wait(self.bell, self._linger)
+                yield Wait(self.wakeup, self._linger)
             try:
-                yield from self._session.rules.ask(self._next_batch())
+                yield from self._session.policy.execute(self._next_batch())
             except AyderError as error:
                 self._failure = error
-                self._room.ring()
+                self._progress.set()
                 return False
-            self._on_its_way = []
-            self._room.ring()
+            self._in_flight = []
+            self._progress.set()
         return False
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``Beside``."""
+        """See ``BackgroundContext``."""
         if error is None:
-            self._demand_no_failure()
+            self._raise_failure()
         return
         yield
 
@@ -128,11 +128,11 @@ class Producer(Beside[W]):
                 if count and size > BATCH_BYTES:
                     break
                 count += 1
-            self._on_its_way = [self._waiting.popleft() for _ in range(count)]
-            self._waiting_bytes -= sum(len(text) for _, text in self._on_its_way)
-        self._room.ring()
+            self._in_flight = [self._waiting.popleft() for _ in range(count)]
+            self._waiting_bytes -= sum(len(text) for _, text in self._in_flight)
+        self._progress.set()
         return batch_call(
-            self._path, b"\n".join(text for _, text in self._on_its_way), self._session.fresh_key(), lambda _reply: None
+            self._path, b"\n".join(text for _, text in self._in_flight), self._session.new_key(), lambda _reply: None
         )
 
     def _is_full(self) -> bool:
@@ -141,6 +141,6 @@ class Producer(Beside[W]):
     def _fills_a_batch(self) -> bool:
         return len(self._waiting) >= BATCH_RECORDS or self._waiting_bytes >= BATCH_BYTES
 
-    def _demand_no_failure(self) -> None:
+    def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure

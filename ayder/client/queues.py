@@ -13,30 +13,30 @@ from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Generic
 
-from ayder.client.beside import Beside
+from ayder.client.beside import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.plans import Plan, Reply, W, Wait, call, pages
 from ayder.client.records import Record, as_bytes
 from ayder.client.rules import Call, json_of
-from ayder.client.session import Session, Thing, named
+from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Job", "Queue"]
 
 WAIT_S = 10.0
 """A node waits so long for a record that can be given out."""
-MOST_REASON = 1000
+MAX_REASON_LENGTH = 1000
 
 logger = logging.getLogger("ayder.client")
 
 
-class Queue(Thing[W]):
+class Queue(Resource[W]):
     """A topic that the workers of a group share."""
 
     def __init__(self, session: Session, topic: str, group: str) -> None:
         super().__init__(session)
         self.topic = topic
         self.group = group
-        self.path = f"/broker/queue/{named(topic)}/{named(group)}"
+        self.path = f"/broker/queue/{path_segment(topic)}/{path_segment(group)}"
 
     @pages
     def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> _Jobs[W]:
@@ -45,7 +45,7 @@ class Queue(Thing[W]):
         A record comes back, to any worker, ``lease`` seconds after its worker died. Without ``follow`` it ends when there is no
         work. A ``batch`` saves calls for quick jobs. ``worker`` is a name that stays over restarts, for queues by partition.
         """
-        return _Jobs(self._session, self, lease, batch, worker or self._session.fresh_key(), follow=follow)
+        return _Jobs(self._session, self, lease, batch, worker or self._session.new_key(), follow=follow)
 
     @call
     def configure(
@@ -60,15 +60,15 @@ class Queue(Thing[W]):
         backoff_ms = None if backoff is None else [round(seconds * 1000) for seconds in backoff]
         settings = {"order": order, "max_attempts": max_attempts, "dead_letter": dead_letter, "backoff_ms": backoff_ms}
         body = as_bytes({name: value for name, value in settings.items() if value is not None})
-        return self._session.rules.ask(Call("PUT", self.path, lambda _reply: None, body=body))
+        return self._session.policy.execute(Call("PUT", self.path, lambda _reply: None, body=body))
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
         """What is ready, in flight, delayed and dead."""
-        return self._session.rules.ask(Call("GET", self.path, json_of, changes=False))
+        return self._session.policy.execute(Call("GET", self.path, json_of, changes=False))
 
 
-class Job(Beside[W]):
+class Job(BackgroundContext[W]):
     """A record to work on. Leaving its ``with`` block acknowledges it; an exception gives it back, and goes on its way.
 
     The lease is renewed while the block runs. Should it be lost, another worker gets the record: an ``async`` block is cancelled
@@ -123,19 +123,19 @@ class Job(Beside[W]):
     def retry(self, after: float | timedelta | None = None, reason: str = "") -> None:
         """Have the record given back at the end of the block, for another attempt in so many seconds (else as the queue says)."""
         seconds = after.total_seconds() if isinstance(after, timedelta) else after
-        self._retry = _given_back(seconds, reason)
+        self._retry = _nack_fields(seconds, reason)
 
     # -- around and beside the block ---------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
-        """See ``Beside``."""
+        """See ``BackgroundContext``."""
         self.lacks_block = False
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """See ``Beside``."""
+        """See ``BackgroundContext``."""
         while True:
-            yield Wait(self.bell, self._lease / 3)
+            yield Wait(self.wakeup, self._lease / 3)
             if self.stopping:
                 return False
             try:
@@ -150,12 +150,12 @@ class Job(Beside[W]):
         return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._lease / 3)
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``Beside``."""
+        """See ``BackgroundContext``."""
         if self.is_settled or self.lost:
             return
         verb, fields = "ack", dict[str, object]()
         if error is not None:
-            verb, fields = "nack", _given_back(None if isinstance(error, Exception) else 0, f"{type(error).__name__}: {error}")
+            verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, f"{type(error).__name__}: {error}")
         elif self._retry is not None:
             verb, fields = "nack", self._retry
         try:
@@ -166,7 +166,9 @@ class Job(Beside[W]):
 
     def _settle(self, verb: str, fields: Mapping[str, object], timeout: float) -> Plan[None]:
         body = as_bytes({"receipts": [self.receipt], **fields})
-        return self._session.rules.ask(Call("POST", f"{self.queue.path}/{verb}", lambda _reply: None, body=body, timeout=timeout))
+        return self._session.policy.execute(
+            Call("POST", f"{self.queue.path}/{verb}", lambda _reply: None, body=body, timeout=timeout)
+        )
 
 
 class _Jobs(Generic[W]):
@@ -188,7 +190,7 @@ class _Jobs(Generic[W]):
             if not self._waiting:
                 return [] if self._follow else None
         job = self._waiting.popleft()
-        if self._session.rules.now() - self._received_at > self._lease / 3:  # it waited for those before it
+        if self._session.policy.now() - self._received_at > self._lease / 3:  # it waited for those before it
             try:
                 yield from job.renew()
             except AyderError:
@@ -201,12 +203,12 @@ class _Jobs(Generic[W]):
         parameters = {**self._parameters, "wait_ms": round(wait_s * 1000)}
         # Received twice because an answer was lost, records only wait until that lease ends: nothing is unknown.
         received = Call("POST", f"{self._queue.path}/receive", _messages, parameters, changes=False, wait_s=wait_s)
-        rules = self._session.rules
-        ask = rules.ask
+        policy = self._session.policy
+        execute = policy.execute
         if self._follow:
-            ask = rules.insist if self._received_at else rules.expect
-        messages = yield from ask(received)
-        self._received_at = rules.now()
+            execute = policy.execute_until_available if self._received_at else policy.execute_when_topic_exists
+        messages = yield from execute(received)
+        self._received_at = policy.now()
         for message in messages:
             record = _record(self._queue.topic, message)
             self._waiting.append(Job(self._session, self._queue, self._lease, record, message["receipt"], message["attempt"]))
@@ -228,6 +230,6 @@ def _record(topic: str, message: Mapping[str, Any]) -> Record:
     )
 
 
-def _given_back(seconds: float | None, reason: str) -> dict[str, object]:
+def _nack_fields(seconds: float | None, reason: str) -> dict[str, object]:
     delay = {} if seconds is None else {"delay_ms": round(seconds * 1000)}
-    return {**delay, **({"reason": reason[:MOST_REASON]} if reason else {})}
+    return {**delay, **({"reason": reason[:MAX_REASON_LENGTH]} if reason else {})}

@@ -22,7 +22,7 @@ from urllib.parse import quote
 from ayder.client.errors import NotFound
 from ayder.client.plans import Pause, Plan, Reply
 from ayder.client.records import Record, records_of
-from ayder.client.rules import Call, Rules, json_of
+from ayder.client.rules import Call, RetryPolicy, json_of
 
 __all__ = ["Options", "Reader", "Start", "from_parameter"]
 
@@ -31,13 +31,13 @@ Start: TypeAlias = int | str | datetime | timedelta
 
 WAIT_S = 10.0
 """A node waits so long for the next record of a partition."""
-LOOK_S = 0.02, 0.25
+POLL_INTERVAL_S = 0.02, 0.25
 """At the end of several partitions, not all of them: the shortest and longest pause between two looks for new records."""
 PAGE = 2_000
 
-SMALLEST_PAGE, LARGEST_PAGES = 64 << 10, 8 << 20
+MIN_PAGE_BYTES, MAX_BUFFERED_BYTES = 64 << 10, 8 << 20
 """Bytes: of a page, and of the pages of all partitions together."""
-_TOO_LATE = "retention removed records before the group read them"
+_SKIPPED = "retention removed records before the group read them"
 _BINARY = {"accept": "application/octet-stream"}
 
 R = TypeVar("R", bound=Record)
@@ -92,15 +92,15 @@ class _Partition(Generic[R]):
 class Reader(Generic[R]):
     """The ``Pages`` of a topic."""
 
-    def __init__(self, rules: Rules, topic: str, made: Callable[..., R], options: Options) -> None:
-        """``made`` takes what ``Record`` takes."""
-        self._rules = rules
+    def __init__(self, policy: RetryPolicy, topic: str, factory: Callable[..., R], options: Options) -> None:
+        """``factory`` takes what ``Record`` takes."""
+        self._policy = policy
         self._topic = topic
-        self._made = made
+        self._factory = factory
         self._options = options
         self._partitions: dict[int, _Partition[R]] = {}
         self._left = options.limit
-        self._pause_s = LOOK_S[0]
+        self._pause_s = POLL_INTERVAL_S[0]
         self._cursor: str | None = None
         """Of all partitions, once they were read to their end."""
 
@@ -114,7 +114,7 @@ class Reader(Generic[R]):
             if one.lacks_records:
                 yield from self._fill(one)
         if page := self._in_order():
-            self._pause_s = LOOK_S[0]
+            self._pause_s = POLL_INTERVAL_S[0]
             if self._left is not None:
                 page = page[: self._left]
                 self._left -= len(page)
@@ -149,7 +149,7 @@ class Reader(Generic[R]):
         except NotFound:
             if not self._options.follow:
                 raise
-        ends = yield from self._rules.expect(self._ends_call())
+        ends = yield from self._policy.execute_when_topic_exists(self._ends_call())
         if (self._options.start or "").startswith(("latest", "tail:")):
             self._options = replace(self._options, start=None)
         return ends
@@ -164,15 +164,17 @@ class Reader(Generic[R]):
         if not options.group:
             path = f"topics/{quote(self._topic, safe='')}/{one.number}/records"
         limit = PAGE if self._left is None else min(PAGE, self._left)
-        size = max(SMALLEST_PAGE, LARGEST_PAGES // len(self._partitions))
+        size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
-        ask = self._rules.insist if options.follow and one.next_offset is not None else self._rules.ask
-        reply = yield from ask(Call("GET", f"/broker/{path}", _whole, parameters, headers=_BINARY, changes=False, wait_s=wait_s))
-        records = records_of(self._topic, reply.body, self._made)
+        execute = self._policy.execute_until_available if options.follow and one.next_offset is not None else self._policy.execute
+        reply = yield from execute(
+            Call("GET", f"/broker/{path}", _whole, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
+        )
+        records = records_of(self._topic, reply.body, self._factory)
         if skipped_to := reply.headers.get("ayder-skipped-to"):
-            logger.warning("%s: partition %d of %s goes on at %s", _TOO_LATE, one.number, self._topic, skipped_to)
+            logger.warning("%s: partition %d of %s goes on at %s", _SKIPPED, one.number, self._topic, skipped_to)
         end = int(reply.headers["ayder-high-watermark"])
-        self._demand_same_topic(one, end)
+        self._require_same_topic(one, end)
         if records:
             one.waiting += records
             one.newest = records[-1].offset
@@ -182,7 +184,7 @@ class Reader(Generic[R]):
         elif options.follow or one.end < 0:
             one.end = end
 
-    def _demand_same_topic(self, one: _Partition[R], end: int) -> None:
+    def _require_same_topic(self, one: _Partition[R], end: int) -> None:
         """Offsets never go back, but for those of a new topic of the same name."""
         if end <= one.newest:
             text = f"partition {one.number} of {self._topic!r} ends at {end}, and {one.newest} was read: the topic was made anew"
@@ -221,16 +223,16 @@ class Reader(Generic[R]):
             yield from self._find_cursor()
         else:
             yield Pause(self._pause_s)
-            self._pause_s = min(2 * self._pause_s, LOOK_S[1])
+            self._pause_s = min(2 * self._pause_s, POLL_INTERVAL_S[1])
         ends = yield from self._ends()
         for number, one in self._partitions.items():
-            self._demand_same_topic(one, ends.get(number, 0))
+            self._require_same_topic(one, ends.get(number, 0))
             one.end = ends[number]
 
     def _find_cursor(self) -> Plan[None]:
         """Have one for the present end. What comes up to then is read once more by partition, so that there is no gap."""
         try:
-            reply = yield from self._rules.insist(self._all_records({"from": "latest", "limit": 1}))
+            reply = yield from self._policy.execute_until_available(self._all_records({"from": "latest", "limit": 1}))
             self._cursor = reply.headers["ayder-next-cursor"]
         except NotFound as error:
             if error.code != "not_found":
@@ -239,12 +241,12 @@ class Reader(Generic[R]):
 
     def _next_of_all(self) -> Plan[None]:
         """Wait for records of any partition."""
-        parameters = {"limit": PAGE, "max_bytes": LARGEST_PAGES, "wait_ms": round(WAIT_S * 1000)}
-        reply = yield from self._rules.insist(self._all_records(parameters, WAIT_S))
+        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(WAIT_S * 1000)}
+        reply = yield from self._policy.execute_until_available(self._all_records(parameters, WAIT_S))
         self._cursor = reply.headers["ayder-next-cursor"]
         if skipped := reply.headers.get("ayder-skipped"):
-            logger.warning("%s: %s of %s", _TOO_LATE, skipped, self._topic)
-        for record in records_of(self._topic, reply.body, self._made):
+            logger.warning("%s: %s of %s", _SKIPPED, skipped, self._topic)
+        for record in records_of(self._topic, reply.body, self._factory):
             one = self._partitions.setdefault(record.partition, _Partition(record.partition, 0))
             if record.offset >= (one.next_offset or 0):
                 one.waiting.append(record)
@@ -258,8 +260,8 @@ class Reader(Generic[R]):
 
     def _ends(self) -> Plan[dict[int, int]]:
         """Of all partitions, in one call."""
-        ask = self._rules.insist if self._options.follow and self._partitions else self._rules.ask
-        return ask(self._ends_call())
+        execute = self._policy.execute_until_available if self._options.follow and self._partitions else self._policy.execute
+        return execute(self._ends_call())
 
     def _ends_call(self) -> Call[dict[int, int]]:
         return Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", _bounds, changes=False)

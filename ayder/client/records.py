@@ -115,18 +115,18 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
         return {f"{name}_b64": base64.b64encode(data).decode()}
 
 
-def records_of(topic: str, page: bytes, made: Callable[..., R]) -> list[R]:
-    """The records of a binary page. ``made`` takes what ``Record`` takes."""
+def records_of(topic: str, page: bytes, factory: Callable[..., R]) -> list[R]:
+    """The records of a binary page. ``factory`` takes what ``Record`` takes."""
     found: list[R] = []
     at = 0
     while at < len(page):
         end = at + 4 + int.from_bytes(page[at : at + 4], "little")
-        found += _frame(topic, page[at:end], made)
+        found += _frame(topic, page[at:end], factory)
         at = end
     return found
 
 
-def _frame(topic: str, frame: bytes, made: Callable[..., R]) -> Iterator[R]:
+def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
     _, partition, base, log_time, count, flags, gap, _, value_at, key_at, header_at = _FRAME.unpack_from(frame)
     at = _FRAME.size
 
@@ -146,7 +146,7 @@ def _frame(topic: str, frame: bytes, made: Callable[..., R]) -> Iterator[R]:
     values = _cut(frame, at, value_at, value_ends, gap)
     for index, (time, key, value, packed) in enumerate(zip(times, keys, values, headers, strict=True)):
         named = dict(_headers(packed)) if packed else {}
-        yield made(topic, partition, base + index, log_time if time < 0 else time, key, value, named)
+        yield factory(topic, partition, base + index, log_time if time < 0 else time, key, value, named)
 
 
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:

@@ -18,21 +18,21 @@ from dataclasses import dataclass, field
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
-from ayder.client.errors import AyderError, NotFound, OutcomeUnknown, Unavailable, refusal
+from ayder.client.errors import AyderError, NotFound, OutcomeUnknown, Unavailable, error_class
 from ayder.client.nodes import Nodes
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
 
-__all__ = ["Call", "Rules", "json_of"]
+__all__ = ["Call", "RetryPolicy", "json_of"]
 
 CONNECT_S = 3.0
 SILENCE_S = 7.0
 """A node that is silent for longer is given up, and another one is asked. Healthy ones answer within 5 s, if only with 504."""
-INSIST_S = 1.0
-NOTED_S = 0.5
+RETRY_INTERVAL_S = 1.0
+LOGGED_PAUSE_S = 0.5
 """Shorter pauses are of interest to those who look for mistakes here."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
 """It stands before the words that say the same."""
-_TIMED = (401, 403, 404)
+_TIME_DEPENDENT_STATUSES = (401, 403, 404)
 """Refusals that depend on the moment: they do not say what happened to an earlier attempt."""
 
 T = TypeVar("T")
@@ -68,7 +68,7 @@ class Call(Generic[T]):
     """How long the node may wait or work on purpose before it answers."""
 
 
-class Rules:
+class RetryPolicy:
     """Carries out calls with one token."""
 
     def __init__(
@@ -86,31 +86,31 @@ class Rules:
         """The nodes that the client was given."""
         return self._nodes.given
 
-    def ask(self, call: Call[T]) -> Plan[T]:
+    def execute(self, call: Call[T]) -> Plan[T]:
         """Send a call until an answer decides it. Raises ``AyderError``."""
         deadline = self.now() + (self._timeout if call.timeout is None else call.timeout) + call.wait_s
         unknown = False
-        distrusted = set[str]()
+        untrusted = set[str]()
         problem: AyderError = Unavailable("no time was left for the call")
         while True:
             node, pause = self._nodes.choose(self.now())
             if self.now() + pause >= deadline:
-                raise self._given_up(call, problem, unknown=unknown)
+                raise self._final_error(call, problem, unknown=unknown)
             if pause > 0:
-                level = logging.INFO if pause >= NOTED_S else logging.DEBUG
+                level = logging.INFO if pause >= LOGGED_PAUSE_S else logging.DEBUG
                 logger.log(level, "%s %s waits %.1f s: %s", call.method, call.path, pause, problem)
                 yield Pause(pause)
             left = deadline - self.now()
             if left <= 0:  # on a busy machine a pause takes longer than it was meant to
-                raise self._given_up(call, problem, unknown=unknown)
+                raise self._final_error(call, problem, unknown=unknown)
             try:
                 reply: Reply = yield self._exchange(call, node, left)
             except Unreachable as error:
                 problem = Unavailable(f"{node} cannot be reached: {_ERRNO.sub('', str(error))}")
-                if error.is_distrust:
-                    distrusted.add(node)
-                if distrusted.issuperset(self._nodes.given):
-                    raise self._given_up(call, problem, unknown=unknown) from None
+                if error.is_certificate_error:
+                    untrusted.add(node)
+                if untrusted.issuperset(self._nodes.given):
+                    raise self._final_error(call, problem, unknown=unknown) from None
                 self._nodes.unreachable(node, self.now())
                 continue
             except Broken as error:
@@ -118,7 +118,7 @@ class Rules:
                 self._nodes.failed(node, self.now(), silent=error.silent)
                 unknown = call.changes
                 if unknown and not call.repeatable:
-                    raise self._given_up(call, problem, unknown=True) from error
+                    raise self._final_error(call, problem, unknown=True) from error
                 continue
             if reply.status < 300 or reply.status == 304:
                 self._nodes.answered(node)
@@ -126,39 +126,39 @@ class Rules:
                     return call.result(reply)
                 except (ValueError, TypeError, LookupError) as error:  # something that stands before the nodes answered
                     problem = Unavailable(f"{node} answered {reply.status}, but not as a node does", status=reply.status)
-                    raise self._given_up(call, problem, unknown=call.changes) from error
+                    raise self._final_error(call, problem, unknown=call.changes) from error
             problem = _error(reply, node)
             if self._is_final(reply, problem, node):
-                if unknown and reply.status in _TIMED:
-                    raise self._given_up(call, problem, unknown=True)
+                if unknown and reply.status in _TIME_DEPENDENT_STATUSES:
+                    raise self._final_error(call, problem, unknown=True)
                 raise problem
             if reply.status in (500, 504):
                 unknown = call.changes
                 if unknown and not call.repeatable:
-                    raise self._given_up(call, problem, unknown=True)
+                    raise self._final_error(call, problem, unknown=True)
 
-    def insist(self, call: Call[T]) -> Plan[T]:
+    def execute_until_available(self, call: Call[T]) -> Plan[T]:
         """Ask for as long as it takes: for loops that had answers before and shall outlive a longer failure."""
         while True:
             try:
-                return (yield from self.ask(call))
+                return (yield from self.execute(call))
             except Unavailable as error:
                 logger.warning("%s %s is tried on: %s", call.method, call.path, error)
-                yield Pause(INSIST_S)
+                yield Pause(RETRY_INTERVAL_S)
 
-    def expect(self, call: Call[T]) -> Plan[T]:
+    def execute_when_topic_exists(self, call: Call[T]) -> Plan[T]:
         """Ask until the topic is there: whoever waits for new records may start before the first one is sent."""
-        is_told = False
+        has_logged = False
         while True:
             try:
-                return (yield from self.ask(call))
+                return (yield from self.execute(call))
             except NotFound as error:
                 if error.code != "topic_not_found":
                     raise
-                if not is_told:
+                if not has_logged:
                     logger.warning("%s (waiting for its first record)", error.message)
-                is_told = True
-                yield Pause(INSIST_S)
+                has_logged = True
+                yield Pause(RETRY_INTERVAL_S)
 
     def _exchange(self, call: Call[Any], node: str, left: float) -> Exchange:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}
@@ -182,7 +182,7 @@ class Rules:
             return True
         return False
 
-    def _given_up(self, call: Call[Any], problem: AyderError, *, unknown: bool) -> AyderError:
+    def _final_error(self, call: Call[Any], problem: AyderError, *, unknown: bool) -> AyderError:
         if not unknown:
             return problem
         error = OutcomeUnknown(
@@ -192,7 +192,7 @@ class Rules:
             details=problem.details,
         )
         if call.repeatable and (again := self._again) is not None:
-            error.again = lambda: again(self.ask(call))
+            error.again = lambda: again(self.execute(call))
         return error
 
 
@@ -204,7 +204,7 @@ def _error(reply: Reply, node: str) -> AyderError:
         message = f"{node} answered {reply.status}"
         if 300 <= reply.status < 400:
             message += f" to {reply.headers.get('location', 'nowhere')}: no node named that address, so the token stays here"
-    kind = Unavailable if _leader_in(reply, details) else refusal(reply.status)
+    kind = Unavailable if _leader_in(reply, details) else error_class(reply.status)
     return kind(message, code=code, status=reply.status, details={k: v for k, v in details.items() if k not in ("ok", "outcome")})
 
 

@@ -39,7 +39,7 @@ TOKEN = "dev"
 START_S = 120.0
 STOP_S = 10.0
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the directory in it has a random name
-_ROOM_BYTES = 512 << 20
+_MIN_FREE_BYTES = 512 << 20
 _SMALL: Mapping[str, object] = {"storage.preallocate_bytes": 65536, "storage.reserve_bytes": 65536}
 _SOURCE = str(Path(__file__).parents[2])
 """The nodes are of the same installation as this module."""
@@ -107,9 +107,9 @@ class Node:
             return False
         self.url = found[1]
         self._port = int(self.url.rpartition(":")[2])
-        return bool(self._facts().get("ready"))
+        return bool(self._status().get("ready"))
 
-    def _facts(self) -> Mapping[str, Any]:
+    def _status(self) -> Mapping[str, Any]:
         """The answer of ``/ready``, empty if there is none."""
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=5)
         try:
@@ -123,7 +123,7 @@ class Node:
 
     def leads(self) -> bool:
         """Whether it says that it leads."""
-        return self.running and self._facts().get("role") == "leader"
+        return self.running and self._status().get("role") == "leader"
 
     def freeze(self) -> None:
         """Let it hang: it takes connections and answers nothing, until ``thaw``."""
@@ -243,7 +243,7 @@ def _setting(value: object) -> str:
 @contextlib.contextmanager
 def _directory() -> Iterator[Path]:
     """An empty directory, in memory if there is room. What killed test runs left there is removed first."""
-    in_memory = _SHARED_MEMORY.is_dir() and shutil.disk_usage(_SHARED_MEMORY).free > _ROOM_BYTES
+    in_memory = _SHARED_MEMORY.is_dir() and shutil.disk_usage(_SHARED_MEMORY).free > _MIN_FREE_BYTES
     parent = _SHARED_MEMORY if in_memory else Path(tempfile.gettempdir())
     for left in parent.glob("ayder-test-*.lock"):
         with contextlib.suppress(OSError), left.open() as file:

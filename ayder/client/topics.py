@@ -15,7 +15,7 @@ from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Data, Message, Record, as_bytes, key_bytes
 from ayder.client.rules import Call, json_of
-from ayder.client.session import Session, Thing, named
+from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Receipt", "Topic"]
 
@@ -35,13 +35,13 @@ class Receipt:
     count: int = 1
 
 
-class Topic(Thing[W]):
+class Topic(Resource[W]):
     """A topic of a client. ``client.topic(name)`` makes one; nothing is sent for that."""
 
     def __init__(self, session: Session, name: str) -> None:
         super().__init__(session)
         self.name = name
-        self._path = f"/broker/topics/{named(name)}"
+        self._path = f"/broker/topics/{path_segment(name)}"
 
     @call
     def send(
@@ -60,16 +60,24 @@ class Topic(Thing[W]):
 
         Your own ``idempotency_key`` makes that true over restarts of your program too.
         """
-        once = idempotency_key or self._session.fresh_key()
-        named = None if key is None else key_bytes(key) or None
-        if headers or timestamp_ms is not None or (named and not _fits_a_parameter(named)):
+        request_key = idempotency_key or self._session.new_key()
+        raw_key = None if key is None else key_bytes(key) or None
+        if headers or timestamp_ms is not None or (raw_key and not _fits_a_parameter(raw_key)):
             message = Message(value, key, headers, partition, timestamp_ms)
-            return self._session.rules.ask(batch_call(self._path, message.line(), once, _receipt, ack=ack, timeout=timeout))
-        parameters = {"partition": partition, "key": named, "ack": ack}
+            return self._session.policy.execute(
+                batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout)
+            )
+        parameters = {"partition": partition, "key": raw_key, "ack": ack}
         produce = Call(
-            "POST", f"{self._path}/produce", _receipt, parameters, as_bytes(value), {"idempotency-key": once}, timeout=timeout
+            "POST",
+            f"{self._path}/produce",
+            _receipt,
+            parameters,
+            as_bytes(value),
+            {"idempotency-key": request_key},
+            timeout=timeout,
         )
-        return self._session.rules.ask(produce)
+        return self._session.policy.execute(produce)
 
     @call
     def send_batch(
@@ -83,9 +91,9 @@ class Topic(Thing[W]):
     ) -> Plan[Sequence[Receipt]]:
         """Store up to 10,000 records, all or none; a receipt for each partition. ``producer`` makes batches by itself."""
         lines = b"\n".join(one.line() if isinstance(one, Message) else Message(one).line() for one in messages)
-        once = idempotency_key or self._session.fresh_key()
-        batch = batch_call(self._path, lines, once, _receipts, partition=partition, ack=ack, timeout=timeout)
-        return self._session.rules.ask(batch)
+        request_key = idempotency_key or self._session.new_key()
+        batch = batch_call(self._path, lines, request_key, _receipts, partition=partition, ack=ack, timeout=timeout)
+        return self._session.policy.execute(batch)
 
     def producer(self, *, linger: float = 0.0) -> Producer[W]:
         """For many records: ``with topic.producer() as producer: producer.send(…)`` sends them in batches in the background.
@@ -110,7 +118,7 @@ class Topic(Thing[W]):
         """
         partitions = [partition] if isinstance(partition, int) else partition
         options = Options(from_parameter(start, self._session.now()), follow, limit, partitions)
-        return Reader(self._session.rules, self.name, Record, options)
+        return Reader(self._session.policy, self.name, Record, options)
 
     @call
     def create(
@@ -126,17 +134,19 @@ class Topic(Thing[W]):
         settings = {"retention": retention, "storage": storage, "write_mode": write_mode, "schema": schema}
         given = {name: value for name, value in {"partitions": partitions, **settings}.items() if value is not None}
         body = as_bytes({"name": self.name, **given})
-        return self._session.rules.ask(Call("POST", "/broker/topics", lambda reply: bool(json_of(reply)["created"]), body=body))
+        return self._session.policy.execute(
+            Call("POST", "/broker/topics", lambda reply: bool(json_of(reply)["created"]), body=body)
+        )
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
         """Partitions with their bounds, settings, size."""
-        return self._session.rules.ask(Call("GET", self._path, json_of, changes=False))
+        return self._session.policy.execute(Call("GET", self._path, json_of, changes=False))
 
     @call
     def delete(self) -> Plan[None]:
         """Delete the topic with all its records."""
-        return self._session.rules.ask(Call("DELETE", self._path, lambda _reply: None))
+        return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
 
 
 def _fits_a_parameter(key: bytes) -> bool:
@@ -147,12 +157,14 @@ def _fits_a_parameter(key: bytes) -> bool:
 
 
 def _receipt(reply: Reply) -> Receipt:
-    facts = json_of(reply)
-    return Receipt(facts["partition"], facts.get("offset", facts.get("first_offset")), facts["duplicate"], facts.get("count", 1))
+    fields = json_of(reply)
+    return Receipt(
+        fields["partition"], fields.get("offset", fields.get("first_offset")), fields["duplicate"], fields.get("count", 1)
+    )
 
 
 def _receipts(reply: Reply) -> Sequence[Receipt]:
-    facts = json_of(reply)
+    fields = json_of(reply)
     return [
-        Receipt(one["partition"], one["first_offset"], one["duplicate"], one["count"]) for one in facts.get("results", [facts])
+        Receipt(one["partition"], one["first_offset"], one["duplicate"], one["count"]) for one in fields.get("results", [fields])
     ]

@@ -13,19 +13,19 @@ from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
 from ayder.client.queues import Job
 from ayder.client.records import Data, Message, Record, as_bytes, text_or_base64
 from ayder.client.rules import Call, json_of
-from ayder.client.session import Session, Thing
+from ayder.client.session import Resource, Session
 
 __all__ = ["Transaction"]
 
 
-class Transaction(Thing[W]):
+class Transaction(Resource[W]):
     """Collects operations in a ``with`` block. At its end they are carried out in one call; after an exception none is."""
 
     def __init__(self, session: Session, idempotency_key: str | None, timeout: float | None) -> None:
         super().__init__(session)
         self.results: Sequence[Mapping[str, Any]] = ()
         """What each operation did, in their order; there after the block."""
-        self._once = idempotency_key or session.fresh_key()
+        self._idempotency_key = idempotency_key or session.new_key()
         self._timeout = timeout
         self._operations: list[Mapping[str, object]] = []
         self._jobs: list[Job[W]] = []
@@ -71,10 +71,10 @@ class Transaction(Thing[W]):
     def _add(self, operation: str, **fields: object) -> None:
         self._operations.append({operation: {name: value for name, value in fields.items() if value is not None}})
 
-    def _carry_out(self) -> Plan[None]:
+    def _submit(self) -> Plan[None]:
         if self._operations:
-            body = as_bytes({"idempotency_key": self._once, "operations": self._operations})
-            self.results = yield from self._session.rules.ask(
+            body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})
+            self.results = yield from self._session.policy.execute(
                 Call("POST", "/broker/transaction", _results, body=body, timeout=self._timeout)
             )
         for job in self._jobs:
@@ -87,16 +87,16 @@ class Transaction(Thing[W]):
         self: Transaction[Blocks], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         if error is None:
-            self.world.run(self._carry_out())
+            self.backend.run(self._submit())
 
     async def __aenter__(self: Transaction[Awaits]) -> Transaction[Awaits]:
-        await self.world.checkpoint()
+        await self.backend.checkpoint()
         return self
 
     def __aexit__(
         self: Transaction[Awaits], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> Awaitable[None]:
-        ended: Awaitable[None] = self.world.run(self._carry_out()) if error is None else self.world.checkpoint()
+        ended: Awaitable[None] = self.backend.run(self._submit()) if error is None else self.backend.checkpoint()
         return ended
 
 

@@ -9,7 +9,7 @@ from urllib.parse import parse_qsl, urlsplit
 
 from ayder.client.nodes import Nodes
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
-from ayder.client.rules import Rules
+from ayder.client.rules import RetryPolicy
 
 Answer = Reply | Exception
 
@@ -30,7 +30,7 @@ DOWN = Unreachable("refused")
 LOST = Broken("reset")
 
 
-class Pretended:
+class FakeCluster:
     """The nodes by address, each a function from an exchange to an answer, or a list of answers of which the last one stays."""
 
     def __init__(self, **nodes: Callable[[Exchange], Answer] | Answer | list[Answer]) -> None:
@@ -38,10 +38,10 @@ class Pretended:
         self.asked: list[Exchange] = []
         self.now = 1000.0
 
-    def rules(self, *given: str, token: str = "secret", timeout: float = 30.0) -> Rules:
+    def policy(self, *given: str, token: str = "secret", timeout: float = 30.0) -> RetryPolicy:
         """For a client that was given these nodes, all if none is named."""
         urls = [f"http://{name}" for name in given] or list(self.nodes)
-        return Rules(Nodes(urls, lambda: 0.0), token, timeout, lambda: self.now, self.run)
+        return RetryPolicy(Nodes(urls, lambda: 0.0), token, timeout, lambda: self.now, self.run)
 
     def run(self, plan: Plan[Any]) -> Any:
         """Carry a plan out; returns its result."""

@@ -14,8 +14,8 @@ import pytest
 import trustme
 
 from ayder.client import AsyncClient, Client, Unavailable
-from ayder.client.awaiting_http import AwaitingHttp
-from ayder.client.blocking_http import BlockingHttp
+from ayder.client.awaiting_http import AsyncTransport
+from ayder.client.blocking_http import BlockingTransport
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
 from tests.support.ports import free_ports
 
@@ -23,15 +23,15 @@ Ask = Callable[..., Reply]
 
 
 @pytest.fixture(params=["blocking", "awaiting"])
-def ask(request: pytest.FixtureRequest) -> Iterator[Ask]:
+def execute(request: pytest.FixtureRequest) -> Iterator[Ask]:
     """Makes requests with one transport, all on its connections."""
     if request.param == "blocking":
-        blocking = BlockingHttp(verify=True)
+        blocking = BlockingTransport(verify=True)
         yield lambda *about, **more: blocking.exchange(exchange(*about, **more))
         blocking.close()
         return
     with anyio.from_thread.start_blocking_portal() as portal:
-        awaiting = portal.call(AwaitingHttp, True)
+        awaiting = portal.call(AsyncTransport, True)
         yield lambda *about, **more: portal.call(awaiting.exchange, exchange(*about, **more))
         portal.call(awaiting.close)
 
@@ -115,7 +115,7 @@ def test_ctrl_c_is_not_lost_where_an_answer_is_closed(monkeypatch: pytest.Monkey
         raise KeyboardInterrupt
 
     monkeypatch.setattr(HTTPResponse, "close", interrupted)  # Python drops what is raised when a destructor calls it
-    blocking = BlockingHttp(verify=True)
+    blocking = BlockingTransport(verify=True)
     with Server(OK) as server, pytest.raises(KeyboardInterrupt):
         blocking.exchange(exchange(server.port, body=b"END"))
 

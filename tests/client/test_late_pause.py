@@ -7,10 +7,10 @@ import pytest
 from ayder.client.errors import Unavailable
 from ayder.client.plans import Pause
 from ayder.client.rules import Call
-from tests.client.pretended import BUSY, Pretended
+from tests.client.pretended import BUSY, FakeCluster
 
 
-class Late(Pretended):
+class Late(FakeCluster):
     """Wakes ten seconds after it was meant to."""
 
     def _do(self, effect: object) -> object:
@@ -23,5 +23,5 @@ def test_no_time_is_left_after_a_pause() -> None:
     late = Late(a=BUSY)
     call = Call("GET", "/broker/topics", lambda reply: reply)
     with pytest.raises(Unavailable, match="no leader"):
-        late.run(late.rules(timeout=5.0).ask(call))
+        late.run(late.policy(timeout=5.0).execute(call))
     assert len(late.asked) == 1 and all(one.connect_s > 0 for one in late.asked)

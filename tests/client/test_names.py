@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ayder.client import AsyncClient, Client
-from tests.client.pretended import Pretended, answer
+from tests.client.pretended import FakeCluster, answer
 
 
 def test_all_names_are_listed(ayder: Client) -> None:
@@ -21,9 +21,9 @@ def test_a_long_list_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch) -> No
         answer(200, {"topics": [{"topic": "a"}], "next_after": "a"}),
         answer(200, {"topics": [{"topic": "b"}], "next_after": None}),
     ]
-    nodes = Pretended(n=pages)
+    nodes = FakeCluster(n=pages)
     client = Client("http://n:80")
-    monkeypatch.setattr(client, "_session", type("Session", (), {"rules": nodes.rules(), "world": nodes}))
+    monkeypatch.setattr(client, "_session", type("Session", (), {"policy": nodes.policy(), "backend": nodes}))
     assert nodes.run(client._names("topic")) == ["a", "b"]
     assert [one.url.partition("?")[2] for one in nodes.asked] == ["limit=1000", "limit=1000&after=a"]
 

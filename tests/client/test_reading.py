@@ -12,7 +12,7 @@ from ayder.client.errors import NotFound, Unavailable
 from ayder.client.plans import Exchange, Reply
 from ayder.client.reading import Options, Reader
 from ayder.client.records import Record, records_of
-from tests.client.pretended import DOWN, Pretended, answer, parameters
+from tests.client.pretended import DOWN, FakeCluster, answer, parameters
 
 
 class Topic:
@@ -56,11 +56,11 @@ def frame(partition: int, offset: int, time: int) -> bytes:
     return struct.pack("<I", len(body)) + body
 
 
-def reader(nodes: Pretended, start: str | None = None, *, follow: bool = False, limit: int | None = None) -> Reader[Record]:
-    return Reader(nodes.rules(), "t", Record, Options(start, follow, limit, None))
+def reader(nodes: FakeCluster, start: str | None = None, *, follow: bool = False, limit: int | None = None) -> Reader[Record]:
+    return Reader(nodes.policy(), "t", Record, Options(start, follow, limit, None))
 
 
-def all_of(nodes: Pretended, source: Reader[Record]) -> list[tuple[int, int]]:
+def all_of(nodes: FakeCluster, source: Reader[Record]) -> list[tuple[int, int]]:
     found = []
     while (page := nodes.run(source.next_page())) is not None:
         found += [(one.partition, one.offset) for one in page]
@@ -68,12 +68,12 @@ def all_of(nodes: Pretended, source: Reader[Record]) -> list[tuple[int, int]]:
 
 
 def test_records_of_several_partitions_come_by_time() -> None:
-    nodes = Pretended(a=Topic([1, 4, 5, 9], [2, 3, 6], []))
+    nodes = FakeCluster(a=Topic([1, 4, 5, 9], [2, 3, 6], []))
     assert all_of(nodes, reader(nodes)) == [(0, 0), (1, 0), (1, 1), (0, 1), (0, 2), (1, 2), (0, 3)]
 
 
 def test_times_that_go_back_change_no_order_within_a_partition() -> None:
-    nodes = Pretended(a=Topic([5, 1, 9, 2], [3, 3, 3]))
+    nodes = FakeCluster(a=Topic([5, 1, 9, 2], [3, 3, 3]))
     found = all_of(nodes, reader(nodes))
     for partition, count in ((0, 4), (1, 3)):
         assert [offset for number, offset in found if number == partition] == list(range(count))
@@ -81,14 +81,14 @@ def test_times_that_go_back_change_no_order_within_a_partition() -> None:
 
 @pytest.mark.parametrize("newest", range(9))
 def test_the_newest_records_are_those_of_the_whole_topic(newest: int) -> None:
-    nodes = Pretended(a=Topic([1, 2, 3, 10, 11], [4, 12]))
+    nodes = FakeCluster(a=Topic([1, 2, 3, 10, 11], [4, 12]))
     everything = all_of(nodes, reader(nodes))
     assert all_of(nodes, reader(nodes, f"tail:{newest}")) == everything[len(everything) - newest if newest < 7 else 0 :]
 
 
 def test_it_ends_where_the_topic_ended_when_it_began() -> None:
     topic = Topic([1, 2, 3], page=1)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes)
     assert len(nodes.run(source.next_page())) == 1
     topic.partitions[0] += [4, 5]
@@ -97,7 +97,7 @@ def test_it_ends_where_the_topic_ended_when_it_began() -> None:
 
 def test_at_the_end_one_call_waits_for_all_partitions() -> None:
     topic = Topic([1], [2], [3])
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     found = [(one.partition, one.offset) for one in nodes.run(source.next_page())]
     original = topic.all_records
@@ -124,7 +124,7 @@ def test_at_the_end_one_call_waits_for_all_partitions() -> None:
 
 def test_old_nodes_are_looked_at_seldom() -> None:
     topic = Topic([1], [2], [3], has_cursors=False)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     assert [len(nodes.run(source.next_page())) for _ in range(2)] == [3, 0]
     nodes.asked.clear()
@@ -140,7 +140,7 @@ def test_old_nodes_are_looked_at_seldom() -> None:
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(partitions: int) -> None:
     topic = Topic(*[[1, 2]] * partitions)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     assert len(nodes.run(source.next_page())) == 2 * partitions
     topic.partitions = [[7]] * partitions
@@ -152,7 +152,7 @@ def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(partitions: int
 def test_who_follows_waits_for_the_topic_and_misses_none_of_its_records(start: str | None) -> None:
     topic = Topic([1, 2])
     absent = answer(404, {"error": "topic_not_found", "message": "there is no topic 't'"})
-    nodes = Pretended()
+    nodes = FakeCluster()
     there_at = nodes.now + 600
     nodes.nodes["http://a:80"] = lambda asked: topic(asked) if nodes.now > there_at else absent
     with pytest.raises(NotFound, match="no topic"):
@@ -161,7 +161,7 @@ def test_who_follows_waits_for_the_topic_and_misses_none_of_its_records(start: s
 
 
 def test_a_limit_is_exact() -> None:
-    nodes = Pretended(a=Topic([1, 3, 5], [2, 4, 6]))
+    nodes = FakeCluster(a=Topic([1, 3, 5], [2, 4, 6]))
     assert all_of(nodes, reader(nodes, limit=3)) == [(0, 0), (1, 0), (0, 1)]
     assert all_of(nodes, reader(nodes, limit=0)) == []
 
@@ -173,7 +173,7 @@ def test_an_empty_page_has_no_records() -> None:
 @pytest.mark.parametrize("partitions", [1, 2])
 def test_a_reader_that_follows_outlives_any_failure(partitions: int) -> None:
     topic = Topic(*[[1]] * partitions)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source, other = reader(nodes, follow=True), reader(nodes, follow=False, limit=5)
     assert len(nodes.run(source.next_page())) == partitions
     back_at = nodes.now + 600

@@ -5,7 +5,7 @@ import pytest
 from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound, OutcomeUnknown, Unavailable
 from ayder.client.plans import Broken, Reply, Unreachable
 from ayder.client.rules import Call, json_of
-from tests.client.pretended import BUSY, DOWN, LOST, Pretended, answer, names, parameters
+from tests.client.pretended import BUSY, DOWN, LOST, FakeCluster, answer, names, parameters
 
 DONE = answer(200, {"done": 1})
 WRITE = Call("POST", "/write", json_of, {"partition": 0, "key": None}, b"body", {"idempotency-key": "k"})
@@ -13,8 +13,8 @@ READ = Call("GET", "/read", json_of, changes=False)
 
 
 def test_a_call_has_token_parameters_and_body() -> None:
-    nodes = Pretended(a=DONE)
-    assert nodes.run(nodes.rules().ask(WRITE)) == {"done": 1}
+    nodes = FakeCluster(a=DONE)
+    assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
     (asked,) = nodes.asked
     assert (asked.method, asked.url, asked.body) == ("POST", "http://a:80/write?partition=0", b"body")
     assert asked.headers == {"authorization": "Bearer secret", "idempotency-key": "k"}
@@ -22,117 +22,117 @@ def test_a_call_has_token_parameters_and_body() -> None:
 
 @pytest.mark.parametrize("status", [307, 503])
 def test_it_goes_to_the_leader_that_a_node_names_and_stays_there(status: int) -> None:
-    nodes = Pretended(a=names("http://c:80/", status), b=names("http://c:80", status), c=DONE)
-    rules = nodes.rules("a")
-    nodes.run(rules.ask(WRITE))
-    nodes.run(rules.ask(READ))
+    nodes = FakeCluster(a=names("http://c:80/", status), b=names("http://c:80", status), c=DONE)
+    rules = nodes.policy("a")
+    nodes.run(rules.execute(WRITE))
+    nodes.run(rules.execute(READ))
     assert nodes.order == "a c c"
     assert nodes.now < 1000.1
 
 
 def test_the_token_stays_where_no_node_named_an_address() -> None:
     stranger = Reply(307, {"location": "http://elsewhere/write"}, b'{"leader_url":"http://elsewhere"}')
-    nodes = Pretended(a=stranger, elsewhere=DONE)
+    nodes = FakeCluster(a=stranger, elsewhere=DONE)
     with pytest.raises(Invalid, match="no node named"):
-        nodes.run(nodes.rules("a").ask(WRITE))
+        nodes.run(nodes.policy("a").execute(WRITE))
     assert nodes.order == "a"
 
 
 def test_a_token_that_came_over_tls_does_not_leave_it() -> None:
-    nodes = Pretended(b=DONE)
+    nodes = FakeCluster(b=DONE)
     nodes.nodes["https://a:443"] = lambda asked: DONE if parameters(asked).get("forward") else names("http://b:80")
-    rules = Pretended.rules(nodes, "ignored")
+    rules = FakeCluster.policy(nodes, "ignored")
     rules._nodes = type(rules._nodes)(["https://a"], lambda: 0.0)
-    assert nodes.run(rules.ask(WRITE)) == {"done": 1}
+    assert nodes.run(rules.execute(WRITE)) == {"done": 1}
     assert nodes.order == "a a"
 
 
 def test_where_the_leader_is_out_of_reach_the_others_forward() -> None:
     """As with containers: the nodes know each other by names that mean nothing outside."""
-    nodes = Pretended(a=lambda asked: DONE if parameters(asked).get("forward") else names("http://inside"))
-    rules = nodes.rules("a")
-    nodes.run(rules.ask(WRITE))
+    nodes = FakeCluster(a=lambda asked: DONE if parameters(asked).get("forward") else names("http://inside"))
+    rules = nodes.policy("a")
+    nodes.run(rules.execute(WRITE))
     assert nodes.order == "a inside a"
-    nodes.run(rules.ask(READ))
+    nodes.run(rules.execute(READ))
     assert nodes.order == "a inside a a"
 
 
 def test_nodes_whose_certificates_are_all_refused_are_not_asked_again() -> None:
     stranger = Unreachable("[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed")
-    nodes = Pretended(a=stranger, b=stranger)
+    nodes = FakeCluster(a=stranger, b=stranger)
     with pytest.raises(Unavailable, match="verify failed"):
-        nodes.run(nodes.rules().ask(WRITE))
+        nodes.run(nodes.policy().execute(WRITE))
     assert nodes.order == "a b"
-    nodes = Pretended(a=stranger, b=[DOWN, DONE])
-    assert nodes.run(nodes.rules().ask(WRITE)) == {"done": 1}
+    nodes = FakeCluster(a=stranger, b=[DOWN, DONE])
+    assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
 
 
 def test_other_nodes_are_asked_at_once_when_one_is_down() -> None:
-    nodes = Pretended(a=DOWN, b=DONE)
-    nodes.run(nodes.rules().ask(WRITE))
+    nodes = FakeCluster(a=DOWN, b=DONE)
+    nodes.run(nodes.policy().execute(WRITE))
     assert nodes.now < 1000.1
 
 
 def test_it_waits_as_long_as_every_node_asks() -> None:
-    nodes = Pretended(a=[BUSY, DONE], b=[BUSY, DONE])
-    nodes.run(nodes.rules().ask(WRITE))
+    nodes = FakeCluster(a=[BUSY, DONE], b=[BUSY, DONE])
+    nodes.run(nodes.policy().execute(WRITE))
     assert nodes.order == "a b a"
     assert 1001.0 <= nodes.now < 1001.1
 
 
 def test_a_write_that_gets_429_is_retried_with_its_key_after_a_pause() -> None:
     full = Reply(429, {"retry-after": "1"}, b'{"error":"memory_full","outcome":"not_applied"}')
-    nodes = Pretended(a=[full, full, DONE])
-    assert nodes.run(nodes.rules("a").ask(WRITE)) == {"done": 1}
+    nodes = FakeCluster(a=[full, full, DONE])
+    assert nodes.run(nodes.policy("a").execute(WRITE)) == {"done": 1}
     assert [one.headers["idempotency-key"] for one in nodes.asked] == ["k"] * 3
     assert nodes.now >= 1002.0
 
 
 def test_while_the_leader_is_dead_and_still_named_it_asks_with_pauses() -> None:
     followers = [names("http://a:80")] * 20 + [names("http://b:80")]
-    nodes = Pretended(a=DOWN, b=[*followers[:5], DONE], c=followers)
-    nodes.run(nodes.rules().ask(WRITE))
+    nodes = FakeCluster(a=DOWN, b=[*followers[:5], DONE], c=followers)
+    nodes.run(nodes.policy().execute(WRITE))
     assert len(nodes.asked) < 40
 
 
 def test_nodes_that_name_each_other_are_not_asked_without_a_pause() -> None:
-    nodes = Pretended(a=names("http://b:80"), b=names("http://a:80"))
+    nodes = FakeCluster(a=names("http://b:80"), b=names("http://a:80"))
     with pytest.raises(Unavailable):
-        nodes.run(nodes.rules(timeout=10).ask(WRITE))
+        nodes.run(nodes.policy(timeout=10).execute(WRITE))
     assert len(nodes.asked) < 250
 
 
 def test_what_is_unknown_is_repeated_as_it_was() -> None:
-    nodes = Pretended(a=[LOST, answer(504, {"error": "commit_timeout"}), answer(500), DONE])
-    assert nodes.run(nodes.rules().ask(WRITE)) == {"done": 1}
+    nodes = FakeCluster(a=[LOST, answer(504, {"error": "commit_timeout"}), answer(500), DONE])
+    assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
     assert len({(one.url, one.body, tuple(one.headers.items())) for one in nodes.asked}) == 1
 
 
 def test_a_silent_node_is_left_alone() -> None:
-    nodes = Pretended(a=Broken("silent", silent=True), b=DONE)
-    rules = nodes.rules()
-    nodes.run(rules.ask(WRITE))
-    nodes.run(rules.ask(WRITE))
+    nodes = FakeCluster(a=Broken("silent", silent=True), b=DONE)
+    rules = nodes.policy()
+    nodes.run(rules.execute(WRITE))
+    nodes.run(rules.execute(WRITE))
     assert nodes.order == "a b b"
 
 
 def test_without_an_idempotency_key_nothing_is_sent_twice() -> None:
     once = Call("POST", "/write", json_of, repeatable=False)
-    nodes = Pretended(a=LOST, b=DONE)
+    nodes = FakeCluster(a=LOST, b=DONE)
     with pytest.raises(OutcomeUnknown) as caught:
-        nodes.run(nodes.rules().ask(once))
+        nodes.run(nodes.policy().execute(once))
     assert nodes.order == "a"
     assert not caught.value.can_repeat
     with pytest.raises(RuntimeError, match="twice"):
         caught.value.repeat()
-    down = Pretended(a=DOWN, b=BUSY, c=DONE)  # these did not happen, so it goes on
-    assert down.run(down.rules().ask(once)) == {"done": 1}
+    down = FakeCluster(a=DOWN, b=BUSY, c=DONE)  # these did not happen, so it goes on
+    assert down.run(down.policy().execute(once)) == {"done": 1}
 
 
 def test_an_unknown_outcome_stays_unknown_until_it_is_decided() -> None:
-    nodes = Pretended(a=[LOST, BUSY])
+    nodes = FakeCluster(a=[LOST, BUSY])
     with pytest.raises(OutcomeUnknown) as caught:
-        nodes.run(nodes.rules(timeout=5).ask(WRITE))
+        nodes.run(nodes.policy(timeout=5).execute(WRITE))
     assert caught.value.code == "no_quorum"
     nodes.nodes["http://a:80"] = DONE
     assert caught.value.repeat() == {"done": 1}
@@ -141,9 +141,9 @@ def test_an_unknown_outcome_stays_unknown_until_it_is_decided() -> None:
 
 @pytest.mark.parametrize(("status", "error"), [(401, OutcomeUnknown), (404, OutcomeUnknown), (409, Conflict), (400, Invalid)])
 def test_a_refusal_of_the_moment_does_not_decide_an_earlier_attempt(status: int, error: type[Exception]) -> None:
-    nodes = Pretended(a=[LOST, answer(status, {"error": "x"})])
+    nodes = FakeCluster(a=[LOST, answer(status, {"error": "x"})])
     with pytest.raises(error):
-        nodes.run(nodes.rules().ask(WRITE))
+        nodes.run(nodes.policy().execute(WRITE))
 
 
 @pytest.mark.parametrize(
@@ -152,27 +152,27 @@ def test_a_refusal_of_the_moment_does_not_decide_an_earlier_attempt(status: int,
      (507, Unavailable)],
 )  # fmt: skip
 def test_refusals_are_raised_at_once_with_what_the_node_said(status: int, error: type[Exception]) -> None:
-    nodes = Pretended(
+    nodes = FakeCluster(
         a=answer(status, {"ok": False, "error": "why", "message": "because", "outcome": "not_applied", "current": 3})
     )
     with pytest.raises(error) as caught:
-        nodes.run(nodes.rules().ask(WRITE))
+        nodes.run(nodes.policy().execute(WRITE))
     assert (caught.value.code, caught.value.status, caught.value.details) == ("why", status, {"current": 3})
     assert str(caught.value) == "because (why)"
     assert len(nodes.asked) == 1
 
 
 def test_what_only_reads_has_no_unknown_outcome() -> None:
-    nodes = Pretended(a=LOST)
+    nodes = FakeCluster(a=LOST)
     with pytest.raises(Unavailable):
-        nodes.run(nodes.rules(timeout=3).ask(READ))
+        nodes.run(nodes.policy(timeout=3).execute(READ))
     assert 1002 < nodes.now <= 1003
     assert len(nodes.asked) < 15
 
 
 def test_no_attempt_outlives_the_call() -> None:
-    nodes = Pretended(a=[BUSY, BUSY, DONE])
-    nodes.run(nodes.rules(timeout=4).ask(WRITE))
+    nodes = FakeCluster(a=[BUSY, BUSY, DONE])
+    nodes.run(nodes.policy(timeout=4).execute(WRITE))
     assert [round(one.silence_s) for one in nodes.asked] == [4, 3, 2]
 
 
