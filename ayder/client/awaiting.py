@@ -42,8 +42,7 @@ class AsyncBackend:
 
     async def close(self) -> None:
         """Close the connections, also when cancelled."""
-        with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
-            await self.http.close()
+        await self.http.close()
 
     async def checkpoint(self) -> None:
         """Let others run."""
@@ -53,8 +52,8 @@ class AsyncBackend:
         """The items of all pages."""
         return _AsyncItems(self, items)
 
-    async def start(self, plan: Plan[bool]) -> BackgroundTask:
-        """Carry out a plan in a task of its own."""
+    async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
+        """Run a plan in a new task. Tasks are cheap, so it starts at once, whatever ``idle_s`` is."""
         task = BackgroundTask(self, anyio.create_task_group())
         await task.start(plan)
         return task

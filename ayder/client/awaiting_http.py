@@ -1,72 +1,197 @@
-"""HTTP for async code, by httpx2: connections, TLS, and what an error says about the request.
-
-Owns: the connections. Must not know: ayder's rules.
-
-The transport of httpx2 is used without its client, which would follow redirects, keep cookies, read proxies from the environment
-and write each URL into the log.
-"""
+"""The HTTP transport of the async client. It waits for sockets in the running event loop, which is Trio or asyncio."""
 
 from __future__ import annotations
 
+import asyncio
+import os
+import socket
 import ssl
+import sys
+from contextlib import suppress
+from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
-import httpx2
+import anyio
+import anyio.lowlevel
 
-from ayder.client.plans import Broken, Exchange, Reply, Unreachable
+from ayder.client.connections import READ, Connection, ConnectionPool, Steps, broken, describe, split_origin, tls_context
+from ayder.client.http1 import encode_request
+from ayder.client.plans import Exchange, Reply, Unreachable
 
 __all__ = ["AsyncTransport"]
 
-_LIMITS = httpx2.Limits(max_connections=100, max_keepalive_connections=20, keepalive_expiry=20.0)
-"""A node closes connections that are silent for 30 s."""
-_NOT_SENT = (httpx2.ConnectError, httpx2.ConnectTimeout, httpx2.PoolTimeout, httpx2.UnsupportedProtocol, httpx2.ProxyError)
+T = TypeVar("T")
+
+MAX_ACTIVE_REQUESTS = 100
+"""Maximum number of concurrent requests in one event loop. Long polls are not counted, so they cannot starve other requests."""
+NEXT_ADDRESS_DELAY_S = 0.25
+"""Time after which the next address of a host is tried while the previous attempt continues (RFC 8305)."""
 
 
 class AsyncTransport:
-    """For the tasks of one event loop of Trio or asyncio."""
+    """Sends requests over pooled connections. Tasks and event loops may share it, and it remains usable after a fork."""
 
     def __init__(self, verify: ssl.SSLContext | bool) -> None:
-        self._http = httpx2.AsyncHTTPTransport(verify=verify, limits=_LIMITS)
+        self._verify = verify
+        self._pool = ConnectionPool()
+        self._slots: WeakKeyDictionary[object, anyio.Semaphore] = WeakKeyDictionary()
+        """One semaphore for each event loop, because a semaphore cannot be shared between loops."""
 
     async def exchange(self, exchange: Exchange) -> Reply:
-        """Raises ``Unreachable`` or ``Broken``."""
+        """Send a request and return the response. Raises ``Unreachable``, ``Broken``, or ``ValueError`` for invalid HTTP."""
+        await anyio.lowlevel.checkpoint_if_cancelled()
+        loop = anyio.lowlevel.current_token().native_token
+        if exchange.is_long_poll:
+            return await self._exchange(exchange, loop)
+        slots = self._slots.get(loop)
+        if slots is None:
+            slots = self._slots[loop] = anyio.Semaphore(MAX_ACTIVE_REQUESTS)
         try:
-            answer = await self._http.handle_async_request(_request(exchange))
+            slots.acquire_nowait()
+        except anyio.WouldBlock:
             try:
-                return _reply(answer, await answer.aread())
-            finally:
-                await answer.aclose()
-        except httpx2.LocalProtocolError as error:
-            raise ValueError(str(error)) from None
-        except httpx2.TransportError as error:
-            raise _meaning(error) from None
+                with anyio.fail_after(exchange.silence_s):
+                    await slots.acquire()
+            except TimeoutError:
+                raise Unreachable(f"all {MAX_ACTIVE_REQUESTS} connections of this client are in use") from None
+        try:
+            return await self._exchange(exchange, loop)
+        finally:
+            slots.release()
 
     async def close(self) -> None:
-        """Close all connections."""
-        await self._http.aclose()
+        """Close the idle connections now, and the others when their requests complete."""
+        self._pool.close()
+        await anyio.lowlevel.cancel_shielded_checkpoint()
+
+    async def _exchange(self, exchange: Exchange, loop: object) -> Reply:
+        origin, request = encode_request(exchange)
+        connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop)
+        try:
+            reply = await _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, loop)
+        except BaseException as error:
+            connection.close()  # a late response, as after a cancellation, must never be taken for that of the next request
+            if isinstance(error, OSError):
+                raise broken(error) from None
+            raise
+        self._pool.release(connection)
+        return reply
+
+    async def _connect(self, origin: str, limit_s: float, loop: object) -> Connection:
+        host, port, is_tls = split_origin(origin)
+        try:
+            connection = Connection(origin, await _connect_tcp(host, port, limit_s))
+            try:
+                if is_tls:
+                    self._verify = _system_context() if self._verify is True else tls_context(self._verify)
+                    await _run(connection.start_tls(self._verify, host), connection.socket, limit_s, loop)
+            except BaseException:
+                connection.close()
+                raise
+        except OSError as error:
+            raise Unreachable(describe(error)) from None
+        return connection
 
 
-def _request(exchange: Exchange) -> httpx2.Request:
-    connect, silence = exchange.connect_s, exchange.silence_s
-    limits = {"connect": connect, "read": silence, "write": silence, "pool": silence}
-    headers = [(name.encode(), value.encode()) for name, value in exchange.headers.items()]
-    body = exchange.body if exchange.body or exchange.method in ("POST", "PUT") else None
-    return httpx2.Request(exchange.method, exchange.url, headers=headers, content=body, extensions={"timeout": limits})
+def _system_context() -> ssl.SSLContext:
+    """Return a context that trusts the certificates named in the environment, or else those of the operating system."""
+    if file := os.environ.get("SSL_CERT_FILE"):  # noqa: TID251 - OpenSSL's variable, not a setting of ayder
+        return ssl.create_default_context(cafile=file)
+    if directory := os.environ.get("SSL_CERT_DIR"):  # noqa: TID251
+        return ssl.create_default_context(capath=directory)
+    if sys.platform == "darwin" or sys.platform == "win32":
+        import truststore  # noqa: PLC0415 - installed only on these systems, whose trust stores OpenSSL cannot read
+
+        return truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    return ssl.create_default_context()
 
 
-def _reply(answer: httpx2.Response, body: bytes) -> Reply:
-    headers = {name.decode("latin-1").lower(): value.decode("latin-1") for name, value in answer.headers.raw}
-    return Reply(answer.status_code, headers, body)
+async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object) -> T:
+    """Run an operation to its end. Raises ``TimeoutError`` if a single wait exceeds ``limit_s`` seconds."""
+    descriptor = connected.fileno()  # given the socket, asyncio would format its repr() for every wait
+    while True:
+        try:
+            is_read = next(steps) == READ
+        except StopIteration as end:
+            result: T = end.value
+            return result
+        # The default asyncio loop of Windows has no add_reader().
+        if is_read and isinstance(loop, asyncio.AbstractEventLoop) and sys.platform != "win32":
+            is_ready = await _asyncio_readable(loop, descriptor, limit_s)
+        else:
+            with anyio.move_on_after(limit_s) as scope:
+                await (anyio.wait_readable if is_read else anyio.wait_writable)(descriptor)
+            is_ready = not scope.cancelled_caught
+        if not is_ready:
+            raise TimeoutError
 
 
-def _reason(error: BaseException | None) -> str:
-    """What it says, or the first of its causes that says something: under Trio, why a certificate was refused."""
-    while error is not None and not str(error):
-        error = error.__cause__ or error.__context__
-    return str(error or "")
+async def _asyncio_readable(loop: asyncio.AbstractEventLoop, descriptor: int, limit_s: float) -> bool:
+    """Wait until a socket is readable; return ``False`` on timeout. This takes far less CPU time than AnyIO's equivalent."""
+    is_ready: asyncio.Future[bool] = loop.create_future()
+
+    def wake(result: bool) -> None:
+        if not is_ready.done():
+            is_ready.set_result(result)
+
+    loop.add_reader(descriptor, wake, True)
+    timer = loop.call_later(limit_s, wake, False)
+    try:
+        return await is_ready
+    finally:
+        timer.cancel()
+        loop.remove_reader(descriptor)
 
 
-def _meaning(error: httpx2.TransportError) -> Unreachable | Broken:
-    text = _reason(error) or type(error).__name__
-    if isinstance(error, _NOT_SENT):
-        return Unreachable(text)
-    return Broken(text, silent=isinstance(error, httpx2.TimeoutException))
+async def _connect_tcp(host: str, port: int, limit_s: float) -> socket.socket:
+    """Connect to the first address of a host that accepts. Raises ``OSError``.
+
+    ``anyio.connect_tcp`` is not used because its streams are bound to one event loop.
+    """
+    connected: list[socket.socket] = []
+    errors: list[OSError] = []
+
+    async def attempt(family: int, address: Any, failed: anyio.Event) -> None:
+        try:
+            connected.append(await _connect_address(family, address))
+            attempts.cancel_scope.cancel()
+        except OSError as error:
+            errors.append(error)
+            failed.set()
+
+    try:
+        with anyio.fail_after(limit_s):
+            addresses = await _resolve(host, port)
+            async with anyio.create_task_group() as attempts:
+                for family, _, _, _, address in addresses:
+                    failed = anyio.Event()
+                    attempts.start_soon(attempt, family, address, failed)
+                    with anyio.move_on_after(NEXT_ADDRESS_DELAY_S):
+                        await failed.wait()
+        if not connected:
+            raise errors[-1] if errors else OSError(f"{host} has no address")
+        return connected.pop(0)
+    finally:
+        for unused in connected:
+            unused.close()
+
+
+async def _resolve(host: str, port: int) -> list[Any]:
+    with suppress(socket.gaierror):  # a numeric address needs no lookup, and therefore no thread
+        return list(socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST))
+    return list(await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM))
+
+
+async def _connect_address(family: int, address: Any) -> socket.socket:
+    connecting = socket.socket(family, socket.SOCK_STREAM)
+    try:
+        connecting.setblocking(False)
+        with suppress(BlockingIOError):
+            connecting.connect(address)
+        await anyio.wait_writable(connecting)
+        if code := connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+            raise OSError(code, os.strerror(code))
+    except BaseException:
+        connecting.close()
+        raise
+    return connecting

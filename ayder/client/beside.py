@@ -12,7 +12,7 @@ from collections.abc import Awaitable
 from types import TracebackType
 from typing import Any, TypeVar
 
-from ayder.client.plans import Awaits, Blocks, Plan, W
+from ayder.client.plans import Awaits, Blocks, Event, Plan, W
 from ayder.client.session import Resource, Session
 
 __all__ = ["BackgroundContext"]
@@ -55,6 +55,15 @@ class BackgroundContext(Resource[W]):
         """How long a call of ``end`` may take that could take so long."""
         return min(seconds, CLEANUP_TIMEOUT_S) if self.abandoned else seconds
 
+    @property
+    def bell(self) -> Event:
+        """The former name of ``wakeup``."""
+        return self.wakeup
+
+    def _idle_s(self) -> float:
+        """Return the seconds for which ``work`` has nothing to do. If the block exits sooner, ``work`` may never be run."""
+        return 0.0
+
     def _stop(self, error: BaseException | None) -> None:
         self.abandoned = error is not None and not isinstance(error, Exception)
         self.stopping = True
@@ -63,7 +72,7 @@ class BackgroundContext(Resource[W]):
     def __enter__(self: B) -> B:  # noqa: PYI019 - in blocking code only
         self.stopping = False
         self.backend.run(self.begin())
-        self._background = self.backend.start(self.work())
+        self._background = self.backend.start(self.work(), self._idle_s())
         return self
 
     def __exit__(
@@ -79,7 +88,7 @@ class BackgroundContext(Resource[W]):
     async def __aenter__(self: A) -> A:  # noqa: PYI019 - in async code only
         self.stopping = False
         await self.backend.run(self.begin())
-        self._background = await self.backend.start(self.work())
+        self._background = await self.backend.start(self.work(), self._idle_s())
         return self
 
     def __aexit__(

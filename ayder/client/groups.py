@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Generic
 
-from ayder.client.plans import Backend, Plan, ResourceBase, W, call, pages
+from ayder.client.plans import Backend, Pages, Plan, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Record, as_bytes
 from ayder.client.rules import Call, json_of
@@ -36,7 +36,7 @@ class Group(Resource[W]):
         follow: bool = False,
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
-    ) -> Reader[GroupRecord[W]]:
+    ) -> Pages[GroupRecord[W]]:
         """The records behind those that the group committed. Reading commits nothing: see ``GroupRecord.commit``."""
         partitions = [partition] if isinstance(partition, int) else partition
         begin = None if start is None else from_parameter(start, self._session.now())

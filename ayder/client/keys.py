@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from ayder.client.entries import Change, Entry, delete_call, get_call, list_call, put_call, watch_call
 from ayder.client.locks import Lock
-from ayder.client.plans import Blocks, Plan, W, call, pages
+from ayder.client.plans import Blocks, Pages, Plan, W, call, pages
 from ayder.client.records import Data
 from ayder.client.rules import RetryPolicy
 from ayder.client.session import Resource, Session, path_segment
@@ -61,12 +61,12 @@ class Keys(Resource[W]):
         return self._session.policy.execute(delete_call(self._path, key, request_key, cas, timeout))
 
     @pages
-    def items(self, prefix: str = "") -> _Items:
+    def items(self, prefix: str = "") -> Pages[Entry]:
         """All entries whose key begins with ``prefix``, in the order of their bytes."""
         return _Items(self._session.policy, self._path, prefix)
 
     @pages
-    def watch(self, prefix: str = "", *, since: int | None = None) -> _Changes:
+    def watch(self, prefix: str = "", *, since: int | None = None) -> Pages[Change]:
         """Every put, delete and expiry from now on, or after the revision ``since``, as they happen; it does not end.
 
         Raises ``NotFound`` if changes after ``since`` are gone (``revision_compacted``): read ``items`` again.

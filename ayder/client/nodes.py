@@ -41,6 +41,8 @@ class Nodes:
     def choose(self, now: float) -> tuple[str, float]:
         """The node to ask next, and the seconds until then."""
         free_at = self._free_at
+        if free_at.get(leader := self._leader, math.inf) <= now:
+            return leader, 0.0
         soonest = max(now, min(free_at.values()))
         node = next(one for one in (self._leader, *free_at) if free_at.get(one, math.inf) <= soonest)
         return node, soonest - now

@@ -16,8 +16,9 @@ import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
+from functools import wraps
 from types import TracebackType
-from typing import Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
 __all__ = [
     "Awaits",
@@ -46,7 +47,7 @@ T_co = TypeVar("T_co", covariant=True)
 
 
 # -- what plans wait for ------------------------------------------------------------------------------------------
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would triple the cost of creating one
 class Exchange:
     """An HTTP request to one address. The result is a ``Reply``; raises ``Unreachable`` or ``Broken``."""
 
@@ -58,6 +59,8 @@ class Exchange:
     """The longest that connecting may take."""
     silence_s: float
     """The longest that the node may be silent."""
+    is_long_poll: bool = False
+    """Whether the node may delay the response on purpose."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,7 +174,7 @@ class Backend(Protocol):
 
     def iterate(self, items: Pages[Any]) -> Any: ...
 
-    def start(self, plan: Plan[bool]) -> Any: ...
+    def start(self, plan: Plan[bool], idle_s: float = 0.0) -> Any: ...
 
     def checkpoint(self) -> Any: ...
 
@@ -199,48 +202,54 @@ class ResourceBase(Generic[W]):
         """Where its plans are carried out."""
         raise NotImplementedError
 
-
-class call(Generic[S, P, T]):  # noqa: N801 - a decorator
-    """Makes a method out of a plan."""
-
-    def __init__(self, plan: Callable[Concatenate[S, P], Plan[T]]) -> None:
-        self.plan = plan
-        self.__doc__ = plan.__doc__
-
-    @overload
-    def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Plan[T]]: ...
-    @overload
-    def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, T]: ...
-    @overload
-    def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, Awaitable[T]]: ...
-    def __get__(self, instance: Any, owner: type) -> Any:
-        if instance is None:
-            return self.plan
-        return _bound(self.plan, instance, instance.backend.run)
+    @property
+    def world(self) -> Backend:
+        """The former name of ``backend``."""
+        return self.backend
 
 
-class pages(Generic[S, P, T]):  # noqa: N801 - a decorator
-    """Makes a method that returns an iterator out of one that returns ``Pages``."""
+if TYPE_CHECKING:
+    # For type checkers, the decorators are descriptors whose return type depends on the type of the instance.
 
-    def __init__(self, start: Callable[Concatenate[S, P], Pages[T]]) -> None:
-        self.start = start
-        self.__doc__ = start.__doc__
+    class call(Generic[S, P, T]):  # noqa: N801 - a decorator
+        def __init__(self, plan: Callable[Concatenate[S, P], Plan[T]]) -> None: ...
+        @overload
+        def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Any]: ...
+        @overload
+        def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, T]: ...
+        @overload
+        def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, Awaitable[T]]: ...
+        def __get__(self, instance: Any, owner: type) -> Any: ...
 
-    @overload
-    def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Pages[T]]: ...
-    @overload
-    def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, Iterator[T]]: ...
-    @overload
-    def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, AsyncIterator[T]]: ...
-    def __get__(self, instance: Any, owner: type) -> Any:
-        if instance is None:
-            return self.start
-        return _bound(self.start, instance, instance.backend.iterate)
+    class pages(Generic[S, P, T]):  # noqa: N801 - a decorator
+        def __init__(self, start: Callable[Concatenate[S, P], Pages[T]]) -> None: ...
+        @overload
+        def __get__(self, instance: None, owner: type) -> Callable[Concatenate[S, P], Any]: ...
+        @overload
+        def __get__(self, instance: ResourceBase[Blocks], owner: type) -> Callable[P, Iterator[T]]: ...
+        @overload
+        def __get__(self, instance: ResourceBase[Awaits], owner: type) -> Callable[P, AsyncIterator[T]]: ...
+        def __get__(self, instance: Any, owner: type) -> Any: ...
 
+else:
+    # At run time they return ordinary functions, so that help() and inspect.signature() show what the caller passes and gets.
 
-def _bound(function: Callable[..., Any], instance: object, carry_out: Callable[[Any], Any]) -> Callable[..., Any]:
-    def method(*args: object, **kwargs: object) -> Any:
-        return carry_out(function(instance, *args, **kwargs))
+    def call(plan: Callable[..., Plan[Any]]) -> Callable[..., Any]:
+        """Turn a method that returns a plan into one that runs the plan on the backend of its object."""
+        plan.__annotations__["return"] = plan.__annotations__["return"].removeprefix("Plan[").removesuffix("]")
 
-    method.__doc__, method.__name__ = function.__doc__, function.__name__
-    return method
+        @wraps(plan)
+        def method(self: ResourceBase[Any], /, *args: object, **kwargs: object) -> object:
+            return self.backend.run(plan(self, *args, **kwargs))
+
+        return method
+
+    def pages(start: Callable[..., Pages[Any]]) -> Callable[..., Any]:
+        """Turn a method that returns ``Pages`` into one that returns an iterator over their items."""
+        start.__annotations__["return"] = start.__annotations__["return"].replace("Pages[", "Iterator[")
+
+        @wraps(start)
+        def method(self: ResourceBase[Any], /, *args: object, **kwargs: object) -> object:
+            return self.backend.iterate(start(self, *args, **kwargs))
+
+        return method

@@ -32,6 +32,7 @@ LOGGED_PAUSE_S = 0.5
 """Shorter pauses are of interest to those who look for mistakes here."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
 """It stands before the words that say the same."""
+_PLAIN_PARAMETER = re.compile(r"[\w.-]+=[\w.-]*", re.ASCII)
 _TIME_DEPENDENT_STATUSES = (401, 403, 404)
 """Refusals that depend on the moment: they do not say what happened to an earlier attempt."""
 
@@ -47,7 +48,7 @@ def json_of(reply: Reply) -> Any:
         return None
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # not frozen, which would triple the cost of creating one
 class Call(Generic[T]):
     """A call as it is sent, however often, and what its answer becomes."""
 
@@ -90,7 +91,7 @@ class RetryPolicy:
         """Send a call until an answer decides it. Raises ``AyderError``."""
         deadline = self.now() + (self._timeout if call.timeout is None else call.timeout) + call.wait_s
         unknown = False
-        untrusted = set[str]()
+        untrusted: set[str] = set()
         problem: AyderError = Unavailable("no time was left for the call")
         while True:
             node, pause = self._nodes.choose(self.now())
@@ -164,10 +165,11 @@ class RetryPolicy:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}
         if self._nodes.forwards(self.now()):
             parameters["forward"] = 1
-        query = ("&" if "?" in call.path else "?") + urlencode(parameters) if parameters else ""
+        query = ("&" if "?" in call.path else "?") + _query(parameters) if parameters else ""
         headers = {"authorization": f"Bearer {self._token}", **call.headers} if self._token else call.headers
         silence_s = SILENCE_S + call.wait_s if call.repeatable else left  # to give up early would only mean to know less
-        return Exchange(call.method, f"{node}{call.path}{query}", headers, call.body, min(CONNECT_S, left), min(silence_s, left))
+        url = f"{node}{call.path}{query}"
+        return Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
 
     def _is_final(self, reply: Reply, problem: AyderError, node: str) -> bool:
         """Whether another attempt cannot change it; else the nodes know when and where the next one is made."""
@@ -194,6 +196,15 @@ class RetryPolicy:
         if call.repeatable and (again := self._again) is not None:
             error.again = lambda: again(self.execute(call))
         return error
+
+
+def _query(parameters: Mapping[str, object]) -> str:
+    """Return ``urlencode(parameters)``, several times faster when nothing needs to be escaped."""
+    parts = []
+    for name, value in parameters.items():
+        part = f"{name}={value}"
+        parts.append(part if type(value) in (str, int) and _PLAIN_PARAMETER.fullmatch(part) else urlencode({name: value}))
+    return "&".join(parts)
 
 
 def _error(reply: Reply, node: str) -> AyderError:

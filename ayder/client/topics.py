@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ayder.client.batches import batch_call
-from ayder.client.plans import Plan, Reply, W, call, pages
+from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Data, Message, Record, as_bytes, key_bytes
@@ -110,7 +110,7 @@ class Topic(Resource[W]):
         follow: bool = False,
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
-    ) -> Reader[Record]:
+    ) -> Pages[Record]:
         """The records from ``start`` to the present end; with ``follow`` it waits there and goes on.
 
         ``start`` is an offset, ``-10`` for the last ten, ``"earliest"``, ``"latest"``, a ``datetime``, or a ``timedelta`` for how

@@ -72,6 +72,8 @@ class Transaction(Resource[W]):
         self._operations.append({operation: {name: value for name, value in fields.items() if value is not None}})
 
     def _submit(self) -> Plan[None]:
+        for job in self._jobs:
+            yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
             body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})
             self.results = yield from self._session.policy.execute(

@@ -6,7 +6,6 @@ import socket
 import ssl
 import threading
 from collections.abc import Callable, Iterator
-from http.client import HTTPResponse
 from typing import Self
 
 import anyio
@@ -16,6 +15,7 @@ import trustme
 from ayder.client import AsyncClient, Client, Unavailable
 from ayder.client.awaiting_http import AsyncTransport
 from ayder.client.blocking_http import BlockingTransport
+from ayder.client.http1 import ResponseParser, encode_request
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
 from tests.support.ports import free_ports
 
@@ -23,7 +23,7 @@ Ask = Callable[..., Reply]
 
 
 @pytest.fixture(params=["blocking", "awaiting"])
-def execute(request: pytest.FixtureRequest) -> Iterator[Ask]:
+def ask(request: pytest.FixtureRequest) -> Iterator[Ask]:
     """Makes requests with one transport, all on its connections."""
     if request.param == "blocking":
         blocking = BlockingTransport(verify=True)
@@ -110,14 +110,67 @@ def test_a_connection_that_the_node_closed_is_not_used_again(ask: Ask) -> None:
         assert ask(server.port, body=b"END").status == 200
 
 
-def test_ctrl_c_is_not_lost_where_an_answer_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupted(answer: HTTPResponse) -> None:
+def test_ctrl_c_during_parsing_is_not_turned_into_a_retry(monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(HTTPResponse, "close", interrupted)  # Python drops what is raised when a destructor calls it
+    monkeypatch.setattr(ResponseParser, "on_header", interrupted)
     blocking = BlockingTransport(verify=True)
     with Server(OK) as server, pytest.raises(KeyboardInterrupt):
         blocking.exchange(exchange(server.port, body=b"END"))
+
+
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n1\r\nh\r\n1\r\ni\r\n0\r\n\r\n"
+
+
+@pytest.mark.parametrize(
+    ("method", "response", "status", "body", "is_reusable"),
+    [
+        ("GET", OK, 200, b"hi", True),
+        ("GET", CHUNKED, 200, b"hi", True),
+        ("GET", b"HTTP/1.1 100 Continue\r\n\r\n" + OK, 200, b"hi", True),
+        ("GET", b"HTTP/1.1 304 Not Modified\r\nContent-Length: 2\r\n\r\n", 304, b"", True),
+        ("GET", OK.replace(b"Ayder-Node: n", b"Connection: close"), 200, b"hi", False),
+        ("GET", b"HTTP/1.0 502 Bad Gateway\r\n\r\nuntil the end", 502, b"until the end", False),
+        ("HEAD", OK.removesuffix(b"hi"), 200, b"", False),
+    ],
+)
+@pytest.mark.parametrize("size", [1, 1000])
+def test_response_framing(method: str, response: bytes, status: int, body: bytes, is_reusable: bool, size: int) -> None:
+    parser = ResponseParser()
+    parser.start(method)
+    *earlier, last = [parser.feed(response[at : at + size]) for at in range(0, len(response), size)]
+    reply = last or parser.feed(b"")
+    assert not any(earlier)
+    assert (reply.status, reply.body, parser.is_reusable) == (status, body, is_reusable)
+
+
+@pytest.mark.parametrize("response", [b"HTTP/1.1 200 OK\r\n", OK[:-1], CHUNKED[:-5], b"SSH-2.0\r\n"])
+def test_a_truncated_or_malformed_response_is_an_error(response: bytes) -> None:
+    parser = ResponseParser()
+    with pytest.raises(Broken):
+        parser.feed(response) or parser.feed(b"")
+
+
+@pytest.mark.parametrize("surplus", [b"junk", b"HTTP/1.1 408", OK.replace(b"200", b"408")])
+def test_surplus_bytes_after_a_response_prevent_reuse(surplus: bytes) -> None:
+    parser = ResponseParser()
+    reply = parser.feed(OK + surplus)
+    assert (reply.status, reply.body, parser.is_reusable) == (200, b"hi", False)
+
+
+@pytest.mark.parametrize(
+    ("method", "url", "headers"), [("G T", "http://a:1/", {}), ("GET", "http://a:1/a b", {}), ("GET", "http://a:1/", {"a:": "b"})]
+)
+def test_an_invalid_method_path_or_header_name_is_rejected(method: str, url: str, headers: dict[str, str]) -> None:
+    with pytest.raises(ValueError):
+        encode_request(Exchange(method, url, headers, b"", 1, 1))
+
+
+def test_the_host_header_omits_the_default_port_and_can_be_replaced() -> None:
+    assert b"\r\nhost: [::1]\r\n" in encode_request(Exchange("GET", "https://[::1]:443/", {}, b"", 1, 1))[1]
+    request = encode_request(Exchange("GET", "http://a:1/", {"Host": "b"}, b"", 1, 1))[1]
+    assert request.lower().count(b"host:") == request.count(b"Host: b\r\n") == 1
 
 
 def test_a_silent_node_is_told_from_a_broken_connection(ask: Ask) -> None:

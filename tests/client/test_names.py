@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
+import pydoc
+
 import pytest
 
 from ayder.client import AsyncClient, Client
@@ -35,3 +38,29 @@ def test_what_a_prompt_shows_has_names_and_no_token() -> None:
     assert [repr(one) for one in (client.topic("t"), client.group("g"), client.kv("n"), client.queue("t", "g"))] == [
         "Topic('t')", "Group('g')", "Keys('n')", "Queue('t', 'g')",
     ]  # fmt: skip
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_help_shows_real_signatures_and_docstrings(kind: type) -> None:
+    client = kind("a:1")
+    topic, queue = client.topic("t"), client.queue("t", "g")
+    assert str(inspect.signature(client.kv("n").get)) == "(key: 'str') -> 'Entry | None'"
+    assert inspect.signature(topic.read).return_annotation == "Iterator[Record]"
+    assert list(inspect.signature(kind).parameters) == ["url", "token", "timeout", "verify"]
+    assert "send(value: 'Data', *, key: " in " ".join(pydoc.render_doc(topic.send, renderer=pydoc.plaintext).split()).replace(
+        "( ", "("
+    )
+    for resource in (
+        client,
+        topic,
+        queue,
+        queue.worker(),
+        topic.producer(),
+        client.group("g"),
+        client.kv("n"),
+        client.transaction(),
+    ):
+        for name, method in inspect.getmembers(resource, inspect.isroutine):
+            if not name.startswith("_"):
+                assert not {"self", "args", "kwargs"} & inspect.signature(method).parameters.keys(), name
+                assert inspect.getdoc(method), name
