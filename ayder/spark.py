@@ -1,13 +1,15 @@
 """The Spark data source: ``spark.read.format("ayder")``, ``readStream`` and ``writeStream`` for a node or a cluster.
 
-Owns: the translation of partitions and offsets, exactly-once writes of micro-batches. Must not know: the rest of this package. It
-is one file on the standard library, so that Spark can ship it to its workers; it needs PySpark 4.2 or later.
+This module needs PySpark 4.2 or later. It otherwise uses only the standard library, so that Spark can ship it to its workers
+as a single file.
 
-Reading: a Spark offset is ``{"0": 1500, "1": 1498, "topic_id": "…"}``, the next offset of every partition and the topic they are
-of: one made anew under the same name has other records there. Each partition of a micro-batch is one task, which reads the same
-range again when Spark repeats it. Writing: the rows of a task are sorted and sent in pieces. The idempotency key of a piece names
-query, micro-batch, task and piece, so a replayed micro-batch has no second effect, as long as the topic remembers the keys
-(``topics.idempotency_window_entries``). docs/spark.md has the options.
+Reading: a Spark offset such as ``{"0": 1500, "1": 1498, "topic_id": "…"}`` holds the next offset of every partition, and the
+topic's ID in order to detect a topic that was recreated under the same name. Each partition of a micro-batch is one task,
+which reads the same range again if Spark retries it.
+
+Writing: a task sorts its rows and sends them in chunks. The idempotency key of a chunk identifies the query, micro-batch,
+task and chunk, so a replayed micro-batch is written exactly once, as long as the topic still remembers the keys
+(``topics.idempotency_window_entries``).
 """
 
 from __future__ import annotations
@@ -42,32 +44,32 @@ __all__ = ["AyderDataSource"]
 SCHEMA = "key binary, value binary, topic string, partition int, offset long, timestamp timestamp, headers map<string,string>"
 _PAGE_RECORDS = 10_000
 _PAGE_BYTES = 8 << 20
-_PIECE_RECORDS = 5_000
-_PIECE_BYTES = 4 << 20
+_CHUNK_RECORDS = 5_000
+_CHUNK_BYTES = 4 << 20
 _TIMEOUT_S = 30
-"""For each read and write on a connection."""
+"""Timeout, in seconds, of each read and write on a connection."""
 _RETRY_PAUSE_S = 0.2
 _MAX_REDIRECTS = 5
 _EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _LAST_MS = 253_402_214_400_000
-"""The last day that Spark knows, 9999-12-31. Producers may set later timestamps."""
+"""The last day that Spark can represent, 9999-12-31. Producers may set later timestamps."""
 _RETRIED = (429, 500, 503, 504)
-"""Statuses after which a call is repeated."""
+"""The statuses after which a request is retried."""
 _TOPIC_ID = "topic_id"
 _LATEST, _EARLIEST = -1, -2
-"""In ``startingOffsets``, as for Spark's Kafka source."""
+"""The special values in ``startingOffsets``, as in Spark's Kafka source."""
 _RECORDS_TYPE = "application/vnd.ayder.records+ndjson"
 _Offset = dict[str, Any]
-"""Partition → next offset; under ``_TOPIC_ID`` the id of the topic, unless the node or the checkpoint is too old to have it."""
+"""The next offset of each partition. ``_TOPIC_ID`` holds the topic's ID, unless the node or the checkpoint predates IDs."""
 _Tuple = tuple[bytes | None, bytes, str, int, int, datetime.datetime, dict[str, str]]
 
 
 class AyderError(Exception):
-    """A node refused a call, or none answered in time."""
+    """A read or write failed: the options are invalid, a node rejected the request, or no node responded in time."""
 
 
 class _Client:
-    """An HTTP client with one connection. It follows redirects to the leader, and repeats calls until a node answers."""
+    """An HTTP client with one connection. It follows redirects to the leader and retries until a node responds."""
 
     def __init__(self, options: dict[str, str]) -> None:
         urls = options.get("url", "http://127.0.0.1:1109")
@@ -78,7 +80,7 @@ class _Client:
         self._open: tuple[str, http.client.HTTPConnection] | None = None
 
     def call(self, method: str, path: str, body: bytes | None = None, kind: str = "application/json") -> dict[str, Any]:
-        """The JSON answer of a call that may be repeated: a read, or a write with an idempotency key. Raises ``AyderError``."""
+        """Send a read, or a write with an idempotency key, and return the JSON response. Raises ``AyderError``."""
         deadline = time.monotonic() + self._retry_s
         while True:
             try:
@@ -92,20 +94,20 @@ class _Client:
                 reason = repr(error)
                 self.close()
             if time.monotonic() > deadline:
-                raise AyderError(f"{method} {path}: {reason}, for {self._retry_s:.0f} s")
+                raise AyderError(f"{method} {path} still failed after {self._retry_s:.0f} s of retries: {reason}")
             self._next_url += 1
             time.sleep(_RETRY_PAUSE_S)
 
     def _follow(self, method: str, path: str, body: bytes | None, kind: str) -> tuple[int, dict[str, Any]]:
         url = self._urls[self._next_url % len(self._urls)]
         for _ in range(_MAX_REDIRECTS):
-            status, location, answer = self._once(url, method, path, body, kind)
+            status, location, answer = self._send(url, method, path, body, kind)
             if status not in (307, 308) or not location:
                 return status, answer
             url = urllib.parse.urlsplit(location)
         return 503, {"error": "too_many_redirects"}
 
-    def _once(
+    def _send(
         self, url: urllib.parse.SplitResult, method: str, path: str, body: bytes | None, kind: str
     ) -> tuple[int, str | None, dict[str, Any]]:
         headers = {"Content-Type": kind}
@@ -128,20 +130,20 @@ class _Client:
         return connection
 
     def close(self) -> None:
-        """Close the connection; the next call opens another."""
+        """Close the connection. The next request opens a new one."""
         if self._open is not None:
             self._open[1].close()
             self._open = None
 
 
 def _redirect(path: str) -> str:
-    """The parameter that has a follower redirect a read instead of refusing it."""
+    """Return the query parameter that makes a follower redirect a read instead of rejecting it."""
     return "&redirect=1" if "?" in path else "?redirect=1"
 
 
 @dataclass
 class _Range(InputPartition):
-    """The offsets of a partition that one task reads, from ``start`` to before ``end``."""
+    """The offsets of a partition that one task reads, from ``start`` (inclusive) to ``end`` (exclusive)."""
 
     partition: int
     start: int
@@ -150,7 +152,7 @@ class _Range(InputPartition):
 
 
 class _Topic:
-    """The offsets of a topic, for the planning in the Spark driver."""
+    """Looks up and commits the offsets of a topic."""
 
     def __init__(self, options: dict[str, str]) -> None:
         self.options = options
@@ -159,43 +161,48 @@ class _Topic:
         self.client = _Client(options)
 
     def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
-        """The id of the topic (of a rocket topic its epoch), and the present log start and end of every partition."""
+        """Return the topic's ID (the epoch, for a rocket topic) and the current start and end offset of every partition."""
         described = self.client.call("GET", f"/broker/topics/{_quoted(self.name)}")
         bounds = {str(p["partition"]): (p["log_start_offset"], p["high_watermark"]) for p in described["partitions"]}
         return described.get("epoch") or described.get(_TOPIC_ID), bounds
 
     def offsets(self, option: str) -> _Offset:
-        """The offsets that an option stands for.
+        """Resolve the value of ``startingOffsets`` or ``endingOffsets``.
 
-        It is ``earliest``, ``latest``, or a JSON object with offsets of some partitions; the others begin at the earliest.
+        The value is ``earliest``, ``latest``, or a JSON object with offsets by partition, in which omitted partitions default
+        to the earliest offset.
         """
         topic_id, bounds = self.describe()
-        words: dict[str, _Offset] = {"earliest": {}, "latest": dict.fromkeys(bounds, _LATEST)}
-        given: _Offset = words[option] if option in words else json.loads(option)
+        keywords: dict[str, _Offset] = {"earliest": {}, "latest": dict.fromkeys(bounds, _LATEST)}
+        given: _Offset = keywords[option] if option in keywords else json.loads(option)
         if unknown := given.keys() - bounds.keys() - {_TOPIC_ID}:
             raise AyderError(f"topic {self.name} has no partition {min(unknown)}")
         found: _Offset = {}
         for number, (start, end) in bounds.items():
             offset = int(given.get(number, _EARLIEST))
             if offset < _EARLIEST:
-                raise AyderError(f"{offset} is no offset; -1 is the latest, -2 the earliest")
+                raise AyderError(f"{offset} is not a valid offset; use -1 for the latest or -2 for the earliest")
             found[number] = {_LATEST: end, _EARLIEST: start}.get(offset, offset)
         topic_id = given.get(_TOPIC_ID, topic_id)
         return found if topic_id is None else {**found, _TOPIC_ID: topic_id}
 
     def continued(self, start: _Offset, end: _Offset) -> _Offset:
-        """``start`` if it is of the same topic as ``end``, else the earliest offsets, or with ``failOnDataLoss`` an error."""
+        """Return ``start``, unless the topic was recreated or truncated between ``start`` and ``end``.
+
+        In that case, raise ``AyderError``, or return the earliest offsets if ``failOnDataLoss`` is false.
+        """
         ids = {offset[_TOPIC_ID] for offset in (start, end) if _TOPIC_ID in offset}
         if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _numbers(end)):
             return start
         if not self.tolerant:
-            why = f"topic {self.name} was deleted and made anew, or lost records, since {start}"
+            why = f"topic {self.name} was deleted and recreated, or has lost records, since offsets {start}"
             raise AyderError(f"{why}: use a new checkpoint, or failOnDataLoss=false to read it from its beginning")
         return self.offsets("earliest")
 
     def is_gone(self, part: _Range) -> bool:
-        """Whether the topic that a range belongs to was deleted."""
-        return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)  # None: a node of an older version
+        """Return whether the topic that a range belongs to has been deleted and recreated."""
+        # None: an older node that reports no ID
+        return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)
 
     def commit(self, group: str, end: _Offset) -> None:
         """Commit the offsets that Spark has processed for a consumer group."""
@@ -211,17 +218,17 @@ class _Topic:
 def _topic_of(options: dict[str, str]) -> str:
     topic = options.get("topic", "")
     if not topic:
-        raise AyderError("the option 'topic' is needed")
+        raise AyderError("the option 'topic' is required")
     return topic
 
 
 def _quoted(name: str) -> str:
-    """A name as a segment of a path."""
+    """Percent-encode a name as one path segment."""
     return urllib.parse.quote(name, safe="")
 
 
 def _numbers(offset: _Offset) -> list[tuple[str, int]]:
-    """The partitions of an offset."""
+    """Return the (partition, offset) pairs of a Spark offset."""
     return [(number, at) for number, at in offset.items() if number != _TOPIC_ID]
 
 
@@ -231,7 +238,7 @@ def _ranges(start: _Offset, end: _Offset) -> list[InputPartition]:
 
 
 def _read(options: dict[str, str], part: _Range) -> Iterator[_Tuple]:
-    """The records of a range, in order. Records that retention removed are an error unless ``failOnDataLoss`` is false."""
+    """Yield the records of a range in order. Records deleted by retention are an error unless ``failOnDataLoss`` is false."""
     topic = _Topic(options)
     offset = part.start
     if topic.is_gone(part):
@@ -255,10 +262,13 @@ def _read(options: dict[str, str], part: _Range) -> Iterator[_Tuple]:
             if message["offset"] < part.end:
                 yield _row(topic.name, message)
         if page["next_offset"] <= offset:
-            raise AyderError(f"partition {part.partition} ends at {offset}, before {part.end}: was the topic made anew?")
+            raise AyderError(
+                f"partition {part.partition} ends at offset {offset} instead of {part.end}; the topic may have been "
+                "deleted and recreated"
+            )
         offset = page["next_offset"]
     if topic.is_gone(part):
-        raise AyderError(f"topic {topic.name} was deleted and made anew while it was read")
+        raise AyderError(f"topic {topic.name} was deleted and recreated while it was being read")
 
 
 def _row(topic: str, message: dict[str, Any]) -> _Tuple:
@@ -275,56 +285,53 @@ def _row(topic: str, message: dict[str, Any]) -> _Tuple:
 
 
 def _lowered(options: Mapping[str, str]) -> dict[str, str]:
-    """The options with names in lower case, as Spark ignores their case, in a dictionary that can be pickled."""
+    """Return the options as a picklable dictionary with lower-case names, because Spark ignores their case."""
     return {name.lower(): value for name, value in options.items()}
 
 
 class AyderDataSource(DataSource):
-    """The format ``ayder``. Register it with ``spark.dataSource.register(AyderDataSource)``."""
+    """The ``ayder`` format. Register it with ``spark.dataSource.register(AyderDataSource)``."""
 
     @classmethod
     def name(cls) -> str:
-        """The name of the format."""
+        """Return the name of the format."""
         return "ayder"
 
     def schema(self) -> str:
-        """The columns of the rows that are read."""
+        """Return the columns of the rows that are read."""
         return SCHEMA
 
     def reader(self, schema: StructType) -> DataSourceReader:
-        """See ``BatchReader``."""
         return BatchReader(_lowered(self.options))
 
     def streamReader(self, schema: StructType) -> DataSourceStreamReader:  # noqa: N802 (Spark's name)
-        """See ``StreamReader``."""
         return StreamReader(_lowered(self.options))
 
     def writer(self, schema: StructType, overwrite: bool) -> DataSourceWriter:
-        """See ``BatchWriter``. Raises ``AyderError`` for ``overwrite``."""
+        """Return a ``BatchWriter``. Raises ``AyderError`` if ``overwrite`` is true."""
         if overwrite:
             raise AyderError("a topic is append-only: use mode('append')")
         return BatchWriter(_lowered(self.options), schema)
 
     def streamWriter(self, schema: StructType, overwrite: bool) -> DataSourceStreamWriter:  # noqa: N802
-        """See ``StreamWriter``."""
         return StreamWriter(_lowered(self.options), schema)
 
 
 class BatchReader(DataSourceReader):
-    """Reads from ``startingOffsets`` (default: earliest) to ``endingOffsets`` (default: latest at the planning of the job)."""
+    """Reads from ``startingOffsets`` (default: earliest) to ``endingOffsets`` (default: latest when the job is planned)."""
 
     def __init__(self, options: dict[str, str]) -> None:
         self.options = options
 
     def partitions(self) -> Sequence[InputPartition]:
-        """One task for each partition of the topic."""
+        """Plan one task for each partition that has records to read."""
         topic = _Topic(self.options)
         start = topic.offsets(self.options.get("startingoffsets", "earliest"))
         start = topic.continued(start, topic.offsets("latest"))
         return _ranges(start, topic.offsets(self.options.get("endingoffsets", "latest")))
 
     def read(self, partition: InputPartition) -> Iterator[_Tuple]:
-        """See ``DataSourceReader``, ``DataSourceWriter``. Runs in a Spark worker."""
+        """Read the rows of one task. This runs in a Spark worker."""
         assert isinstance(partition, _Range)
         return _read(self.options, partition)
 
@@ -339,26 +346,26 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     @property
     def topic(self) -> _Topic:
-        """Created at the first use: this object is pickled for the workers, and a connection cannot be."""
+        """The topic, created on first use because this object is pickled for the workers and a connection cannot be."""
         if self._topic is None:
             self._topic = _Topic(self.options)
         return self._topic
 
     def initialOffset(self) -> _Offset:  # noqa: N802
-        """The start of a query without a checkpoint: ``startingOffsets``, by default earliest."""
+        """Return where a query without a checkpoint starts: ``startingOffsets``, which defaults to earliest."""
         return self.topic.offsets(self.options.get("startingoffsets", "earliest"))
 
     def getDefaultReadLimit(self) -> ReadLimit:  # noqa: N802
-        """``maxOffsetsPerTrigger``."""
-        most = self.options.get("maxoffsetspertrigger")
-        return ReadAllAvailable() if most is None else ReadMaxRows(int(most))
+        """Return the limit set by ``maxOffsetsPerTrigger``, if any."""
+        limit = self.options.get("maxoffsetspertrigger")
+        return ReadAllAvailable() if limit is None else ReadMaxRows(int(limit))
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
-        """Fix the end of this run; later records belong to the next one."""
+        """Record the end offsets of this run. Later records are left for the next run."""
         self._target = self.topic.offsets("latest")
 
     def latestOffset(self, start: _Offset, limit: ReadLimit) -> _Offset:  # noqa: N802
-        """The end of the next micro-batch. The limit is divided among the partitions in proportion to their waiting records."""
+        """Return the end of the next micro-batch. The limit is divided among the partitions in proportion to their backlog."""
         end = self._target or self.topic.offsets("latest")
         start = self.topic.continued(start, end)
         waiting = {number: offset - start.get(number, 0) for number, offset in _numbers(end)}
@@ -375,20 +382,20 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return end | {number: start.get(number, 0) + count for number, count in share.items()}
 
     def reportLatestOffset(self) -> _Offset:  # noqa: N802
-        """The present ends of the partitions, for the status of the query."""
+        """Return the current end offsets, for the query's status."""
         return self.topic.offsets("latest")
 
     def partitions(self, start: _Offset, end: _Offset) -> Sequence[InputPartition]:
-        """One task for each partition with new records."""
+        """Plan one task for each partition with new records."""
         return _ranges(self.topic.continued(start, end), end)
 
     def read(self, partition: InputPartition) -> Iterator[_Tuple]:
-        """See ``DataSourceReader``, ``DataSourceWriter``. Runs in a Spark worker."""
+        """Read the rows of one task. This runs in a Spark worker."""
         assert isinstance(partition, _Range)
         return _read(self.options, partition)
 
     def commit(self, end: _Offset) -> None:
-        """Spark has processed everything before ``end``: commit it for the consumer group, if there is one."""
+        """Commit the offsets that Spark has processed for the consumer group, if one is configured."""
         group = self.options.get("group")
         if group:
             self.topic.commit(group, end)
@@ -406,37 +413,37 @@ class _Written(WriterCommitMessage):
 
 
 def _produce(options: dict[str, str], columns: list[str], rows: Iterator[Row], key: str) -> _Written:
-    """Send the rows of a task in pieces, each with its idempotency key.
+    """Send the rows of a task in chunks, each with its own idempotency key.
 
-    They are sorted first, so that a repeated task sends the same pieces whatever order Spark gives it the rows in.
+    The rows are sorted first, so that a retried task sends the same chunks even if Spark supplies the rows in another order.
     """
     client, topic = _Client(options), _quoted(_topic_of(options))
     lines = sorted(_line(columns, row) for row in rows)
     records = duplicates = 0
-    for number, piece in enumerate(_pieces(lines)):
+    for number, chunk in enumerate(_chunks(lines)):
         query = urllib.parse.urlencode({"idempotency_key": f"{key}/{number}"})
-        answer = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(piece), _RECORDS_TYPE)
+        answer = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(chunk), _RECORDS_TYPE)
         records += answer["count"]
         duplicates += answer["count"] if answer["duplicate"] else 0
     client.close()
     return _Written(records, duplicates)
 
 
-def _pieces(lines: list[bytes]) -> Iterator[list[bytes]]:
-    piece: list[bytes] = []
+def _chunks(lines: list[bytes]) -> Iterator[list[bytes]]:
+    chunk: list[bytes] = []
     size = 0
     for line in lines:
-        if piece and (len(piece) >= _PIECE_RECORDS or size + len(line) > _PIECE_BYTES):
-            yield piece
-            piece, size = [], 0
-        piece.append(line)
+        if chunk and (len(chunk) >= _CHUNK_RECORDS or size + len(line) > _CHUNK_BYTES):
+            yield chunk
+            chunk, size = [], 0
+        chunk.append(line)
         size += len(line) + 1
-    if piece:
-        yield piece
+    if chunk:
+        yield chunk
 
 
 def _line(columns: list[str], row: Row) -> bytes:
-    """A row as a line of ``_RECORDS_TYPE``."""
+    """Encode a row as one line of ``_RECORDS_TYPE``."""
     record: dict[str, Any] = {}
     for name, cell in zip(columns, row, strict=True):
         if cell is None:
@@ -445,7 +452,8 @@ def _line(columns: list[str], row: Row) -> bytes:
             binary = isinstance(cell, bytes | bytearray)
             record[f"{name}_b64" if binary else name] = base64.b64encode(cell).decode() if binary else str(cell)
         elif name == "timestamp":
-            record["timestamp_ms"] = round(cell.timestamp() * 1_000_000) // 1000  # timestamp() * 1000 is rounded down for some
+            # timestamp() * 1000 can fall just below the exact value
+            record["timestamp_ms"] = round(cell.timestamp() * 1_000_000) // 1000
         else:
             record[name] = dict(cell) if name == "headers" else cell
     if "value" not in record and "value_b64" not in record:
@@ -461,13 +469,14 @@ def _columns(schema: StructType) -> list[str]:
     unknown = set(names) - set(_COLUMNS)
     if "value" not in names or unknown:
         raise AyderError(
-            f"the columns are value and any of {', '.join(_COLUMNS)}; not {', '.join(sorted(unknown)) or 'without value'}"
+            f"rows need a value column and may only have the columns {', '.join(_COLUMNS)}; found "
+            f"{', '.join(sorted(unknown)) or 'no value column'}"
         )
     return names
 
 
 class BatchWriter(DataSourceWriter):
-    """Appends rows to a topic. A task that Spark repeats has one effect."""
+    """Appends rows to a topic. A task that Spark retries writes its rows only once."""
 
     def __init__(self, options: dict[str, str], schema: StructType) -> None:
         self.options = options
@@ -475,24 +484,27 @@ class BatchWriter(DataSourceWriter):
         self.job = uuid.uuid4().hex
 
     def write(self, iterator: Iterator[Row]) -> WriterCommitMessage:
-        """See ``DataSourceReader``, ``DataSourceWriter``. Runs in a Spark worker."""
+        """Write the rows of one task. This runs in a Spark worker."""
         task = TaskContext.get()
         assert task is not None
         return _produce(self.options, self.columns, iterator, f"spark/{self.job}/{task.partitionId()}")
 
 
 class StreamWriter(DataSourceStreamWriter):
-    """Appends the rows of each micro-batch to a topic. A micro-batch that Spark replays has one effect."""
+    """Appends the rows of each micro-batch to a topic. A micro-batch that Spark replays is written only once."""
 
     def __init__(self, options: dict[str, str], schema: StructType) -> None:
         self.options = options
         self.columns = _columns(schema)
 
     def write(self, iterator: Iterator[Row]) -> WriterCommitMessage:
-        """See ``DataSourceReader``, ``DataSourceWriter``. Runs in a Spark worker."""
+        """Write the rows of one task. This runs in a Spark worker."""
         task = TaskContext.get()
         assert task is not None
         query, batch = (task.getLocalProperty(name) for name in ("sql.streaming.queryId", "streaming.sql.batchId"))
         if query is None or batch is None:
-            raise AyderError("Spark did not say which micro-batch this is: it could not be recognised when replayed")
+            raise AyderError(
+                "Spark did not provide the query and micro-batch IDs, so a replay could not be deduplicated; this task "
+                "wrote nothing"
+            )
         return _produce(self.options, self.columns, iterator, f"spark/{query}/{batch}/{task.partitionId()}")

@@ -1,6 +1,10 @@
-"""The Python client of ayder: topics, groups, keys and queries of a node or a cluster.
+"""The Python client for ayder: topics, consumer groups, queues, the KV store, transactions and queries.
 
-It imports nothing of the server, so that it can become a package of its own.
+Start with ``Client`` (blocking) or ``AsyncClient`` (Trio and asyncio). Their methods return resources such as ``Topic`` and
+``Queue``.
+
+Each operation is written once, as a generator without I/O (``plans``). The retry policy turns it into HTTP requests, and a
+blocking or an async backend sends them. The package imports nothing from the server, so it could be distributed separately.
 """
 
 from ayder.client.client import AsyncClient, Client

@@ -50,7 +50,7 @@ class AckBuffer:
         self._lock = session.backend.lock()
         self._sent = session.backend.event()
         self._jobs: list[FinishedJob] = []
-        """Oldest first, including those in flight."""
+        """The buffered jobs, oldest first, including those whose acknowledgements are in flight."""
         self._is_sending = False
         self._interrupted: set[str] = set()
         """The receipts of a cancelled request, which the node may have accepted."""

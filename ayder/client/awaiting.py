@@ -1,7 +1,4 @@
-"""The awaiting world: plans are carried out by ``await``, under Trio or asyncio.
-
-Owns: waiting. Must not know: what plans are about.
-"""
+"""The async backend, which runs plans under Trio or asyncio."""
 
 from __future__ import annotations
 
@@ -23,17 +20,17 @@ __all__ = ["AsyncBackend"]
 T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S = 2.0
-"""Who is cancelled may still use so much time, to give back what it holds."""
+"""Maximum time, in seconds, that a cancelled block spends releasing its lock or lease."""
 
 
 class AsyncBackend:
-    """Under Trio or asyncio."""
+    """The ``Backend`` of ``AsyncClient``."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = AsyncTransport(verify)
 
     async def run(self, plan: Plan[T]) -> T:
-        """Carry out a plan; returns its result."""
+        """Run a plan and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:
@@ -41,15 +38,15 @@ class AsyncBackend:
         return runner.returned
 
     async def close(self) -> None:
-        """Close the connections, also when cancelled."""
+        """Close the connections, even if the caller has been cancelled."""
         await self.http.close()
 
     async def checkpoint(self) -> None:
-        """Let others run."""
+        """Let other tasks run."""
         await anyio.lowlevel.checkpoint()
 
     def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
-        """The items of all pages."""
+        """Return an async iterator over the items of all pages."""
         return _AsyncItems(self, items)
 
     async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
@@ -59,11 +56,11 @@ class AsyncBackend:
         return task
 
     def event(self) -> TaskEvent:
-        """For a plan that runs in another task."""
+        """Return an event that wakes a plan in another task."""
         return TaskEvent()
 
     def lock(self) -> nullcontext[None]:
-        """Nothing: between two waits a task is alone."""
+        """Return a lock that does nothing, because tasks switch only where a plan waits."""
         return nullcontext()
 
     async def _wait_for(self, effect: Effect) -> object:
@@ -75,14 +72,14 @@ class AsyncBackend:
             case Wait(TaskEvent() as wakeup, seconds):
                 await wakeup.wait(seconds)
             case Wait():
-                raise TypeError("a bell of another world")
+                raise TypeError("the event belongs to a different backend")
             case _:
                 assert_never(effect)
         return None
 
 
 class _AsyncItems(Generic[T]):
-    """An iterator for ``async for``; no generator, so that leaving the loop early leaves nothing to clean up."""
+    """An async iterator over pages. It is not a generator, so leaving the loop early needs no cleanup."""
 
     def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
         self._world = backend
@@ -102,14 +99,14 @@ class _AsyncItems(Generic[T]):
 
 
 class BackgroundTask:
-    """A task beside a block. The block is cancelled if the plan says that it makes no sense any more."""
+    """A task that runs concurrently with an ``async with`` block, and cancels the block if its plan returns ``True``."""
 
     def __init__(self, backend: AsyncBackend, group: TaskGroup) -> None:
         self._world = backend
         self._group = group
 
     async def start(self, plan: Plan[bool]) -> None:
-        """Begin."""
+        """Enter the task group and start the plan."""
         await self._group.__aenter__()
         self._group.start_soon(self._work, plan)
 
@@ -118,9 +115,13 @@ class BackgroundTask:
             self._group.cancel_scope.cancel()
 
     async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
-        """Wait for the task, then carry out ``end``. Returns whether ``error``, which left the block, came from here."""
+        """Wait for the task, then run ``end``.
+
+        ``error`` is the exception that left the block. Return whether it is this task's own cancellation, which must be
+        suppressed.
+        """
         cancelled = error if isinstance(error, anyio.get_cancelled_exc_class()) else None
-        try:  # the group sees cancellations only: it would wrap any other error
+        try:  # pass only cancellations to the task group, which would wrap any other error in an exception group
             caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
         except BaseException as outer:
             with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
@@ -132,7 +133,7 @@ class BackgroundTask:
 
 
 class TaskEvent:
-    """Wakes a task."""
+    """An ``Event`` for tasks."""
 
     def __init__(self) -> None:
         self._event = anyio.Event()
@@ -141,9 +142,9 @@ class TaskEvent:
         self._event.set()
 
     async def wait(self, seconds: float) -> None:
-        """Until it rings, or rang since the last wait."""
+        """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
         event = self._event
         with anyio.move_on_after(seconds):
             await event.wait()
-            if self._event is event:  # no other waiter was quicker
+            if self._event is event:  # unless another waiter has already cleared it
                 self._event = anyio.Event()

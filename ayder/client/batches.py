@@ -1,7 +1,4 @@
-"""The call that stores many records at once: a typed batch (docs/http/produce.md).
-
-Owns: its form. Must not know: who collects the records.
-"""
+"""The request that produces a batch of typed records."""
 
 from __future__ import annotations
 
@@ -26,7 +23,9 @@ def batch_call(
     ack: str | None = None,
     timeout: float | None = None,
 ) -> Call[T]:
-    """A typed batch for the topic at ``path``."""
+    """Return the request that appends the NDJSON ``lines`` to the topic at ``path``, with ``request_key`` as its idempotency
+    key.
+    """
     headers = {"idempotency-key": request_key, "content-type": "application/vnd.ayder.records+ndjson"}
     parameters = {"partition": partition, "ack": ack}
     return Call("POST", f"{path}/produce-ndjson", result, parameters, lines, headers, timeout=timeout)

@@ -1,9 +1,7 @@
-"""Things for a ``with`` block that work beside it: a producer sends, a lock and a job are renewed.
+"""The base class of context managers with background work: producers send batches, and locks and jobs renew their leases.
 
-Owns: the order of begin, work and end, in both worlds. Must not know: what the work is.
-
-Blocking code has a thread for the work, ``async`` code a task in a task group around the block. In both, the work has ended
-before the block is left.
+The work runs in a thread for blocking code, and in a task group around the block for async code. In both cases it finishes
+before the ``with`` statement does.
 """
 
 from __future__ import annotations
@@ -18,41 +16,43 @@ from ayder.client.session import Resource, Session
 __all__ = ["BackgroundContext"]
 
 CLEANUP_TIMEOUT_S = 2.0
-"""Ctrl-C does not wait longer, neither for the work nor for what follows it."""
+"""Maximum time, in seconds, to wait after Ctrl-C, first for the background work and then for the cleanup."""
 
 B = TypeVar("B", bound="BackgroundContext[Blocks]")
 A = TypeVar("A", bound="BackgroundContext[Awaits]")
 
 
 class BackgroundContext(Resource[W]):
-    """Subclasses say what happens before, beside and after the block."""
+    """A context manager whose subclasses define what happens before, during and after the block."""
 
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         self.stopping = False
-        """The block has ended, and the work shall."""
+        """Whether the block has exited, so that the background work should finish."""
         self.abandoned = False
-        """The program is being interrupted: what is not done yet is left."""
+        """Whether the block was interrupted or cancelled, so that unfinished work should be dropped."""
         self.wakeup = session.backend.event()
-        """Wakes the work."""
+        """The event that wakes the background work."""
         self._background: Any = None
 
     def begin(self) -> Plan[None]:
-        """Before the block."""
+        """Prepare to enter the block. Called by the ``with`` statement, not by users."""
         raise NotImplementedError
 
     def work(self) -> Plan[bool]:
-        """Beside the block, until ``stopping``. ``True`` says that the block makes no sense any more: ``async`` code is cancelled
-        then, blocking code goes on until it asks. Must not raise ``AyderError``.
+        """Do the background work until ``stopping`` is set. Called by the ``with`` statement, not by users.
+
+        Return ``True`` if the block should not continue. An async block is then cancelled; blocking code has to check for
+        itself. This method must not raise ``AyderError``.
         """
         raise NotImplementedError
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """After the block and the work. ``error`` is what left the block."""
+        """Clean up after the block, given the exception that left it, if any. Called by the ``with`` statement, not by users."""
         raise NotImplementedError
 
     def at_most(self, seconds: float) -> float:
-        """How long a call of ``end`` may take that could take so long."""
+        """Return the timeout for a request in ``end``: ``seconds``, or less if the block was interrupted."""
         return min(seconds, CLEANUP_TIMEOUT_S) if self.abandoned else seconds
 
     @property

@@ -1,7 +1,4 @@
-"""The blocking world: plans are carried out in the calling thread.
-
-Owns: waiting. Must not know: what plans are about.
-"""
+"""The blocking backend, which runs plans in the calling thread."""
 
 from __future__ import annotations
 
@@ -26,14 +23,14 @@ STARTER_CHECK_S = 1.0
 
 
 class BlockingBackend:
-    """In the calling thread."""
+    """The ``Backend`` of ``Client``."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = BlockingTransport(verify)
         self._starter: _ThreadStarter | None = None
 
     def run(self, plan: Plan[T]) -> T:
-        """Carry out a plan; returns its result."""
+        """Run a plan and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:
@@ -41,12 +38,12 @@ class BlockingBackend:
         return runner.returned
 
     def iterate(self, items: Pages[T]) -> Iterator[T]:
-        """The items of all pages."""
+        """Yield the items of all pages."""
         while (page := self.run(items.next_page())) is not None:
             yield from page
 
     def checkpoint(self) -> None:
-        """Threads let others run by themselves."""
+        """Do nothing, because threads are preempted."""
 
     def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundThread:
         """Run a plan in a new thread after ``idle_s`` seconds, unless it is joined before then."""
@@ -61,11 +58,11 @@ class BlockingBackend:
         return thread
 
     def event(self) -> ThreadEvent:
-        """For a plan that runs in another thread."""
+        """Return an event that wakes a plan in another thread."""
         return ThreadEvent()
 
     def lock(self) -> threading.Lock:
-        """For what several threads change."""
+        """Return a lock for state that several threads change."""
         return threading.Lock()
 
     def _wait_for(self, effect: Effect) -> object:
@@ -77,7 +74,7 @@ class BlockingBackend:
             case Wait(ThreadEvent() as wakeup, seconds):
                 wakeup.wait(seconds)
             case Wait():
-                raise TypeError("a bell of another world")
+                raise TypeError("the event belongs to a different backend")
             case _:
                 assert_never(effect)
         return None
@@ -130,7 +127,7 @@ class _ThreadStarter:
                 self._changed.notify()
 
     def cancel(self, thread: BackgroundThread) -> None:
-        """On return, the thread has either started or never will."""
+        """Remove a thread from the schedule. On return, it has either started or never will."""
         if self.pid == os.getpid():  # a forked child may have copied the lock in the locked state
             with self._lock:
                 self._start_times.pop(thread, None)
@@ -150,7 +147,7 @@ class _ThreadStarter:
 
 
 class ThreadEvent:
-    """Wakes a thread."""
+    """An ``Event`` for threads."""
 
     def __init__(self) -> None:
         self._event = threading.Event()
@@ -159,6 +156,6 @@ class ThreadEvent:
         self._event.set()
 
     def wait(self, seconds: float) -> None:
-        """Until it rings, or rang since the last wait."""
+        """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
         self._event.wait(seconds)
         self._event.clear()

@@ -1,7 +1,4 @@
-"""``Client`` for blocking code, ``AsyncClient`` for Trio and asyncio: the same names in both.
-
-Owns: where addresses and token come from, the life of the connections. Must not know: calls.
-"""
+"""``Client`` for blocking code and ``AsyncClient`` for Trio and asyncio. Both have the same methods."""
 
 from __future__ import annotations
 
@@ -32,15 +29,15 @@ __all__ = ["AsyncClient", "Client"]
 
 DEFAULT_URL = "http://127.0.0.1:1109"
 DEV_TOKEN = "dev"
-"""What a node on loopback accepts from its own machine if it was given no tokens."""
-_IN_PATHS = "%/?&=:@!$'()*+,;~"
-"""What a path may have as it stands; the rest is encoded."""
+"""The token that a node without configured tokens accepts from loopback connections."""
+_SAFE_PATH_CHARACTERS = "%/?&=:@!$'()*+,;~"
+"""The characters that ``api`` leaves unescaped in a path."""
 WORK_S = 60.0
-"""A query over much history may take so long."""
+"""Extra time, in seconds, allowed for a query, which may scan many records."""
 
 
 class _Client(Resource[W]):
-    """What both clients do."""
+    """The methods that both clients share."""
 
     def __init__(
         self,
@@ -50,14 +47,23 @@ class _Client(Resource[W]):
         timeout: float = 30.0,
         verify: ssl.SSLContext | bool = True,
     ) -> None:
-        """``url`` is the address of a node, or several; without it ``AYDER_URL`` counts, and ``AYDER_TOKEN`` for ``token``.
+        """Create a client. No connection is made until the first request.
 
-        ``timeout`` is how many seconds a call may take with all its repetitions. ``verify`` judges certificates.
+        Args:
+            url: The address of a node, or the addresses of a cluster as a list or separated by commas.
+                Default: ``AYDER_URL``, or else ``http://127.0.0.1:1109``.
+            token: The bearer token. Default: ``AYDER_TOKEN``, or else ``dev``.
+            timeout: The default time limit of an operation, in seconds, including all retries.
+            verify: ``True`` to verify TLS certificates against the system's authorities, ``False`` not to
+                verify them, or an ``ssl.SSLContext``.
+
+        Raises:
+            ValueError: An address is not of the form ``http://HOST:PORT`` or ``https://HOST:PORT``.
         """
         super().__init__(_session(self._open(verify), url, token, timeout))
 
     def _open(self, verify: ssl.SSLContext | bool) -> Backend:
-        """Where calls are carried out, with connections of its own."""
+        """Create the backend, which owns the connections."""
         raise NotImplementedError
 
     def __repr__(self) -> str:
@@ -65,12 +71,12 @@ class _Client(Resource[W]):
 
     @call
     def topics(self) -> Plan[list[str]]:
-        """The names of all topics."""
+        """Return the names of all topics."""
         return self._names("topic")
 
     @call
     def groups(self) -> Plan[list[str]]:
-        """The names of all consumer groups."""
+        """Return the names of all consumer groups."""
         return self._names("group")
 
     def _names(self, kind: str) -> Plan[list[str]]:
@@ -85,34 +91,63 @@ class _Client(Resource[W]):
                 return names
 
     def topic(self, name: str) -> Topic[W]:
-        """A topic, whether it exists or not."""
+        """Return a handle for the topic ``name``. No request is sent, and the topic need not exist."""
         return Topic(self._session, name)
 
     def group(self, name: str) -> Group[W]:
-        """A consumer group."""
+        """Return a handle for the consumer group ``name``. No request is sent, and the group need not exist."""
         return Group(self._session, name)
 
     def kv(self, namespace: str) -> Keys[W]:
-        """A namespace of keys."""
+        """Return a handle for a namespace of the KV store. No request is sent."""
         return Keys(self._session, namespace)
 
     def queue(self, topic: str, group: str) -> Queue[W]:
-        """A topic that the workers of a group share."""
+        """Return a handle for the work queue in which the workers of ``group`` share ``topic``. No request is sent."""
         return Queue(self._session, topic, group)
 
     def transaction(self, *, idempotency_key: str | None = None, timeout: float | None = None) -> Transaction[W]:
-        """Several changes that all take effect at the end of a ``with`` block, or none does."""
+        """Return a ``Transaction``, which applies its operations atomically at the end of a ``with`` block.
+
+        Args:
+            idempotency_key: Identifies the transaction, so that a retry applies it only once. Default: a random key.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+        """
         return Transaction(self._session, idempotency_key, timeout)
 
     @call
     def query(self, query: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
-        """Filter, group and aggregate records (docs/streams.md). The answer has ``rows`` and ``aggregates``."""
+        """Filter, group and aggregate records.
+
+        Args:
+            query: The JSON body of ``POST /broker/query``.
+            timeout: The time limit in seconds (default: the client's), to which 60 seconds are added for the scan.
+
+        Returns:
+            The JSON response, with ``rows`` and ``aggregates``.
+
+        Raises:
+            Invalid: The query is malformed.
+            NotFound: The topic does not exist.
+        """
         request = Call("POST", "/broker/query", json_of, body=as_bytes(query), changes=False, timeout=timeout, wait_s=WORK_S)
         return self._session.policy.execute(request)
 
     @call
     def join(self, join: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
-        """Pair the records of two sources (docs/streams.md)."""
+        """Join the records of two sources.
+
+        Args:
+            join: The JSON body of ``POST /broker/join``.
+            timeout: The time limit in seconds (default: the client's), to which 60 seconds are added for the scan.
+
+        Returns:
+            The JSON response.
+
+        Raises:
+            Invalid: The join is malformed.
+            NotFound: A topic does not exist.
+        """
         request = Call("POST", "/broker/join", json_of, body=as_bytes(join), changes=False, timeout=timeout, wait_s=WORK_S)
         return self._session.policy.execute(request)
 
@@ -125,17 +160,26 @@ class _Client(Resource[W]):
         stored: Mapping[str, ErasedKeys] = {},
         timeout: float | None = None,
     ) -> Plan[Erasure[W]]:
-        """Erase the records that topics have with these keys, ``"*"``: all topics. On return nobody can read them any more.
+        """Permanently erase records by key, and delete KV keys. On return, the data can no longer be read.
 
-        ``stored`` names keys of the key-value store by namespace, which are deleted. ``wait`` on the result waits until all files
-        are rid of them.
+        Args:
+            keys: One record key or several.
+            topics: The topic or topics to erase the records from, or ``"*"`` for all topics.
+            stored: The KV keys to delete, by namespace.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+
+        Returns:
+            An ``Erasure``. Its ``wait`` method waits until the data has also been removed from all files.
         """
-        answer = yield from self._session.policy.execute(erase_call(keys, topics, stored, timeout))
-        return Erasure(self._session, answer)
+        status = yield from self._session.policy.execute(erase_call(keys, topics, stored, timeout))
+        return Erasure(self._session, status)
 
     @call
     def erasure(self, number: int, *, timeout: float | None = None) -> Plan[Erasure[W]]:
-        """An earlier erasure by its ``id``, and how far it is."""
+        """Return the earlier erasure whose ``id`` is ``number``, with its current progress.
+
+        Raises ``NotFound`` if there is none.
+        """
         return Erasure(self._session, (yield from self._session.policy.execute(progress_call(number, timeout))))
 
     @call
@@ -152,21 +196,37 @@ class _Client(Resource[W]):
         timeout: float | None = None,
         wait: float = 0.0,
     ) -> Plan[Reply]:
-        """Any call of the HTTP API: ``api("GET", "/ready").json()``. Raises ``AyderError`` unless the answer is 2xx.
+        """Send a request to any endpoint of the HTTP API, for example ``api("GET", "/ready").json()``.
 
-        ``path`` may have a query. A call that may have happened is sent again only if it reads, has an ``idempotency_key``, or is
-        said to be ``repeatable``. ``wait`` is how many seconds the node may wait (``wait_ms``) or work before it answers.
+        Args:
+            method: The HTTP method.
+            path: The path, optionally with a query string.
+            body: The request body: ``bytes``, ``str`` (sent as UTF-8), or any other value (sent as JSON).
+            parameters: Query parameters. Those that are ``None`` are omitted.
+            headers: Additional request headers.
+            idempotency_key: The value of the ``Idempotency-Key`` header.
+            repeatable: Whether to retry a request that may already have taken effect. By default, only reads
+                and requests with an idempotency key are retried in that case.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+            wait: Extra seconds to allow for a long poll (``wait_ms``) or other slow request.
+
+        Returns:
+            The response, whose status is 2xx or 304.
+
+        Raises:
+            AyderError: The request failed. The subclass says whether it took effect.
+            ValueError: The method or a header is not valid in HTTP.
         """
         changes = method.upper() not in ("GET", "HEAD", "OPTIONS")
-        own = {"idempotency-key": idempotency_key} if idempotency_key else {}
+        idempotency = {"idempotency-key": idempotency_key} if idempotency_key else {}
         safe = repeatable if repeatable is not None else bool(idempotency_key) or not changes
         request = Call(
             method.upper(),
-            quote(path, safe=_IN_PATHS),
+            quote(path, safe=_SAFE_PATH_CHARACTERS),
             lambda reply: reply,
             parameters or {},
             as_bytes(body),
-            {**(headers or {}), **own},
+            {**(headers or {}), **idempotency},
             changes=changes,
             repeatable=safe,
             timeout=timeout,
@@ -176,7 +236,12 @@ class _Client(Resource[W]):
 
 
 class Client(_Client[Blocks]):
-    """Talks to a node or a cluster; each call blocks until its result is there. Threads may share it."""
+    """A blocking client for a node or a cluster. Threads may share it, and it remains usable after a fork.
+
+    Every request follows the leader and is retried until its timeout. Any method that sends one can raise ``Refused`` or
+    ``Unavailable`` (the operation did not happen), and any write can raise ``OutcomeUnknown`` (it may have happened). Use the
+    client in a ``with`` block, or call ``close``, to close its connections.
+    """
 
     def _open(self, verify: ssl.SSLContext | bool) -> Backend:
         self._blocking_backend = BlockingBackend(verify)
@@ -189,12 +254,17 @@ class Client(_Client[Blocks]):
         self.close()
 
     def close(self) -> None:
-        """Close the connections."""
+        """Close the idle connections now, and the others when their requests complete."""
         self._blocking_backend.http.close()
 
 
 class AsyncClient(_Client[Awaits]):
-    """``Client`` for Trio and asyncio: calls are awaited, iterators are for ``async for``."""
+    """The equivalent of ``Client`` for Trio and asyncio, with the same methods and exceptions.
+
+    Await every method that sends a request, including those of topics, queues and other resources; signatures show the type
+    of the awaited result. Use ``async for`` with iterators and ``async with`` with context managers. Tasks may share the
+    client, and it can be used in one event loop after another.
+    """
 
     def _open(self, verify: ssl.SSLContext | bool) -> Backend:
         from ayder.client.awaiting import AsyncBackend  # noqa: PLC0415 - what only async code needs takes its time
@@ -212,7 +282,7 @@ class AsyncClient(_Client[Awaits]):
         return self.close()
 
     async def close(self) -> None:
-        """Close the connections, also when cancelled."""
+        """Close the idle connections now, and the others when their requests complete. This works even when cancelled."""
         await self._async_backend.close()
 
 

@@ -1,7 +1,4 @@
-"""Keys as they are read, watched and written: entries, changes, and the calls for one key.
-
-Owns: the form of keys and values in answers, and of the calls that change one key. Must not know: how calls are repeated.
-"""
+"""The entries and changes of the KV store, and the requests that read and write them."""
 
 from __future__ import annotations
 
@@ -24,47 +21,47 @@ PAGE = 500
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A key with its value and version."""
+    """A key of the KV store with its value and version."""
 
     key: str
-    """Bytes that are not UTF-8 are surrogate escapes, as in names of files."""
+    """The key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in file names."""
     value: bytes
     cas: int
-    """The version: hand it to ``put`` or ``delete``, and it changes only what you have seen."""
+    """The version. Pass it to ``put`` or ``delete`` to change the key only if nobody else has changed it since."""
     expires_at: datetime | None = None
 
     @property
     def text(self) -> str:
-        """The value as UTF-8. Raises ``UnicodeDecodeError``."""
+        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
         return self.value.decode()
 
     def json(self) -> Any:
-        """The value decoded from JSON. Raises ``ValueError``."""
+        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
         return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """Something that happened to a key."""
+    """A change to a key, as reported by ``Keys.watch``."""
 
     revision: int
-    """Hand the last one you have seen to ``watch(since=…)``, and nothing is missed."""
+    """The position of this change. Pass it as ``watch(since=...)`` to resume without missing any change."""
     type: str
     """``put``, ``delete`` or ``expire``."""
     key: str
     entry: Entry | None
-    """What a put stored."""
+    """The entry that a put stored; otherwise ``None``."""
 
 
 def key_path(path: str, key: str) -> str:
-    """The path of a key in the namespace at ``path``."""
+    """Return the URL path of a key in the namespace at ``path``."""
     return f"{path}/{quote(_bytes(key), safe='')}"
 
 
 def put_call(
     path: str, key: str, value: Data, request_key: str, cas: int | None, ttl: float | None, timeout: float | None
 ) -> Call[int]:
-    """Its result is the new version."""
+    """Return the request that stores a key. Its result is the new version."""
     parameters = {"cas": cas, "ttl_ms": None if ttl is None else max(1, round(ttl * 1000))}
     return Call(
         "PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": request_key}, timeout=timeout
@@ -72,12 +69,12 @@ def put_call(
 
 
 def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout: float | None) -> Call[bool]:
-    """Its result is whether there was such a key."""
+    """Return the request that deletes a key. Its result is whether the key existed."""
     return Call("DELETE", key_path(path, key), _deleted, {"cas": cas}, headers={"idempotency-key": request_key}, timeout=timeout)
 
 
 def get_call(path: str, key: str) -> Call[Entry | None]:
-    """A list of one: it has the expiry too, which the answer for a single key lacks."""
+    """Return the request that reads a key. It uses the list endpoint, because only that reports the expiry time."""
 
     def found(reply: Reply) -> Entry | None:
         entries, _ = _listed(reply)
@@ -87,14 +84,14 @@ def get_call(path: str, key: str) -> Call[Entry | None]:
 
 
 def list_call(path: str, prefix: str, after: bytes) -> Call[tuple[list[Entry], bytes | None]]:
-    """Its result is a page, and the key behind which the next one begins (``None``: there is none)."""
+    """Return the request that lists keys. Its result is a page and the next ``after``, which is ``None`` on the last page."""
     position = {"after_b64": base64.b64encode(after).decode()} if after else {}
     parameters = {"prefix": _bytes(prefix) or None, "limit": PAGE, "values": 1, **position}
     return Call("GET", path, _listed, parameters, changes=False)
 
 
 def watch_call(path: str, since: int | None, wait_s: float, prefix: str = "") -> Call[tuple[list[Change], int]]:
-    """Waits for changes of a namespace or a key. Its result: those after the revision ``since``, and the next ``since``."""
+    """Return the long poll for changes after the revision ``since``. Its result is the changes and the next ``since``."""
     parameters = {"watch": 1, "prefix": _bytes(prefix) or None, "since": since, "wait_ms": round(wait_s * 1000), "limit": PAGE}
     return Call("GET", path, _changed, parameters, changes=False, wait_s=wait_s)
 
@@ -120,7 +117,7 @@ def _changed(reply: Reply) -> tuple[list[Change], int]:
 
 
 def _name(fields: Mapping[str, Any], field: str) -> bytes | None:
-    """A key in an answer: text, or base64 if it is not UTF-8."""
+    """Return a key from a response, where it is text or, if it is not valid UTF-8, base64."""
     if f"{field}_b64" in fields:
         return base64.b64decode(fields[f"{field}_b64"])
     found = fields[field]

@@ -1,7 +1,4 @@
-"""Erasures: the request that erases what is stored about somebody, and how far the nodes are with it.
-
-Owns: the form of these calls. Must not know: how calls are repeated.
-"""
+"""Data erasure: the request that starts one, and its progress."""
 
 from __future__ import annotations
 
@@ -18,43 +15,50 @@ from ayder.client.session import Resource, Session
 __all__ = ["ErasedKeys", "Erasure", "erase_call", "progress_call"]
 
 ErasedKeys = str | bytes | Iterable[str | bytes]
-"""One key, or several."""
+"""One key or several."""
 POLL_INTERVAL_S: Final = 0.5
 WORK_S: Final = 10.0
-"""The nodes may take so long before the answer: continuous queries stop first."""
+"""Extra time, in seconds, allowed for the erase request, because the nodes stop continuous queries first."""
 
 
 class Erasure(Resource[W]):
-    """One erasure. Nobody can read what it erased any more; ``wait`` for the files."""
+    """An erasure. The data is already unreadable; ``wait`` waits until it has been removed from all files too."""
 
-    def __init__(self, session: Session, answer: Mapping[str, Any]) -> None:
+    def __init__(self, session: Session, status: Mapping[str, Any]) -> None:
         super().__init__(session)
-        self.id = int(answer["id"])
-        self.info = answer
-        """The newest answer of a node, with the fields of ``GET /broker/erase/{id}``."""
+        self.id = int(status["id"])
+        self.info = status
+        """The most recent status, with the fields of ``GET /broker/erase/{id}``."""
 
     @property
     def done(self) -> bool:
-        """Whether no file of any node has anything left, by the newest answer."""
+        """Whether the data has been removed from the files of all nodes, as of the most recent status."""
         return bool(self.info["done"])
 
     @property
     def members(self) -> Mapping[str, bool]:
-        """Which nodes have nothing left, by the newest answer."""
+        """For each node, whether it has removed the data, as of the most recent status."""
         found: Mapping[str, bool] = self.info["members"]
         return found
 
     @call
     def refresh(self, *, timeout: float | None = None) -> Plan[bool]:
-        """Ask again how far it is; returns ``done``."""
+        """Fetch the current status and return ``done``. ``timeout`` is in seconds and defaults to the client's."""
         self.info = yield from self._session.policy.execute(progress_call(self.id, timeout))
         return self.done
 
     @call
     def wait(self, timeout: float | None = None) -> Plan[bool]:
-        """Wait until it is done, for at most so many seconds; returns ``done``. The nodes go on without you.
+        """Wait until the data has been removed from all files. The erasure continues whether or not anyone waits.
 
-        Without ``timeout`` it outlives failures of all nodes; with one it raises ``Unavailable`` if none answers in that time.
+        Args:
+            timeout: The maximum wait in seconds. By default there is no limit, even while all nodes are down.
+
+        Returns:
+            ``True`` if the erasure is complete, ``False`` if the timeout expired first.
+
+        Raises:
+            Unavailable: A timeout was given and no node responded within it.
         """
         policy = self._session.policy
         deadline = math.inf if timeout is None else policy.now() + timeout
@@ -70,18 +74,18 @@ class Erasure(Resource[W]):
 def erase_call(
     keys: ErasedKeys, topics: str | Iterable[str], stored: Mapping[str, ErasedKeys], timeout: float | None
 ) -> Call[Mapping[str, Any]]:
-    """``POST /broker/erase``. It may be sent again: what was erased stays so."""
+    """Return the request ``POST /broker/erase``. It is safe to retry, because erasing twice does no harm."""
     body = {
         "keys": _encoded(keys),
         "topics": topics if topics == "*" else [topics] if isinstance(topics, str) else list(topics),
-        "stored": [{"namespace": namespace, "key": key} for namespace, named in stored.items() for key in _encoded(named)],
+        "stored": [{"namespace": namespace, "key": key} for namespace, names in stored.items() for key in _encoded(names)],
     }
     text = json.dumps(body).encode()
     return Call("POST", "/broker/erase", json_of, {"encoding": "b64"}, text, timeout=timeout, wait_s=WORK_S)
 
 
 def progress_call(number: int, timeout: float | None = None) -> Call[Mapping[str, Any]]:
-    """``GET /broker/erase/{id}``."""
+    """Return the request ``GET /broker/erase/{id}``."""
     return Call("GET", f"/broker/erase/{number}", json_of, changes=False, timeout=timeout)
 
 

@@ -1,7 +1,4 @@
-"""The errors of the client, by outcome: whether the operation happened, did not, or may have.
-
-Owns: which status is which error. Must not know: how a call is made.
-"""
+"""The client's exceptions, classified by whether the operation may have taken effect."""
 
 from __future__ import annotations
 
@@ -22,61 +19,68 @@ __all__ = [
 
 
 class AyderError(Exception):
-    """A call that gave no result. Its subclasses say whether the operation happened."""
+    """The base class for failed requests. The subclass says whether the operation may have taken effect."""
 
     def __init__(self, message: str, *, code: str = "", status: int = 0, details: Mapping[str, Any] | None = None) -> None:
         super().__init__(message)
         self.message = message
         self.code = code
-        """The field ``error`` of the answer; empty if there was no answer."""
+        """The error code (the ``error`` field of the response); empty if there was no response."""
         self.status = status
-        """The status of the answer, 0 if there was none."""
+        """The HTTP status; 0 if there was no response."""
         self.details: Mapping[str, Any] = details or {}
-        """The answer's other fields."""
+        """The remaining fields of the response."""
 
     def __str__(self) -> str:
         return f"{self.message} ({self.code})" if self.code else self.message
 
 
 class Refused(AyderError):
-    """It did not happen, and will not: another call is needed, or another moment."""
+    """The node rejected the request, so the operation did not happen. An immediate retry would fail in the same way."""
 
 
 class Conflict(Refused):
-    """Something else is there: a key with another version, a topic with other settings."""
+    """The request conflicts with the current state, such as a key with another version or a topic with other settings."""
 
 
 class NotFound(Refused):
-    """There is no such topic, partition, group, key, or it is gone."""
+    """The topic, partition, group or key does not exist, or no longer exists."""
 
 
 class Forbidden(Refused):
-    """The token is not valid, or does not allow this."""
+    """The token is invalid or does not permit this operation."""
 
 
 class Invalid(Refused):
-    """The request is wrong, too large, or not for this topic."""
+    """The request is malformed, too large, or not supported by this topic."""
 
 
 class Unavailable(AyderError):
-    """It did not happen: no node answered, none leads, or it has no room, for as long as the call could wait."""
+    """The operation did not happen: until the timeout, no node was reachable, there was no leader, or it had no capacity."""
 
 
 class OutcomeUnknown(AyderError):
-    """It may have happened. ``repeat()`` sends it again under the same idempotency key, so that it takes effect once."""
+    """The operation may have happened. ``repeat()`` retries with the same idempotency key, so it takes effect only once."""
 
     again: Callable[[], Any] | None = None
-    """Sends it again; ``None`` if that is not safe."""
+    """The function that resends the request; ``None`` if that is unsafe."""
 
     @property
     def can_repeat(self) -> bool:
-        """Whether a repetition is safe. It is for all calls but those of ``api()`` that were given no idempotency key."""
+        """Whether ``repeat()`` is safe. It is, except for ``api()`` requests that are neither idempotent nor ``repeatable``."""
         return self.again is not None
 
     def repeat(self) -> Any:
-        """Send the same request again; returns what the call would have returned (with ``AsyncClient``, await it)."""
+        """Resend the request and return its result. With ``AsyncClient``, await the result.
+
+        Raises:
+            RuntimeError: ``can_repeat`` is false.
+            AyderError: The request failed again.
+        """
         if self.again is None:
-            raise RuntimeError("this call has no idempotency key: sent again, it could happen twice") from self
+            raise RuntimeError(
+                "cannot repeat a request that has no idempotency key, because it could take effect twice"
+            ) from self
         return self.again()
 
 
@@ -91,5 +95,5 @@ _BY_STATUS: Mapping[int, type[Refused]] = {
 
 
 def error_class(status: int) -> type[AyderError]:
-    """The class for an answer without a result, if nothing happened before it."""
+    """Return the exception class for an error status, assuming that no earlier attempt may have taken effect."""
     return Unavailable if status == 429 or status >= 500 else _BY_STATUS.get(status, Invalid)

@@ -1,7 +1,4 @@
-"""Consumer groups: reading where a group is, and committing how far it came.
-
-Owns: records that know their group. Must not know: how pages are fetched.
-"""
+"""Consumer groups: reading from the committed offsets, and committing new ones."""
 
 from __future__ import annotations
 
@@ -20,7 +17,7 @@ __all__ = ["Group", "GroupRecord"]
 
 
 class Group(Resource[W]):
-    """A consumer group: a name with committed offsets."""
+    """A consumer group, which stores a committed offset for each partition. Get one from ``client.group(name)``."""
 
     def __init__(self, session: Session, name: str) -> None:
         super().__init__(session)
@@ -37,7 +34,18 @@ class Group(Resource[W]):
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
     ) -> Pages[GroupRecord[W]]:
-        """The records behind those that the group committed. Reading commits nothing: see ``GroupRecord.commit``."""
+        """Iterate over the records after the group's committed offsets. Reading does not commit; call ``record.commit()``.
+
+        Args:
+            topic: The name of the topic.
+            start: Where to start instead of the committed offsets, in any form that ``Topic.read`` accepts.
+            follow: Whether to wait for new records at the end, and for the topic if it does not exist yet.
+            limit: The maximum number of records.
+            partition: The partition or partitions to read. Default: all.
+
+        Raises:
+            NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
+        """
         partitions = [partition] if isinstance(partition, int) else partition
         begin = None if start is None else from_parameter(start, self._session.now())
         options = Options(begin, follow, limit, partitions, path_segment(self.name) and self.name)
@@ -45,11 +53,11 @@ class Group(Resource[W]):
 
     @call
     def commit(self, *records: Record) -> Plan[None]:
-        """These records and those before them in their partitions are processed. All commits or none."""
+        """Mark these records, and all earlier ones in their partitions, as processed. The offsets are committed atomically."""
         return self.commit_plan(records)
 
     def commit_plan(self, records: Iterable[Record]) -> Plan[None]:
-        """See ``commit``."""
+        """Return the plan that both ``commit`` methods run. For internal use."""
         newest: dict[tuple[str, int], int] = {}
         for record in records:
             where = record.topic, record.partition
@@ -62,11 +70,22 @@ class Group(Resource[W]):
 
     @call
     def seek(self, topic: str, to: Start, *, partition: int | None = None) -> Plan[None]:
-        """Move the group in a topic, back too: ``"earliest"``, ``"latest"``, ``-10``, a time. One partition takes an offset."""
+        """Move the group's committed offsets in a topic, forwards or backwards.
+
+        Args:
+            topic: The name of the topic.
+            to: ``"earliest"``, ``"latest"``, ``-10`` for the last ten records, a ``datetime``, a ``timedelta``
+                before now, or the next offset to read.
+            partition: The only partition to move. Required if ``to`` is an offset.
+
+        Raises:
+            ValueError: ``to`` is an offset and no partition is given, or it is a time without a time zone.
+            NotFound: The topic or the partition does not exist.
+        """
         where = from_parameter(to, self._session.now())
         if where.isdecimal():
             if partition is None:
-                raise ValueError("an offset belongs to a partition: say which")
+                raise ValueError("seeking to an offset requires a partition: pass partition=NUMBER")
             fields: dict[str, object] = {"group": self.name, "next_offset": int(where), "reset": True}
             path = "/broker/commit"
         else:
@@ -76,27 +95,26 @@ class Group(Resource[W]):
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
-        """Committed offsets and lag."""
+        """Return the group's committed offsets and lag. Raises ``NotFound`` if the group does not exist."""
         return self._session.policy.execute(Call("GET", self._path, json_of, changes=False))
 
     @call
     def delete(self) -> Plan[None]:
-        """Forget the group."""
+        """Delete the group and its committed offsets."""
         return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
 
 
 @dataclass(frozen=True)
 class GroupRecord(Record, ResourceBase[W], Generic[W]):
-    """A record that was read for a group."""
+    """A record that was read by a consumer group and can be committed."""
 
     group: Group[W] = field(kw_only=True, repr=False, compare=False)
 
     @property
     def backend(self) -> Backend:
-        """See ``ResourceBase``."""
         return self.group.backend
 
     @call
     def commit(self) -> Plan[None]:
-        """This record and those before it in its partition are processed: the group goes on behind it."""
+        """Mark this record, and all earlier ones in its partition, as processed. The group resumes after it."""
         return self.group.commit_plan([self])

@@ -1,7 +1,4 @@
-"""Keys and values of a namespace: reading, writing, watching them, and locks made of them.
-
-Owns: pages of entries and of changes. Must not know: the form of the calls.
-"""
+"""The KV store: reading, writing and watching the keys of a namespace, and locks."""
 
 from __future__ import annotations
 
@@ -17,11 +14,14 @@ from ayder.client.session import Resource, Session, path_segment
 __all__ = ["Keys"]
 
 WAIT_S = 10.0
-"""A node waits so long for the next change."""
+"""Duration, in seconds, of a long poll for changes."""
 
 
 class Keys(Resource[W]):
-    """A namespace of keys. In blocking code also like a dictionary: ``keys["theme"] = "dark"``."""
+    """A namespace of the KV store. Get one from ``client.kv(namespace)``.
+
+    With the blocking client it also works like a dictionary: ``keys["theme"] = "dark"``.
+    """
 
     def __init__(self, session: Session, namespace: str) -> None:
         super().__init__(session)
@@ -30,7 +30,7 @@ class Keys(Resource[W]):
 
     @call
     def get(self, key: str) -> Plan[Entry | None]:
-        """The entry of a key, ``None`` if it is absent."""
+        """Return the entry for ``key``, or ``None`` if the key does not exist."""
         return self._session.policy.execute(get_call(self._path, key))
 
     @call
@@ -44,10 +44,21 @@ class Keys(Resource[W]):
         idempotency_key: str | None = None,
         timeout: float | None = None,
     ) -> Plan[int]:
-        """Store a value; returns its version.
+        """Store a value and wait until it is durable.
 
-        ``cas`` is the version that the key must have, 0 for none: else it raises ``Conflict``, whose ``details["current"]`` is
-        the present one. After ``ttl`` seconds the key is gone.
+        Args:
+            key: The key.
+            value: ``bytes``, ``str`` (stored as UTF-8), or any other value (stored as JSON).
+            cas: The version that the key must currently have, or 0 if it must not exist.
+            ttl: The seconds after which the key expires. Default: never.
+            idempotency_key: Identifies the write, so that a retry applies it only once. Default: a random key.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+
+        Returns:
+            The new version of the key.
+
+        Raises:
+            Conflict: ``cas`` does not match. ``details["current"]`` is the current version.
         """
         request_key = idempotency_key or self._session.new_key()
         return self._session.policy.execute(put_call(self._path, key, value, request_key, cas, ttl, timeout))
@@ -56,28 +67,53 @@ class Keys(Resource[W]):
     def delete(
         self, key: str, *, cas: int | None = None, idempotency_key: str | None = None, timeout: float | None = None
     ) -> Plan[bool]:
-        """Delete a key; ``False`` if there was none."""
+        """Delete a key.
+
+        Args:
+            key: The key.
+            cas: The version that the key must currently have.
+            idempotency_key: Identifies the deletion, so that a retry applies it only once. Default: a random key.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+
+        Returns:
+            Whether the key existed.
+
+        Raises:
+            Conflict: ``cas`` does not match.
+        """
         request_key = idempotency_key or self._session.new_key()
         return self._session.policy.execute(delete_call(self._path, key, request_key, cas, timeout))
 
     @pages
     def items(self, prefix: str = "") -> Pages[Entry]:
-        """All entries whose key begins with ``prefix``, in the order of their bytes."""
+        """Iterate over the entries whose keys start with ``prefix``, in the byte order of the keys."""
         return _Items(self._session.policy, self._path, prefix)
 
     @pages
     def watch(self, prefix: str = "", *, since: int | None = None) -> Pages[Change]:
-        """Every put, delete and expiry from now on, or after the revision ``since``, as they happen; it does not end.
+        """Iterate over puts, deletions and expirations as they happen. The iterator never ends.
 
-        Raises ``NotFound`` if changes after ``since`` are gone (``revision_compacted``): read ``items`` again.
+        Args:
+            prefix: Report only keys that start with this prefix.
+            since: Start after this revision. Default: start now.
+
+        Raises:
+            NotFound: The changes after ``since`` are no longer retained (``revision_compacted``).
+                Read ``items`` again and start a new watch.
         """
         return _Changes(self._session.policy, self._path, prefix, since)
 
     def lock(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> Lock[W]:
-        """A lock that one ``with`` block at a time holds, of all programs that ask for this key.
+        """Return a distributed lock, which a ``with`` block acquires, renews and releases.
 
-        It is renewed while the block runs, and free ``ttl`` seconds after its holder died. ``wait`` is how many seconds to wait
-        for it before it raises ``Conflict``; without it there is no limit.
+        Args:
+            name: The key that represents the lock.
+            ttl: The seconds after which the lock is released if its holder dies; at least 1.
+            wait: The maximum seconds to wait for the lock, after which entering the block raises ``Conflict``.
+                Default: no limit.
+
+        Raises:
+            ValueError: ``ttl`` is less than one second.
         """
         return Lock(self._session, self._path, name, ttl, wait)
 
@@ -99,7 +135,7 @@ class Keys(Resource[W]):
 
 
 class _Items:
-    """The ``Pages`` of a namespace."""
+    """The entries of a namespace, as ``Pages``."""
 
     def __init__(self, policy: RetryPolicy, path: str, prefix: str) -> None:
         self._policy = policy
@@ -108,7 +144,6 @@ class _Items:
         self._after: bytes | None = b""
 
     def next_page(self) -> Plan[Sequence[Entry] | None]:
-        """See ``Pages``."""
         if self._after is None:
             return None
         page, self._after = yield from self._policy.execute(list_call(self._path, self._prefix, self._after))
@@ -116,7 +151,7 @@ class _Items:
 
 
 class _Changes:
-    """The ``Pages`` of what happens in a namespace."""
+    """The changes in a namespace, as ``Pages``."""
 
     def __init__(self, policy: RetryPolicy, path: str, prefix: str, since: int | None) -> None:
         self._policy = policy
@@ -126,8 +161,7 @@ class _Changes:
         self._is_new = True
 
     def next_page(self) -> Plan[Sequence[Change]]:
-        """See ``Pages``."""
-        wait_s = 0.0 if self._since is None else WAIT_S  # the first answer says where "now" is
+        wait_s = 0.0 if self._since is None else WAIT_S  # the first response only establishes the current revision
         execute = self._policy.execute if self._is_new else self._policy.execute_until_available
         page, self._since = yield from execute(watch_call(self._path, self._since, wait_s, self._prefix))
         self._is_new = False

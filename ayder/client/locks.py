@@ -1,6 +1,6 @@
-"""A lock: a key that its holder writes if it is absent, and renews before it expires.
+"""A distributed lock: a key that its holder creates if it is absent, and renews before it expires.
 
-Owns: when it is renewed, when it counts as lost. Must not know: threads, tasks, clocks (the node counts the ``ttl``).
+The node measures the TTL, so the lock does not depend on the client's clock.
 """
 
 from __future__ import annotations
@@ -15,28 +15,28 @@ from ayder.client.session import Session
 __all__ = ["Lock", "LockLost"]
 
 POLL_INTERVAL_S = 10.0
-"""Who waits for a lock asks for it at least so often."""
+"""Maximum time, in seconds, between attempts to acquire a lock."""
 
 
 class LockLost(Conflict):
-    """The lock could not be renewed in time: another program may hold it."""
+    """The lock could not be renewed in time, so another process may hold it."""
 
 
 class Lock(BackgroundContext[W]):
-    """A lock of all programs. ``with keys.lock(name):`` waits for it and gives it back.
+    """A distributed lock. ``with keys.lock(name):`` waits for it, renews it while the block runs, and releases it.
 
-    Should it be lost, because no node could be reached for too long, an ``async`` block is cancelled; blocking code can look at
-    ``lost``. In both, leaving the block raises ``LockLost``.
+    The lock is lost if it cannot be renewed in time, for example because no node is reachable. An async block is then
+    cancelled, and blocking code can check ``lost``. In both cases, leaving the block raises ``LockLost``.
     """
 
     def __init__(self, session: Session, path: str, name: str, ttl: float, wait: float | None) -> None:
         if ttl < 1:
-            raise ValueError("a lock needs a second at least to be renewed")
+            raise ValueError("the ttl of a lock must be at least 1 second, so that there is time to renew it")
         super().__init__(session)
         self.lost = False
-        """Whether another program may hold it."""
+        """Whether the lock was lost, so that another process may hold it."""
         self.token = 0
-        """Grows with each holder: hand it to what the lock protects, so that it can refuse a late one."""
+        """A fencing token, which increases with each holder. The protected resource can use it to reject a former holder."""
         self._path = path
         self._name = name
         self._ttl = ttl
@@ -44,7 +44,6 @@ class Lock(BackgroundContext[W]):
         self._version = 0
 
     def begin(self) -> Plan[None]:
-        """See ``BackgroundContext``."""
         self.lost = False
         policy = self._session.policy
         until = policy.now() + (float("inf") if self._wait is None else self._wait)
@@ -60,13 +59,13 @@ class Lock(BackgroundContext[W]):
             else:
                 self.token = self._version
                 return
-            try:  # until the holder gives it back or renews it
+            try:  # wait until the holder releases or renews the lock
                 yield from policy.execute(watch_call(key_path(self._path, self._name), holder, left))
-            except NotFound:  # the key is older than the changes that are kept
+            except NotFound:  # the key is older than the retained change history
                 yield Pause(min(left, 1.0))
 
     def work(self) -> Plan[bool]:
-        """See ``BackgroundContext``. A renewal may take until two thirds of the ``ttl`` are over."""
+        """Renew the lock after each third of the TTL. A renewal may take another third."""
         while True:
             yield Wait(self.wakeup, self._ttl / 3)
             if self.stopping:
@@ -78,14 +77,13 @@ class Lock(BackgroundContext[W]):
                 return True
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``BackgroundContext``."""
         if not self.lost:
             try:
                 free = delete_call(self._path, self._name, self._session.new_key(), self._version, self.at_most(self._ttl / 3))
                 yield from self._session.policy.execute(free)
             except Conflict:
                 self.lost = True
-            except AyderError:  # it expires by itself
+            except AyderError:  # the lock expires anyway
                 return
         if self.lost and error is None:
             raise LockLost(f"the lock {self._name!r} was lost: another program may have held it at the same time")

@@ -1,13 +1,10 @@
-"""Calls written once for blocking and for awaiting code.
+"""Operations that are written once for both blocking and async code.
 
-A **plan** is a generator that yields what it waits for (an HTTP request, a pause) and gets the result back. It does no I/O and
-knows no clock. A **world** does the waiting: ``Blocking`` in the calling thread, ``Awaiting`` under Trio or asyncio.
+A **plan** is a generator that yields effects (an HTTP request, a pause, a wait for an event) and is sent their results. It
+does no I/O itself. A **backend** performs the effects, either in the calling thread or under Trio or asyncio.
 
-``@call`` makes a method out of a plan. On an object of the blocking world it returns the result, on one of the awaiting world
-something to ``await``; type checkers see the right one. ``@pages`` does the same for iterators, page by page. Asked of the class
-instead of an object, both give the plan.
-
-Owns: the words that plans and worlds share. Must not know: HTTP libraries, threads, event loops, ayder.
+``@call`` turns a plan into a method, which returns the result with the blocking backend and an awaitable with the async one.
+Type checkers see the right type. ``@pages`` does the same for iterators.
 """
 
 from __future__ import annotations
@@ -46,47 +43,47 @@ T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
 
-# -- what plans wait for ------------------------------------------------------------------------------------------
+# -- effects ------------------------------------------------------------------------------------------------------
 @dataclass(slots=True)  # not frozen, which would triple the cost of creating one
 class Exchange:
-    """An HTTP request to one address. The result is a ``Reply``; raises ``Unreachable`` or ``Broken``."""
+    """An HTTP request to one node. The backend returns a ``Reply``, or raises ``Unreachable`` or ``Broken``."""
 
     method: str
     url: str
-    headers: Mapping[str, str] = field(repr=False)  # the token is among them
+    headers: Mapping[str, str] = field(repr=False)  # they include the token
     body: bytes = field(repr=False)
     connect_s: float
-    """The longest that connecting may take."""
+    """The connection timeout in seconds."""
     silence_s: float
-    """The longest that the node may be silent."""
+    """The timeout, in seconds, of each read and write."""
     is_long_poll: bool = False
     """Whether the node may delay the response on purpose."""
 
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """An answer. The names of its headers are in lower case."""
+    """An HTTP response. Header names are in lower case."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes = field(repr=False)
 
     def json(self) -> Any:
-        """The body decoded from JSON. Raises ``ValueError``."""
+        """Return the body parsed as JSON. Raises ``ValueError`` if it is not valid."""
         return json.loads(self.body)
 
 
 class Unreachable(Exception):
-    """There was no connection, so nothing was sent."""
+    """No connection could be made, so the request was not sent."""
 
     @property
     def is_certificate_error(self) -> bool:
-        """Whether the certificate was refused, which no later attempt will change."""
+        """Whether certificate verification failed, which a retry will not fix."""
         return "CERTIFICATE_VERIFY_FAILED" in str(self)
 
 
 class Broken(Exception):
-    """The connection broke, or the node was silent too long. The request may have been carried out."""
+    """The connection failed or timed out (``silent``) after the request may have been sent, so it may have taken effect."""
 
     def __init__(self, message: str, *, silent: bool = False) -> None:
         super().__init__(message)
@@ -95,21 +92,21 @@ class Broken(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """Some seconds in which nothing happens."""
+    """An effect that sleeps."""
 
     seconds: float
 
 
 class Event(Protocol):
-    """Wakes a plan that waits for it, from any thread of its world."""
+    """An event that wakes a waiting plan and is then cleared. Any thread or task of its backend may set it."""
 
     def set(self) -> None:
-        """End the present wait, or the next one if nobody waits."""
+        """End the current wait, or the next one if no plan is waiting."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Until the bell rings, at most ``seconds``."""
+    """An effect that waits until an event is set, for at most ``seconds``."""
 
     wakeup: Event
     seconds: float
@@ -120,17 +117,21 @@ Plan: TypeAlias = Generator[Effect, Any, T]
 
 
 class Pages(Protocol[T_co]):
-    """Items that come in pages."""
+    """A source of items that are fetched one page at a time."""
 
     def next_page(self) -> Plan[Sequence[T_co] | None]:
-        """Wait for items; an empty page asks to be called again, ``None`` is the end."""
+        """Fetch the next page. An empty page means that the caller should try again, and ``None`` marks the end."""
 
 
 class PlanRunner(Generic[T]):
-    """A plan that is being carried out: ``while course.goes_on(): with course: course.result = …``, then it has ``returned``."""
+    """Steps through a plan on behalf of a backend.
+
+    The backend calls ``advance`` in a loop. Each time, it performs ``effect`` inside ``with runner:`` and stores the outcome
+    in ``result``. When ``advance`` returns ``False``, ``returned`` is the result of the plan.
+    """
 
     effect: Effect
-    """What it waits for now."""
+    """The effect that the plan is waiting for."""
     returned: T
 
     def __init__(self, plan: Plan[T]) -> None:
@@ -139,9 +140,10 @@ class PlanRunner(Generic[T]):
         self._plan = plan
 
     def advance(self) -> bool:
-        """Hand the plan what came of the last effect; returns whether it waits for another.
+        """Resume the plan with the outcome of the previous effect, and return whether it yielded another.
 
-        No exception is being handled here: what the plan raises was not caused by one that it dealt with.
+        This runs outside any ``except`` block, so an exception that the plan has handled does not become the context of a
+        later one.
         """
         failure, self._failure = self._failure, None
         try:
@@ -163,11 +165,12 @@ class PlanRunner(Generic[T]):
         return False
 
 
-# -- worlds -------------------------------------------------------------------------------------------------------
+# -- backends -----------------------------------------------------------------------------------------------------
 class Backend(Protocol):
-    """Carries out plans. What ``run`` and ``iterate`` return is for blocking code, or for ``await`` and ``async for``.
+    """Runs plans. ``run`` and ``iterate`` return plain values for blocking code, or awaitables and async iterators.
 
-    ``start`` carries one out beside the caller. ``lock`` guards what several threads change between two waits.
+    ``start`` runs a plan in the background, and may postpone it by ``idle_s`` seconds. ``lock`` protects state that several
+    threads change; it must not be held across an effect.
     """
 
     def run(self, plan: Plan[Any]) -> Any: ...
@@ -184,22 +187,22 @@ class Backend(Protocol):
 
 
 class Blocks:
-    """Marks the types of blocking code."""
+    """The type parameter of resources that belong to a blocking client, as in ``Topic[Blocks]``."""
 
 
 class Awaits:
-    """Marks the types of ``async`` code."""
+    """The type parameter of resources that belong to an async client, as in ``Topic[Awaits]``."""
 
 
 W = TypeVar("W", Blocks, Awaits)
 
 
 class ResourceBase(Generic[W]):
-    """Something with calls: a client, a topic, a record that can be committed."""
+    """The base class of objects with ``@call`` methods, such as clients, topics and records that can be committed."""
 
     @property
     def backend(self) -> Backend:
-        """Where its plans are carried out."""
+        """The backend that runs this object's plans. For internal use."""
         raise NotImplementedError
 
     @property

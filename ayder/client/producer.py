@@ -1,9 +1,6 @@
-"""A producer: records are sent in batches beside the code that makes them.
+"""A producer that sends records in batches in the background.
 
-Owns: the queue of records and its limits, when a batch is sent, which records are not known to be stored. Must not know: threads,
-tasks.
-
-One batch is on its way at a time, so records keep their order; while it is, the next one grows.
+Only one batch is in flight at a time, which keeps the records in order. The next batch accumulates meanwhile.
 """
 
 from __future__ import annotations
@@ -27,18 +24,19 @@ BATCH_BYTES = 4 << 20
 WAITING_RECORDS = 10_000
 WAITING_BYTES = 16 << 20
 MAX_WAIT_S = 1.0
-"""No wait for a bell is longer."""
+"""Maximum time, in seconds, that the producer waits for an event before it checks its state again."""
 
 
 class Producer(BackgroundContext[W]):
-    """Sends records of one topic in the background. Leaving the ``with`` block waits for all of them, and raises what failed.
+    """Sends records to one topic in batches, in the background. Get one from ``Topic.producer()``.
 
-    Each batch has an idempotency key, and is repeated until it is stored or the client's ``timeout`` has passed. After a failure
-    nothing more is sent, so no record overtakes another; ``unsent`` has those that are not known to be stored.
+    Leaving its ``with`` block waits until all records are durable, and raises if a batch failed. Each batch has an
+    idempotency key and is retried until the client's ``timeout``. After a failure nothing more is sent, so records are never
+    reordered; ``unsent`` lists those that are not known to be stored.
     """
 
     def __init__(self, session: Session, path: str, linger: float) -> None:
-        """``linger`` is how many seconds a record may wait for others."""
+        """``linger`` is the time, in seconds, to wait for more records before a batch is sent."""
         super().__init__(session)
         self._path = path
         self._linger = linger
@@ -66,7 +64,15 @@ class Producer(BackgroundContext[W]):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Plan[None]:
-        """Hand over a record. Waits while 10,000 records or 16 MiB wait. Raises the failure of an earlier batch."""
+        """Queue a record for sending. Wait only if 10,000 records or 16 MiB are already queued.
+
+        The arguments are those of ``Topic.send``. The record is durable once ``flush`` returns or the block exits without an
+        exception.
+
+        Raises:
+            AyderError: An earlier batch failed. This record was not queued.
+            TypeError: The value cannot be encoded as JSON, or the key is neither ``str`` nor ``bytes``.
+        """
         message = Message(value, key, headers, partition, timestamp_ms)
         text = message.line()
         while self._is_full():
@@ -81,7 +87,7 @@ class Producer(BackgroundContext[W]):
 
     @call
     def flush(self) -> Plan[None]:
-        """Wait until everything handed over so far is stored. Raises what failed."""
+        """Wait until all queued records are durable. Raises the ``AyderError`` of a batch that failed."""
         self._flushing = True
         self.wakeup.set()
         while self._failure is None and self.unsent:
@@ -89,14 +95,13 @@ class Producer(BackgroundContext[W]):
         self._flushing = False
         self._raise_failure()
 
-    # -- beside the block --------------------------------------------------------------------------------------------
+    # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
-        """See ``BackgroundContext``."""
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """See ``BackgroundContext``. Sends batches until the block has ended and nothing waits."""
+        """Send batches until the block has exited and the queue is empty."""
         while not self.abandoned and (self._waiting or not self.stopping):
             if not self._waiting:
                 yield Wait(self.wakeup, MAX_WAIT_S)
@@ -114,7 +119,6 @@ class Producer(BackgroundContext[W]):
         return False
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``BackgroundContext``."""
         if error is None:
             self._raise_failure()
         return

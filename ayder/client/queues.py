@@ -1,7 +1,4 @@
-"""Queues: workers of a group share a topic, each record leased to one of them.
-
-Owns: jobs, their renewal and their end. Must not know: who gets which record (the node decides), threads, tasks.
-"""
+"""Work queues: the workers of a group share a topic, and each record is leased to one worker at a time."""
 
 from __future__ import annotations
 
@@ -25,14 +22,14 @@ from ayder.client.session import Resource, Session, path_segment
 __all__ = ["Job", "Queue", "Worker"]
 
 WAIT_S = 10.0
-"""A node waits so long for a record that can be given out."""
+"""Duration, in seconds, of a long poll for records."""
 MAX_REASON_LENGTH = 1000
 
 logger = logging.getLogger("ayder.client")
 
 
 class Queue(Resource[W]):
-    """A topic that the workers of a group share."""
+    """A work queue with at-least-once delivery. Get one from ``client.queue(topic, group)``."""
 
     def __init__(self, session: Session, topic: str, group: str) -> None:
         super().__init__(session)
@@ -42,10 +39,19 @@ class Queue(Resource[W]):
 
     @pages
     def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> Pages[Job[W]]:
-        """Records for this worker, one after the other: ``for job in queue.jobs(): with job: …``.
+        """Iterate over jobs. Process each in a ``with job:`` block, which acknowledges it durably on exit.
 
-        A record comes back, to any worker, ``lease`` seconds after its worker died. Without ``follow`` it ends when there is no
-        work. A ``batch`` saves calls for quick jobs. ``worker`` is a name that stays over restarts, for queues by partition.
+        Args:
+            lease: The lease duration (visibility timeout) in seconds. If this worker dies, the record is
+                redelivered when its lease expires.
+            follow: Whether to wait for more work, and for the topic if it does not exist yet. If false, the
+                iteration ends when no record is available.
+            batch: The maximum number of records to receive in one request. Raise it for short jobs.
+            worker: A unique name that is stable across restarts, for queues ordered by partition.
+                Default: a random name.
+
+        Raises:
+            NotFound: The topic does not exist and ``follow`` is false.
         """
         return _Jobs(self._session, self, lease, batch, worker or self._session.new_key(), follow=follow)
 
@@ -62,7 +68,19 @@ class Queue(Resource[W]):
         dead_letter: str | None = None,
         backoff: Sequence[float] | None = None,
     ) -> Plan[None]:
-        """Set order, attempts, dead letters, and the seconds between attempts; what is left out gets its default."""
+        """Replace the queue's settings. Omitted settings are reset to their defaults.
+
+        Args:
+            order: ``"none"`` (default), or ``"key"`` or ``"partition"`` to deliver the records of each in order.
+            max_attempts: The number of deliveries before a record is dead-lettered (default: 5).
+                Requires ``dead_letter``.
+            dead_letter: The dead-letter topic. Without one, a record is retried indefinitely.
+            backoff: The seconds to wait after each failed attempt; the last value repeats. Default: 1, 10, 60.
+
+        Raises:
+            Conflict: The order cannot be changed while records are in flight or delayed.
+            NotFound: The topic does not exist.
+        """
         backoff_ms = None if backoff is None else [round(seconds * 1000) for seconds in backoff]
         settings = {"order": order, "max_attempts": max_attempts, "dead_letter": dead_letter, "backoff_ms": backoff_ms}
         body = as_bytes({name: value for name, value in settings.items() if value is not None})
@@ -70,15 +88,15 @@ class Queue(Resource[W]):
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
-        """What is ready, in flight, delayed and dead."""
+        """Return the queue's settings and its numbers of ready, in-flight, delayed and dead-lettered records."""
         return self._session.policy.execute(Call("GET", self.path, json_of, changes=False))
 
 
 class Job(BackgroundContext[W]):
-    """A record to work on. Leaving its ``with`` block acknowledges it; an exception gives it back, and goes on its way.
+    """A leased record. Leaving its ``with`` block acknowledges it; an exception releases it for redelivery and propagates.
 
-    The lease is renewed while the block runs. Should it be lost, another worker gets the record: an ``async`` block is cancelled
-    then, blocking code can look at ``lost``.
+    The lease is renewed while the block runs. If it is lost, the record may be delivered to another worker. An async block is
+    then cancelled, and blocking code can check ``lost``.
     """
 
     def __init__(
@@ -95,15 +113,15 @@ class Job(BackgroundContext[W]):
         self.queue: Queue[W] = queue
         self.record = record
         self.receipt = receipt
-        """Stands for this lease in calls and transactions."""
+        """The handle that identifies this lease in requests and transactions."""
         self.attempt = attempt
-        """1 for the first."""
+        """The number of this delivery, starting at 1."""
         self.lacks_block = False
-        """Whether the program has it, and neither began its ``with`` block nor acknowledged it in a transaction."""
+        """Whether the job was returned to the caller, who has neither entered its block nor acknowledged it in a transaction."""
         self.lost = False
-        """Whether another worker may have the record."""
+        """Whether the lease was lost or the acknowledgement failed, so that another worker may process the record."""
         self.is_settled = False
-        """Whether a transaction has acknowledged it."""
+        """Whether a transaction has acknowledged the job."""
         self._lease = lease
         self._retry: dict[str, object] | None = None
         self._renew_at = 0.0
@@ -114,45 +132,51 @@ class Job(BackgroundContext[W]):
         return f"Job({self.record}, attempt={self.attempt})"
 
     def __del__(self) -> None:
-        """Warn of a loop that lacks ``with job:``: it seems to work, and does everything again when the leases end."""
+        """Warn if ``with job:`` was forgotten. Such a loop seems to work, but every record is redelivered later."""
         if self.lacks_block:
-            text = f"a record of {self.record.topic!r} was not acknowledged and comes again: write `with job:` around the work"
+            text = (
+                f"a record of topic {self.record.topic!r} was not acknowledged and will be redelivered: write `with job:` "
+                "around the work"
+            )
             warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     @property
     def value(self) -> bytes:
-        """Of the record."""
+        """The value of the record."""
         return self.record.value
 
     @property
     def key(self) -> bytes:
-        """Of the record."""
+        """The key of the record; empty if it has none."""
         return self.record.key
 
     @property
     def text(self) -> str:
-        """The value as UTF-8."""
+        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
         return self.record.text
 
     def json(self) -> Any:
-        """The value decoded from JSON."""
+        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
         return self.record.json()
 
     def retry(self, after: float | timedelta | None = None, reason: str = "") -> None:
-        """Have the record given back at the end of the block, for another attempt in so many seconds (else as the queue says)."""
+        """Release the record for redelivery at the end of the block, instead of acknowledging it.
+
+        Args:
+            after: The delay before redelivery, in seconds or as a ``timedelta``. Default: the queue's backoff.
+            reason: Stored with the dead letter if this was the last attempt; truncated to 1,000 characters.
+        """
         seconds = after.total_seconds() if isinstance(after, timedelta) else after
         self._retry = _nack_fields(seconds, reason)
 
-    # -- around and beside the block ---------------------------------------------------------------------------------
+    # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
-        """See ``BackgroundContext``."""
         self.lacks_block = False
         self._renew_at = self._session.policy.now() + self._lease / 3
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """See ``BackgroundContext``."""
         now = self._session.policy.now
         while True:
             yield Wait(self.wakeup, max(0.0, self._renew_at - now()))
@@ -161,7 +185,9 @@ class Job(BackgroundContext[W]):
             try:
                 yield from self.renew()
             except AyderError as error:
-                logger.warning("the lease of a record of %s was lost: %s", self.record.topic, error)
+                logger.warning(
+                    "cannot renew the lease on a record of topic %s, so it may be redelivered: %s", self.record.topic, error
+                )
                 self.lost = True
                 return True
             self._renew_at = now() + self._lease / 3
@@ -170,11 +196,10 @@ class Job(BackgroundContext[W]):
         return self._lease / 3
 
     def renew(self) -> Plan[None]:
-        """Have the lease begin anew. Raises ``Conflict`` if it is over."""
+        """Return the plan that extends the lease, which raises ``Conflict`` if the lease is lost. For internal use."""
         return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._lease / 3)
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``BackgroundContext``."""
         if self.is_settled or self.lost:
             return
         verb, fields = "ack", dict[str, object]()
@@ -187,8 +212,10 @@ class Job(BackgroundContext[W]):
         yield from self._send_earlier_acks()
         try:
             yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
-        except AyderError as problem:  # the lease ends by itself, and the record is tried again
-            logger.warning("a record of %s was not settled: %s", self.record.topic, problem)
+        except AyderError as problem:  # the record is redelivered when its lease expires
+            logger.warning(
+                "cannot acknowledge or release a record of topic %s, so it may be redelivered: %s", self.record.topic, problem
+            )
             self.lost = True
 
     def _send_earlier_acks(self) -> Plan[None]:
@@ -264,7 +291,7 @@ class Worker(BackgroundContext[W]):
 
 
 class _Jobs(Generic[W]):
-    """The ``Pages`` of a worker, one job each, so that each is looked at when its turn comes."""
+    """A worker's jobs as ``Pages`` of one job each, so that each lease is checked just before its job is returned."""
 
     def __init__(
         self,
@@ -287,13 +314,12 @@ class _Jobs(Generic[W]):
         self._received_at = 0.0
 
     def next_page(self) -> Plan[Sequence[Job[W]] | None]:
-        """See ``Pages``."""
         if not self._waiting:
             yield from self._receive()
             if not self._waiting:
                 return [] if self._follow else None
         job = self._waiting.popleft()
-        if self._session.policy.now() - self._received_at > self._lease / 3:  # it waited for those before it
+        if self._session.policy.now() - self._received_at > self._lease / 3:  # the job has waited for earlier jobs of its batch
             try:
                 yield from job.renew()
             except AyderError:
@@ -319,7 +345,7 @@ class _Jobs(Generic[W]):
     def _poll(self) -> Plan[Messages]:
         wait_s = WAIT_S if self._follow else 0.0
         parameters = {**self._parameters, "wait_ms": round(wait_s * 1000)}
-        # Received twice because an answer was lost, records only wait until that lease ends: nothing is unknown.
+        # A retry is safe: the records in a lost response are redelivered when their leases expire.
         received = Call("POST", f"{self._queue.path}/receive", _messages, parameters, changes=False, wait_s=wait_s)
         policy = self._session.policy
         execute = policy.execute

@@ -1,10 +1,7 @@
-"""Reading a topic or one of its partitions, for a group or without one, as pages of records.
+"""Reading a topic or some of its partitions, with or without a consumer group.
 
-Owns: where each partition stands, the order in which records of several partitions come, the end. Must not know: how calls are
-made.
-
-Records of several partitions come by their timestamps: a page of each is kept, and the oldest first record is next. Within a
-partition the order is that of the offsets, always.
+The reader buffers one page of each partition and merges them by timestamp. Within a partition, records are always in offset
+order.
 """
 
 from __future__ import annotations
@@ -27,17 +24,17 @@ from ayder.client.rules import Call, RetryPolicy, json_of
 __all__ = ["Options", "Reader", "Start", "from_parameter"]
 
 Start: TypeAlias = int | str | datetime | timedelta
-"""Where to begin: an offset, ``-10`` (the last ten), ``"earliest"``, ``"latest"``, a time, or how long ago."""
+"""A start position: an offset, ``-10`` (the last ten records), ``"earliest"``, ``"latest"``, a time, or a time ago."""
 
 WAIT_S = 10.0
-"""A node waits so long for the next record of a partition."""
+"""Duration, in seconds, of a long poll for records."""
 POLL_INTERVAL_S = 0.02, 0.25
-"""At the end of several partitions, not all of them: the shortest and longest pause between two looks for new records."""
+"""Minimum and maximum polling interval, in seconds, when following several partitions without a topic-wide cursor."""
 PAGE = 2_000
 
 MIN_PAGE_BYTES, MAX_BUFFERED_BYTES = 64 << 10, 8 << 20
-"""Bytes: of a page, and of the pages of all partitions together."""
-_SKIPPED = "retention removed records before the group read them"
+"""The minimum byte limit of one page, and the byte limit that the pages of all partitions share."""
+_SKIPPED = "retention deleted records before they were read"
 _BINARY = {"accept": "application/octet-stream"}
 
 R = TypeVar("R", bound=Record)
@@ -46,20 +43,20 @@ logger = logging.getLogger("ayder.client")
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """What is read."""
+    """The arguments of a read."""
 
     start: str | None
-    """As ``from_parameter`` gives it; ``None``: where the group is, else the oldest record."""
+    """The result of ``from_parameter``. ``None`` means the group's committed offset, or else the oldest record."""
     follow: bool
-    """Go on at the end."""
+    """Whether to wait for new records at the end."""
     limit: int | None
     partitions: Sequence[int] | None
-    """``None``: all of them."""
+    """The partitions to read; ``None`` means all."""
     group: str = ""
 
 
 def from_parameter(start: Start, now: datetime) -> str:
-    """The parameter ``from`` of the HTTP API, or an offset as digits. Raises ``ValueError``."""
+    """Convert a start position to the API's ``from`` parameter, or to an offset in digits. Raises ``ValueError``."""
     if isinstance(start, str) and start.lstrip("-").isdecimal():
         start = int(start)
     if isinstance(start, int):
@@ -78,22 +75,22 @@ class _Partition(Generic[R]):
     number: int
     next_offset: int | None = None
     end: int = -1
-    """There are records before this offset."""
+    """The offset up to which records are known to exist (exclusive)."""
     newest: int = -1
     """The last offset that was read."""
     waiting: deque[R] = field(default_factory=deque)
 
     @property
-    def lacks_records(self) -> bool:
-        """Whether its next record is known to exist and is not here."""
+    def needs_fetch(self) -> bool:
+        """Whether the next record is known to exist but has not been fetched."""
         return not self.waiting and (self.next_offset is None or self.next_offset < self.end)
 
 
 class Reader(Generic[R]):
-    """The ``Pages`` of a topic."""
+    """The records of a topic, as ``Pages``."""
 
     def __init__(self, policy: RetryPolicy, topic: str, factory: Callable[..., R], options: Options) -> None:
-        """``factory`` takes what ``Record`` takes."""
+        """``factory`` creates a record from the same arguments as ``Record``."""
         self._policy = policy
         self._topic = topic
         self._factory = factory
@@ -102,16 +99,15 @@ class Reader(Generic[R]):
         self._left = options.limit
         self._pause_s = POLL_INTERVAL_S[0]
         self._cursor: str | None = None
-        """Of all partitions, once they were read to their end."""
+        """The topic-wide cursor, once all partitions have been read to the end. It is empty if the node does not support one."""
 
     def next_page(self) -> Plan[Sequence[R] | None]:
-        """The next records; see ``Pages``."""
         if self._left == 0:
             return None
         if not self._partitions:
             yield from self._begin()
         for one in self._partitions.values():
-            if one.lacks_records:
+            if one.needs_fetch:
                 yield from self._fill(one)
         if page := self._in_order():
             self._pause_s = POLL_INTERVAL_S[0]
@@ -133,17 +129,20 @@ class Reader(Generic[R]):
         for one in self._partitions.values():
             yield from self._fill(one)
         _, tail, newest = (self._options.start or "").partition("tail:")
-        if tail:  # so many of the whole topic, not of each partition
+        if tail:  # the count applies to the whole topic, not to each partition
             surplus = sum(one.end - one.waiting[0].offset for one in self._partitions.values() if one.waiting) - int(newest)
             while surplus > 0:
                 dropped = self._in_order(surplus)
                 surplus -= len(dropped)
                 for one in self._partitions.values():
-                    if one.lacks_records:
+                    if one.needs_fetch:
                         yield from self._fill(one)
 
     def _first_ends(self) -> Plan[dict[int, int]]:
-        """Who follows a topic waits until it is there. Then all its records are new, and none is passed over."""
+        """Return the end offsets.
+
+        When following, wait for a missing topic and then read it from the start, as all of it is new.
+        """
         try:
             return (yield from self._ends())
         except NotFound:
@@ -168,11 +167,11 @@ class Reader(Generic[R]):
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
         execute = self._policy.execute_until_available if options.follow and one.next_offset is not None else self._policy.execute
         reply = yield from execute(
-            Call("GET", f"/broker/{path}", _whole, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
+            Call("GET", f"/broker/{path}", _unchanged, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
         )
         records = records_of(self._topic, reply.body, self._factory)
         if skipped_to := reply.headers.get("ayder-skipped-to"):
-            logger.warning("%s: partition %d of %s goes on at %s", _SKIPPED, one.number, self._topic, skipped_to)
+            logger.warning("%s: partition %d of topic %s resumes at offset %s", _SKIPPED, one.number, self._topic, skipped_to)
         end = int(reply.headers["ayder-high-watermark"])
         self._require_same_topic(one, end)
         if records:
@@ -185,13 +184,16 @@ class Reader(Generic[R]):
             one.end = end
 
     def _require_same_topic(self, one: _Partition[R], end: int) -> None:
-        """Offsets never go back, but for those of a new topic of the same name."""
+        """Raise ``NotFound`` if a partition's end has moved backwards, which means that the topic was recreated."""
         if end <= one.newest:
-            text = f"partition {one.number} of {self._topic!r} ends at {end}, and {one.newest} was read: the topic was made anew"
+            text = (
+                f"topic {self._topic!r} was deleted and recreated: partition {one.number} now ends at offset {end}, but "
+                f"offset {one.newest} was already read"
+            )
             raise NotFound(text, code="topic_made_anew", details={"topic": self._topic, "partition": one.number})
 
     def _in_order(self, limit: int = sys.maxsize) -> list[R]:
-        """The records that are next. It ends where those of a partition run out that has more."""
+        """Merge buffered records by timestamp. Stop when a partition with unfetched records has none left in its buffer."""
         heads = [(one.waiting[0].timestamp_ms, one.number) for one in self._partitions.values() if one.waiting]
         heapq.heapify(heads)
         found: list[R] = []
@@ -204,14 +206,14 @@ class Reader(Generic[R]):
             found.append(one.waiting.popleft())
             if one.waiting:
                 heapq.heapreplace(heads, (one.waiting[0].timestamp_ms, one.number))
-            elif one.lacks_records:
+            elif one.needs_fetch:
                 break
             else:
                 heapq.heappop(heads)
         return found
 
     def _wait(self) -> Plan[None]:
-        """Until there may be new records."""
+        """Wait until there may be new records."""
         if len(self._partitions) == 1:
             (one,) = self._partitions.values()
             yield from self._fill(one, WAIT_S)
@@ -230,14 +232,14 @@ class Reader(Generic[R]):
             one.end = ends[number]
 
     def _find_cursor(self) -> Plan[None]:
-        """Have one for the present end. What comes up to then is read once more by partition, so that there is no gap."""
+        """Get a cursor for the current end. The caller then reads each partition up to its end again, so there is no gap."""
         try:
             reply = yield from self._policy.execute_until_available(self._all_records({"from": "latest", "limit": 1}))
             self._cursor = reply.headers["ayder-next-cursor"]
         except NotFound as error:
             if error.code != "not_found":
                 raise
-            self._cursor = ""  # nodes of release 0.1.0 have no such call
+            self._cursor = ""  # release 0.1.0 does not have this endpoint
 
     def _next_of_all(self) -> Plan[None]:
         """Wait for records of any partition."""
@@ -245,7 +247,7 @@ class Reader(Generic[R]):
         reply = yield from self._policy.execute_until_available(self._all_records(parameters, WAIT_S))
         self._cursor = reply.headers["ayder-next-cursor"]
         if skipped := reply.headers.get("ayder-skipped"):
-            logger.warning("%s: %s of %s", _SKIPPED, skipped, self._topic)
+            logger.warning("%s: skipped %s of topic %s", _SKIPPED, skipped, self._topic)
         for record in records_of(self._topic, reply.body, self._factory):
             one = self._partitions.setdefault(record.partition, _Partition(record.partition, 0))
             if record.offset >= (one.next_offset or 0):
@@ -256,10 +258,10 @@ class Reader(Generic[R]):
     def _all_records(self, parameters: Mapping[str, object], wait_s: float = 0.0) -> Call[Reply]:
         headers = {**_BINARY, "last-event-id": self._cursor} if self._cursor else _BINARY
         path = f"/broker/topics/{quote(self._topic, safe='')}/records"
-        return Call("GET", path, _whole, parameters, headers=headers, changes=False, wait_s=wait_s)
+        return Call("GET", path, _unchanged, parameters, headers=headers, changes=False, wait_s=wait_s)
 
     def _ends(self) -> Plan[dict[int, int]]:
-        """Of all partitions, in one call."""
+        """Fetch the end offsets of all partitions in one request."""
         execute = self._policy.execute_until_available if self._options.follow and self._partitions else self._policy.execute
         return execute(self._ends_call())
 
@@ -267,7 +269,7 @@ class Reader(Generic[R]):
         return Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", _bounds, changes=False)
 
 
-def _whole(reply: Reply) -> Reply:
+def _unchanged(reply: Reply) -> Reply:
     return reply
 
 

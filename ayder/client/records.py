@@ -1,8 +1,4 @@
-"""Records as they are read, and as they are sent.
-
-Owns: the decoder of binary pages (docs/http/consume.md), the lines of typed batches (docs/http/produce.md), what a value may be.
-Must not know: how either travels.
-"""
+"""Record types, the encoder for typed batches, and the decoder for binary pages."""
 
 from __future__ import annotations
 
@@ -18,11 +14,11 @@ from typing import Any, TypeAlias, TypeVar
 __all__ = ["Data", "Message", "Record", "as_bytes", "key_bytes", "records_of", "text_or_base64"]
 
 Data: TypeAlias = object
-"""What can be sent: ``bytes`` as they are, ``str`` as UTF-8, anything else as JSON."""
+"""A value to send: ``bytes`` are sent unchanged, ``str`` as UTF-8, and anything else as JSON."""
 
 _to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _WRITE: Mapping[type, Callable[[Any], str]] = {str: encode_basestring, int: str}
-"""An encoder is made anew for each call of ``_to_json``, which would take four times as long as all else about a record."""
+"""Shortcuts for common types. ``_to_json`` builds an encoder on each call, which costs four times the rest of a record."""
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -31,21 +27,21 @@ R = TypeVar("R")
 
 @dataclass(frozen=True, slots=True)
 class Record:
-    """One record of a topic."""
+    """A record that was read from a topic."""
 
     topic: str
     partition: int
     offset: int
     timestamp_ms: int
-    """Milliseconds since 1970: the time its producer gave, else when it was stored."""
+    """Milliseconds since the Unix epoch: the producer's timestamp if it set one, or else the time of storage."""
     key: bytes
-    """Empty if it has none."""
+    """The key; empty if the record has none."""
     value: bytes
     headers: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def text(self) -> str:
-        """The value as UTF-8. Raises ``UnicodeDecodeError``."""
+        """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
         return self.value.decode()
 
     @property
@@ -54,29 +50,29 @@ class Record:
         return _EPOCH + timedelta(milliseconds=self.timestamp_ms)
 
     def json(self) -> Any:
-        """The value decoded from JSON. Raises ``ValueError``."""
+        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
         return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)
 class Message:
-    """A record to send."""
+    """A record to send with ``Topic.send_batch``. The fields are the arguments of ``Topic.send``."""
 
     value: Data
     key: str | bytes | None = None
     headers: Mapping[str, str] | None = None
     partition: int | None = None
-    """Without it the key chooses, else the partitions take turns."""
+    """The partition. By default it is chosen by the key, or round-robin if there is no key."""
     timestamp_ms: int | None = None
-    """Your own time; else that of the node."""
+    """The timestamp in milliseconds since the Unix epoch. By default the node sets it."""
 
     def line(self) -> bytes:
-        """As a line of a typed batch. Raises ``TypeError`` for a value that JSON does not have."""
+        """Encode the record as one line of a typed batch. Raises ``TypeError`` if the value cannot be encoded as JSON."""
         written = [f'"{name}":{_WRITE.get(type(field), _to_json)(field)}' for name, field in self.fields().items()]
         return f"{{{','.join(written)}}}".encode()
 
     def fields(self) -> dict[str, object]:
-        """As the API wants it in JSON."""
+        """Return the record as the JSON object that the API expects."""
         fields = text_or_base64("value", as_bytes(self.value))
         if self.key is not None and (key := key_bytes(self.key)):
             fields |= text_or_base64("key", key)
@@ -90,7 +86,7 @@ class Message:
 
 
 def as_bytes(data: Data) -> bytes:
-    """The bytes that are stored for a value or key. Raises ``TypeError`` for what JSON does not have."""
+    """Return the bytes that are stored for a value or key. Raises ``TypeError`` if it cannot be encoded as JSON."""
     if isinstance(data, bytes):
         return data
     if isinstance(data, str):
@@ -101,14 +97,14 @@ def as_bytes(data: Data) -> bytes:
 
 
 def key_bytes(key: str | bytes) -> bytes:
-    """The bytes of a key. Raises ``TypeError``: a customer's number 0 must not become a record without a key."""
+    """Return the bytes of a key. Raises ``TypeError`` for other types, so that an ID of 0 is not mistaken for no key."""
     if isinstance(key, str | bytes | bytearray | memoryview):
         return as_bytes(key)
-    raise TypeError(f"a key is text or bytes: write str({key!r})")
+    raise TypeError(f"a key must be str or bytes: write str({key!r})")
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, object]:
-    """A field of the API for any bytes."""
+    """Return a JSON field for ``data``: ``name`` if it is valid UTF-8, or else ``name_b64``."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -116,7 +112,7 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
 
 
 def records_of(topic: str, page: bytes, factory: Callable[..., R]) -> list[R]:
-    """The records of a binary page. ``factory`` takes what ``Record`` takes."""
+    """Decode a binary page. ``factory`` creates a record from the same arguments as ``Record``."""
     found: list[R] = []
     at = 0
     while at < len(page):
@@ -150,7 +146,7 @@ def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
 
 
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:
-    """The pieces of a column that begins ``at``; its ends count from ``start``."""
+    """Split the column at byte ``at`` into items. ``ends`` are relative to ``start``, and items are ``gap`` bytes apart."""
     shift = at - start
     starts = [at, *(end + gap + shift for end in ends[:-1])]
     return [frame[first : end + shift] for first, end in zip(starts, ends, strict=True)]

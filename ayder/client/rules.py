@@ -1,11 +1,7 @@
-"""The four rules for calls to ayder, as a plan: follow redirects to the leader; ask other nodes; wait for ``Retry-After``;
-repeat what is unknown under the same idempotency key.
+"""The retry policy: follow redirects to the leader, fail over, honour ``Retry-After``, and retry idempotently.
 
-Owns: when a call is tried again, when it is given up, and what is known about its outcome then. Must not know: what calls mean,
-how requests travel.
-
-An outcome once unknown stays unknown until an answer decides it: after a broken connection, "no node leads" says nothing about
-the request that went before it.
+Once an attempt may have taken effect, the outcome stays unknown until a response settles it. After a broken connection, for
+example, a later "no leader" response says nothing about the earlier attempt.
 """
 
 from __future__ import annotations
@@ -26,22 +22,22 @@ __all__ = ["Call", "RetryPolicy", "json_of"]
 
 CONNECT_S = 3.0
 SILENCE_S = 7.0
-"""A node that is silent for longer is given up, and another one is asked. Healthy ones answer within 5 s, if only with 504."""
+"""Read timeout, in seconds, after which another node is tried. A healthy node responds within 5 seconds, if only with 504."""
 RETRY_INTERVAL_S = 1.0
 LOGGED_PAUSE_S = 0.5
-"""Shorter pauses are of interest to those who look for mistakes here."""
+"""Pauses of at least this many seconds are logged at INFO, and shorter ones at DEBUG."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
-"""It stands before the words that say the same."""
+"""The errno prefix of an ``OSError`` message, which adds nothing to the text after it."""
 _PLAIN_PARAMETER = re.compile(r"[\w.-]+=[\w.-]*", re.ASCII)
 _TIME_DEPENDENT_STATUSES = (401, 403, 404)
-"""Refusals that depend on the moment: they do not say what happened to an earlier attempt."""
+"""Statuses that can change between attempts, and so do not prove that an earlier attempt failed."""
 
 T = TypeVar("T")
 logger = logging.getLogger("ayder.client")
 
 
 def json_of(reply: Reply) -> Any:
-    """The body as JSON, ``None`` if it is not."""
+    """Return the body parsed as JSON, or ``None`` if it is not valid."""
     try:
         return json.loads(reply.body)
     except ValueError:
@@ -50,32 +46,32 @@ def json_of(reply: Reply) -> Any:
 
 @dataclass(slots=True)  # not frozen, which would triple the cost of creating one
 class Call(Generic[T]):
-    """A call as it is sent, however often, and what its answer becomes."""
+    """An API request, which may take several attempts, and the function that converts its response to a result."""
 
     method: str
     path: str
     result: Callable[[Reply], T]
     parameters: Mapping[str, object] = field(default_factory=dict)
-    """Those that are ``None`` are left out."""
+    """The query parameters. Those that are ``None`` are omitted."""
     body: bytes = b""
     headers: Mapping[str, str] = field(default_factory=dict)
     changes: bool = True
-    """Whether it can change anything; what only reads has no unknown outcome."""
+    """Whether the request is a write. The outcome of a read is never unknown."""
     repeatable: bool = True
-    """Whether it may be sent again although it may have happened: it has an idempotency key, or twice is as good as once."""
+    """Whether the request is idempotent, and so may be retried after an attempt that may have taken effect."""
     timeout: float | None = None
-    """Seconds for all attempts; without it those of the client."""
+    """The time limit, in seconds, for all attempts together. ``None`` means the client's."""
     wait_s: float = 0.0
-    """How long the node may wait or work on purpose before it answers."""
+    """Extra time, in seconds, that the node may spend on a long poll or slow work before it responds."""
 
 
 class RetryPolicy:
-    """Carries out calls with one token."""
+    """Sends requests to a cluster with one token, and retries them."""
 
     def __init__(
         self, nodes: Nodes, token: str, timeout: float, now: Callable[[], float], again: Callable[[Plan[Any]], Any] | None = None
     ) -> None:
-        """``now`` is a monotonic clock; ``again`` carries out a plan for ``OutcomeUnknown.repeat``."""
+        """``now`` is a monotonic clock. ``again`` runs a plan on behalf of ``OutcomeUnknown.repeat``."""
         self._nodes = nodes
         self._token = token
         self._timeout = timeout
@@ -84,25 +80,25 @@ class RetryPolicy:
 
     @property
     def addresses(self) -> list[str]:
-        """The nodes that the client was given."""
+        """The node addresses that the client was given."""
         return self._nodes.given
 
     def execute(self, call: Call[T]) -> Plan[T]:
-        """Send a call until an answer decides it. Raises ``AyderError``."""
+        """Send a request, retrying until a response is conclusive or time runs out. Raises ``AyderError``."""
         deadline = self.now() + (self._timeout if call.timeout is None else call.timeout) + call.wait_s
         unknown = False
         untrusted: set[str] = set()
-        problem: AyderError = Unavailable("no time was left for the call")
+        problem: AyderError = Unavailable("the timeout expired before the request could be sent")
         while True:
             node, pause = self._nodes.choose(self.now())
             if self.now() + pause >= deadline:
                 raise self._final_error(call, problem, unknown=unknown)
             if pause > 0:
                 level = logging.INFO if pause >= LOGGED_PAUSE_S else logging.DEBUG
-                logger.log(level, "%s %s waits %.1f s: %s", call.method, call.path, pause, problem)
+                logger.log(level, "%s %s will be retried in %.1f s: %s", call.method, call.path, pause, problem)
                 yield Pause(pause)
             left = deadline - self.now()
-            if left <= 0:  # on a busy machine a pause takes longer than it was meant to
+            if left <= 0:  # on a busy machine, a pause can overrun the deadline
                 raise self._final_error(call, problem, unknown=unknown)
             try:
                 reply: Reply = yield self._exchange(call, node, left)
@@ -122,11 +118,15 @@ class RetryPolicy:
                     raise self._final_error(call, problem, unknown=True) from error
                 continue
             if reply.status < 300 or reply.status == 304:
-                self._nodes.answered(node)
+                self._nodes.succeeded(node)
                 try:
                     return call.result(reply)
-                except (ValueError, TypeError, LookupError) as error:  # something that stands before the nodes answered
-                    problem = Unavailable(f"{node} answered {reply.status}, but not as a node does", status=reply.status)
+                except (ValueError, TypeError, LookupError) as error:  # the response probably came from a proxy
+                    problem = Unavailable(
+                        f"{node} responded with status {reply.status}, but the body is not an ayder response; check the "
+                        "address and any proxy",
+                        status=reply.status,
+                    )
                     raise self._final_error(call, problem, unknown=call.changes) from error
             problem = _error(reply, node)
             if self._is_final(reply, problem, node):
@@ -139,16 +139,16 @@ class RetryPolicy:
                     raise self._final_error(call, problem, unknown=True)
 
     def execute_until_available(self, call: Call[T]) -> Plan[T]:
-        """Ask for as long as it takes: for loops that had answers before and shall outlive a longer failure."""
+        """Retry for as long as the cluster is unavailable. This is for established loops that should survive an outage."""
         while True:
             try:
                 return (yield from self.execute(call))
             except Unavailable as error:
-                logger.warning("%s %s is tried on: %s", call.method, call.path, error)
+                logger.warning("%s %s failed and will be retried: %s", call.method, call.path, error)
                 yield Pause(RETRY_INTERVAL_S)
 
     def execute_when_topic_exists(self, call: Call[T]) -> Plan[T]:
-        """Ask until the topic is there: whoever waits for new records may start before the first one is sent."""
+        """Retry until the topic exists, because a consumer may start before the first record is produced."""
         has_logged = False
         while True:
             try:
@@ -167,17 +167,18 @@ class RetryPolicy:
             parameters["forward"] = 1
         query = ("&" if "?" in call.path else "?") + _query(parameters) if parameters else ""
         headers = {"authorization": f"Bearer {self._token}", **call.headers} if self._token else call.headers
-        silence_s = SILENCE_S + call.wait_s if call.repeatable else left  # to give up early would only mean to know less
+        # without a retry, an early timeout would only leave the outcome unknown
+        silence_s = SILENCE_S + call.wait_s if call.repeatable else left
         url = f"{node}{call.path}{query}"
         return Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
 
     def _is_final(self, reply: Reply, problem: AyderError, node: str) -> bool:
-        """Whether another attempt cannot change it; else the nodes know when and where the next one is made."""
+        """Return whether an error response is final. If it is not, record when and where to retry."""
         now = self.now()
-        if leader := _leader_in(reply, problem.details):
-            self._nodes.named(node, leader, now)
+        if leader := _reported_leader(reply, problem.details):
+            self._nodes.redirected(node, leader, now)
         elif reply.status in (429, 503):
-            self._nodes.busy(node, now, _seconds(reply.headers.get("retry-after", "")))
+            self._nodes.busy(node, now, _retry_after_seconds(reply.headers.get("retry-after", "")))
         elif reply.status in (500, 504):
             self._nodes.failed(node, now)
         else:
@@ -208,23 +209,26 @@ def _query(parameters: Mapping[str, object]) -> str:
 
 
 def _error(reply: Reply, node: str) -> AyderError:
-    answer = json_of(reply)
-    details = dict(answer) if isinstance(answer, dict) else {}
+    fields = json_of(reply)
+    details = dict(fields) if isinstance(fields, dict) else {}
     code, message = str(details.pop("error", "")), str(details.pop("message", ""))
     if not message:
-        message = f"{node} answered {reply.status}"
+        message = f"{node} responded with status {reply.status}"
         if 300 <= reply.status < 400:
-            message += f" to {reply.headers.get('location', 'nowhere')}: no node named that address, so the token stays here"
-    kind = Unavailable if _leader_in(reply, details) else error_class(reply.status)
+            message += (
+                f" and a redirect to {reply.headers.get('location', 'no address')}, which was not followed: the token is "
+                "sent only to addresses that a node reports"
+            )
+    kind = Unavailable if _reported_leader(reply, details) else error_class(reply.status)
     return kind(message, code=code, status=reply.status, details={k: v for k, v in details.items() if k not in ("ok", "outcome")})
 
 
-def _leader_in(reply: Reply, details: Mapping[str, Any]) -> str:
-    """The address of the leader, if a node named one. What a proxy redirects to is no such address."""
+def _reported_leader(reply: Reply, details: Mapping[str, Any]) -> str:
+    """Return the leader's address if a node reported one, or else an empty string. Redirects from proxies are ignored."""
     leader = details.get("leader_url") if "ayder-node" in reply.headers else None
     return leader if isinstance(leader, str) else ""
 
 
-def _seconds(retry_after: str) -> float:
-    """``Retry-After`` in seconds; a date, which no node sends, counts as one second."""
+def _retry_after_seconds(retry_after: str) -> float:
+    """Parse ``Retry-After`` as seconds, up to 60. A date, which nodes never send, counts as one second."""
     return min(float(retry_after), 60.0) if retry_after.isdecimal() else 1.0

@@ -1,7 +1,4 @@
-"""What a client and everything it gives out share: the policy, the world, and where fresh idempotency keys come from.
-
-Owns: the words for a call in the modules of topics, groups and keys. Must not know: what they mean.
-"""
+"""The state that a client shares with its resources, and the base class of those resources."""
 
 from __future__ import annotations
 
@@ -16,39 +13,38 @@ from ayder.client.rules import RetryPolicy
 __all__ = ["Resource", "Session", "path_segment"]
 
 _NAMES = ("topic", "name", "namespace", "group")
-"""What a thing may be called by, in the order of its constructor."""
+"""The attributes that identify a resource in its ``repr``, in the order of the constructor's arguments."""
 
 
 @dataclass(frozen=True, slots=True)
 class Session:
-    """What calls need."""
+    """The backend, retry policy, key generator and clock of one client."""
 
     backend: Backend
     policy: RetryPolicy
     new_key: Callable[[], str]
-    """A new idempotency key."""
+    """Returns a new random idempotency key."""
     now: Callable[[], datetime]
-    """The wall clock, for times that people give."""
+    """The wall clock, used to resolve relative start times."""
 
 
 class Resource(ResourceBase[W]):
-    """A noun of a client."""
+    """A client, or an object that belongs to one, such as a topic or a queue."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
 
     @property
     def backend(self) -> Backend:
-        """See ``ResourceBase``."""
         return self._session.backend
 
     def __repr__(self) -> str:
-        called = [getattr(self, part) for part in _NAMES if isinstance(getattr(self, part, None), str)]
-        return f"{type(self).__name__}({', '.join(map(repr, called))})"
+        names = [getattr(self, part) for part in _NAMES if isinstance(getattr(self, part, None), str)]
+        return f"{type(self).__name__}({', '.join(map(repr, names))})"
 
 
 def path_segment(name: str) -> str:
-    """A name as a segment of a path. Raises ``ValueError`` for one that would leave no segment."""
+    """Percent-encode a name as one path segment. Raises ``ValueError`` if the name is empty."""
     if not name:
-        raise ValueError("a name is missing")
+        raise ValueError("a topic, group or namespace name must not be empty")
     return quote(name, safe="")

@@ -1,12 +1,11 @@
-"""Real nodes for tests: pytest fixtures, and the context managers they are made of.
+"""Pytest fixtures and context managers that run real nodes for tests.
 
-In ``conftest.py``: ``pytest_plugins = ["ayder.client.testing"]``. A test that takes ``ayder`` gets a ``Client`` of a node that
-runs for the whole session on a free loopback port; ``ayder_node`` is that node, ``ayder_cluster`` three of them, whose leader can
-be killed.
+Add ``pytest_plugins = ["ayder.client.testing"]`` to ``conftest.py``. The fixture ``ayder`` is a ``Client`` for a node that
+runs on a free loopback port for the whole session, ``ayder_node`` is that node, and ``ayder_cluster`` is a three-node
+cluster.
 
-Owns: processes, ports and data directories of tests. Must not know: what is tested. The nodes are processes of their own, so the
-server is not imported here. They end with this one, even if it is killed. Their data lies in memory where the system has
-``/dev/shm``.
+The nodes are subprocesses, so the server is not imported here. They exit when the test process does, even if it is killed.
+Their data is kept in ``/dev/shm`` where that exists.
 """
 
 from __future__ import annotations
@@ -42,18 +41,18 @@ _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the directory in it has a rand
 _MIN_FREE_BYTES = 512 << 20
 _SMALL: Mapping[str, object] = {"storage.preallocate_bytes": 65536, "storage.reserve_bytes": 65536}
 _SOURCE = str(Path(__file__).parents[2])
-"""The nodes are of the same installation as this module."""
+"""The directory that contains this package, so that the nodes run the same installation."""
 _PORTS = 10_000, 12_000
 _LISTENS = re.compile(r"listens on (http://\S+)")
 
 
 class Node:
-    """A node in a process of its own. It keeps its data when it is killed and started again."""
+    """A node in a subprocess. It keeps its data when it is killed and restarted."""
 
     def __init__(self, directory: Path, name: str, port: int, settings: Mapping[str, object]) -> None:
         self.name = name
         self.url = ""
-        """Where it listens; empty until it has been started."""
+        """The node's address; empty until it has been started."""
         self.token = TOKEN
         self._directory = directory / name
         self._port = port
@@ -62,19 +61,19 @@ class Node:
 
     @property
     def log(self) -> str:
-        """What it printed since its last start."""
+        """The node's output since it was last started."""
         path = self._directory.with_suffix(".log")
         return path.read_text(errors="replace") if path.exists() else ""
 
     @property
     def running(self) -> bool:
-        """Whether the process lives."""
+        """Whether the process is running."""
         return self._process is not None and self._process.poll() is None
 
     def spawn(self) -> None:
-        """Start it, and do not wait."""
+        """Start the node without waiting for it. Raises ``RuntimeError`` if it is already running."""
         if self.running:
-            raise RuntimeError(f"{self.name} runs already")
+            raise RuntimeError(f"{self.name} is already running")
         flags = [part for name, value in self._settings.items() for part in ("--set", f"{name}={_setting(value)}")]
         command = [sys.executable, "-P", "-m", "ayder", "serve", "--bind", f"127.0.0.1:{self._port}", "--stop-with-stdin"]
         environment = {name: value for name, value in os.environ.items() if not name.startswith(("AYDER_", "RF_"))}  # noqa: TID251
@@ -89,16 +88,16 @@ class Node:
             )
 
     def start(self) -> None:
-        """Start it, and wait until it serves."""
+        """Start the node and wait until it is ready."""
         self.spawn()
         self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until it serves. Raises ``RuntimeError`` with its output if it ends or takes longer than two minutes."""
+        """Wait until the node is ready. Raises ``RuntimeError``, with its output, if it exits or takes over two minutes."""
         deadline = time.monotonic() + START_S
         while not self._ready():
             if not self.running or time.monotonic() > deadline:
-                raise RuntimeError(f"{self.name} does not serve:\n{self.log}")
+                raise RuntimeError(f"{self.name} did not become ready:\n{self.log}")
             time.sleep(0.02)
 
     def _ready(self) -> bool:
@@ -110,35 +109,35 @@ class Node:
         return bool(self._status().get("ready"))
 
     def _status(self) -> Mapping[str, Any]:
-        """The answer of ``/ready``, empty if there is none."""
+        """Return the response of ``/ready``, or an empty mapping if there is none."""
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=5)
         try:
             connection.request("GET", "/ready")
-            answer = json.loads(connection.getresponse().read())
+            response = json.loads(connection.getresponse().read())
         except (OSError, http.client.HTTPException, ValueError):
             return {}
         finally:
             connection.close()
-        return answer if isinstance(answer, dict) else {}
+        return response if isinstance(response, dict) else {}
 
     def leads(self) -> bool:
-        """Whether it says that it leads."""
+        """Return whether the node reports that it is the leader."""
         return self.running and self._status().get("role") == "leader"
 
     def freeze(self) -> None:
-        """Let it hang: it takes connections and answers nothing, until ``thaw``."""
+        """Suspend the process until ``thaw``. Connections are still accepted, but get no response."""
         self._signal(signal.SIGSTOP)
 
     def thaw(self) -> None:
-        """Let it go on."""
+        """Resume the process after ``freeze``."""
         self._signal(signal.SIGCONT)
 
     def kill(self) -> None:
-        """End it as a crash would."""
+        """Kill the process with SIGKILL, to simulate a crash."""
         self._end(signal.SIGKILL)
 
     def stop(self) -> None:
-        """End it as an administrator would."""
+        """Shut the node down gracefully with SIGTERM."""
         self._end(signal.SIGTERM)
 
     def _signal(self, number: signal.Signals) -> None:
@@ -159,7 +158,7 @@ class Node:
 
 
 class Cluster:
-    """Nodes that keep one log."""
+    """The nodes of a test cluster."""
 
     def __init__(self, nodes: Sequence[Node]) -> None:
         self.nodes = nodes
@@ -167,23 +166,23 @@ class Cluster:
 
     @property
     def urls(self) -> list[str]:
-        """Of all nodes, for a client."""
+        """The addresses of all nodes, to pass to a client."""
         return [node.url for node in self.nodes]
 
     def leader(self) -> Node:
-        """The node that leads, as soon as one does."""
+        """Wait for a leader and return it. Raises ``RuntimeError`` if there is none within two minutes."""
         deadline = time.monotonic() + START_S
         while time.monotonic() < deadline:
             for node in self.nodes:
                 if node.leads():
                     return node
             time.sleep(0.02)
-        raise RuntimeError("no node leads:\n" + "\n".join(node.log for node in self.nodes))
+        raise RuntimeError("no leader was elected:\n" + "\n".join(node.log for node in self.nodes))
 
 
 @contextlib.contextmanager
 def running_node(**settings: object) -> Iterator[Node]:
-    """A node of its own, gone afterwards. ``settings`` are those of docs/configuration.md: ``section__name=value``."""
+    """Run a temporary node for the duration of a ``with`` block. Pass settings as ``section__name=value``."""
     with _directory() as directory:
         node = Node(directory, "node-1", 0, _dotted(settings))
         try:
@@ -195,7 +194,10 @@ def running_node(**settings: object) -> Iterator[Node]:
 
 @contextlib.contextmanager
 def running_cluster(size: int = 3, **settings: object) -> Iterator[Cluster]:
-    """A cluster of its own, gone afterwards."""
+    """Run a temporary cluster of ``size`` nodes for the duration of a ``with`` block.
+
+    Pass settings as ``section__name=value``.
+    """
     with _directory() as directory, _free_pairs(size) as ports:
         members = [{"id": f"node-{number + 1}", "host": "127.0.0.1", "raft_port": port} for number, port in enumerate(ports)]
         shared = {"cluster.nodes": members, **_dotted(settings)}
@@ -220,14 +222,14 @@ def ayder_node() -> Iterator[Node]:
 
 @pytest.fixture
 def ayder(ayder_node: Node) -> Iterator[Client]:
-    """A client of the shared node. What tests write stays there: give topics names of their own."""
+    """A client for the shared node. Data persists between tests, so use distinct topic names."""
     with Client(ayder_node.url, token=ayder_node.token) as client:
         yield client
 
 
 @pytest.fixture
 def ayder_cluster() -> Iterator[Cluster]:
-    """Three nodes for one test."""
+    """A three-node cluster for one test."""
     with running_cluster() as cluster:
         yield cluster
 
@@ -242,12 +244,12 @@ def _setting(value: object) -> str:
 
 @contextlib.contextmanager
 def _directory() -> Iterator[Path]:
-    """An empty directory, in memory if there is room. What killed test runs left there is removed first."""
+    """Create a temporary directory, in memory if there is enough space. First remove those left by killed test runs."""
     in_memory = _SHARED_MEMORY.is_dir() and shutil.disk_usage(_SHARED_MEMORY).free > _MIN_FREE_BYTES
     parent = _SHARED_MEMORY if in_memory else Path(tempfile.gettempdir())
     for left in parent.glob("ayder-test-*.lock"):
         with contextlib.suppress(OSError), left.open() as file:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # fails while its test run lives
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # fails while the test run that owns it is alive
             shutil.rmtree(left.with_suffix(""), ignore_errors=True)
             left.unlink()
     descriptor, name = tempfile.mkstemp(".lock", "ayder-test-", parent)
@@ -259,15 +261,15 @@ def _directory() -> Iterator[Path]:
             yield directory
         finally:
             shutil.rmtree(directory)
-            Path(name).unlink(missing_ok=True)  # another run may have found it before it was locked
+            Path(name).unlink(missing_ok=True)  # another run may have removed it before it was locked
 
 
 @contextlib.contextmanager
 def _free_pairs(count: int) -> Iterator[list[int]]:
-    """Ports that are free, as are those behind them, and that no other test run chooses until the block ends.
+    """Reserve ``count`` pairs of consecutive free ports for the duration of the block, and yield the first port of each.
 
-    They lie below those that systems take for outgoing connections, which could have one before its node does, or while that is
-    down. A datagram socket of the same number, which no node needs, says that they are taken.
+    The ports are below the ephemeral range, where an outgoing connection could take one before its node starts or while it is
+    down. A UDP socket with the same number, which no node uses, marks a pair as reserved for other test runs.
     """
     found: list[int] = []
     with contextlib.ExitStack() as claims:

@@ -1,7 +1,4 @@
-"""Topics: sending records, reading them, making and deleting topics.
-
-Owns: which form of the produce call a record needs. Must not know: how calls are repeated.
-"""
+"""Topics: producing and reading records, and creating and deleting topics."""
 
 from __future__ import annotations
 
@@ -19,24 +16,24 @@ from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Receipt", "Topic"]
 
-_PARAMETER_BYTES = 1024
-"""A longer key could make the request line too long."""
+_MAX_QUERY_KEY_LENGTH = 1024
+"""Maximum length of a key that is sent in the query string. A longer one could exceed the limit on the request line."""
 
 
 @dataclass(frozen=True, slots=True)
 class Receipt:
-    """Where records were stored."""
+    """The write acknowledgement for one or more records in a partition."""
 
     partition: int
     offset: int
-    """Of the first record."""
+    """The offset of the first record."""
     duplicate: bool
-    """Whether an earlier request with this idempotency key had stored them."""
+    """Whether an earlier request with the same idempotency key had already stored the records."""
     count: int = 1
 
 
 class Topic(Resource[W]):
-    """A topic of a client. ``client.topic(name)`` makes one; nothing is sent for that."""
+    """A topic. Get one from ``client.topic(name)``."""
 
     def __init__(self, session: Session, name: str) -> None:
         super().__init__(session)
@@ -56,13 +53,31 @@ class Topic(Resource[W]):
         ack: str | None = None,
         timeout: float | None = None,
     ) -> Plan[Receipt]:
-        """Store one record and wait until it is durable. Repeated as needed, and stored once.
+        """Append one record and wait until it is durable. Retries never store it twice.
 
-        Your own ``idempotency_key`` makes that true over restarts of your program too.
+        Args:
+            value: ``bytes``, ``str`` (stored as UTF-8), or any other value (stored as JSON).
+            key: The record key. Records with the same key go to the same partition.
+            headers: The record headers.
+            partition: The partition. By default it is chosen by the key, or round-robin if there is no key.
+            timestamp_ms: The timestamp in milliseconds since the Unix epoch. By default the node sets it.
+            idempotency_key: Identifies the write. Pass your own to prevent duplicates across restarts of your
+                program too. Default: a random key.
+            ack: Which nodes must have stored the record: ``"leader"``, ``"majority"`` or ``"all"``.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+
+        Returns:
+            A ``Receipt`` with the record's partition and offset.
+
+        Raises:
+            Refused: The node rejected the record.
+            Unavailable: The record could not be stored before the timeout.
+            OutcomeUnknown: The record may have been stored. Call ``repeat()`` on the exception to retry safely.
+            TypeError: The value cannot be encoded as JSON, or the key is neither ``str`` nor ``bytes``.
         """
         request_key = idempotency_key or self._session.new_key()
         raw_key = None if key is None else key_bytes(key) or None
-        if headers or timestamp_ms is not None or (raw_key and not _fits_a_parameter(raw_key)):
+        if headers or timestamp_ms is not None or (raw_key and not _fits_in_query(raw_key)):
             message = Message(value, key, headers, partition, timestamp_ms)
             return self._session.policy.execute(
                 batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout)
@@ -89,16 +104,27 @@ class Topic(Resource[W]):
         ack: str | None = None,
         timeout: float | None = None,
     ) -> Plan[Sequence[Receipt]]:
-        """Store up to 10,000 records, all or none; a receipt for each partition. ``producer`` makes batches by itself."""
+        """Append up to 10,000 records atomically and wait until they are durable.
+
+        Args:
+            messages: Plain values, or ``Message`` objects for records with keys, headers or timestamps.
+            partition: The partition for the records that do not specify one.
+
+        The other arguments and the exceptions are those of ``send``. To have batches formed automatically, use ``producer``.
+
+        Returns:
+            One ``Receipt`` for each partition that received records.
+        """
         lines = b"\n".join(one.line() if isinstance(one, Message) else Message(one).line() for one in messages)
         request_key = idempotency_key or self._session.new_key()
         batch = batch_call(self._path, lines, request_key, _receipts, partition=partition, ack=ack, timeout=timeout)
         return self._session.policy.execute(batch)
 
     def producer(self, *, linger: float = 0.0) -> Producer[W]:
-        """For many records: ``with topic.producer() as producer: producer.send(…)`` sends them in batches in the background.
+        """Return a ``Producer``, which sends records in batches in the background. Use it in a ``with`` block.
 
-        ``linger`` is how many seconds a record may wait for others, for larger batches.
+        Args:
+            linger: The seconds to wait for more records before a batch is sent.
         """
         return Producer(self._session, self._path, linger)
 
@@ -111,10 +137,18 @@ class Topic(Resource[W]):
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
     ) -> Pages[Record]:
-        """The records from ``start`` to the present end; with ``follow`` it waits there and goes on.
+        """Iterate over records: in offset order within a partition, and roughly in timestamp order across partitions.
 
-        ``start`` is an offset, ``-10`` for the last ten, ``"earliest"``, ``"latest"``, a ``datetime``, or a ``timedelta`` for how
-        long ago. Records of a partition come in the order of their offsets, those of several about by time.
+        Args:
+            start: ``"earliest"``, ``"latest"``, an offset, ``-10`` for the last ten records, a ``datetime``, or a
+                ``timedelta`` before now.
+            follow: Whether to wait for new records at the end, and for the topic if it does not exist yet.
+            limit: The maximum number of records.
+            partition: The partition or partitions to read. Default: all.
+
+        Raises:
+            NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
+            ValueError: ``start`` is a time without a time zone.
         """
         partitions = [partition] if isinstance(partition, int) else partition
         options = Options(from_parameter(start, self._session.now()), follow, limit, partitions)
@@ -130,7 +164,23 @@ class Topic(Resource[W]):
         write_mode: str | None = None,
         schema: Mapping[str, object] | None = None,
     ) -> Plan[bool]:
-        """Make the topic; ``False`` if it was there. docs/http/topics.md explains the settings."""
+        """Create the topic. Omitted settings get the node's defaults.
+
+        Args:
+            partitions: The number of partitions.
+            retention: The retention limits.
+            storage: The storage type.
+            write_mode: The write mode.
+            schema: The schema that records must match.
+
+        The settings take the same values as the fields of ``POST /broker/topics``.
+
+        Returns:
+            ``True`` if the topic was created, ``False`` if it already existed.
+
+        Raises:
+            Conflict: The topic exists with different settings.
+        """
         settings = {"retention": retention, "storage": storage, "write_mode": write_mode, "schema": schema}
         given = {name: value for name, value in {"partitions": partitions, **settings}.items() if value is not None}
         body = as_bytes({"name": self.name, **given})
@@ -140,18 +190,18 @@ class Topic(Resource[W]):
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
-        """Partitions with their bounds, settings, size."""
+        """Return the topic's settings, size and partition offsets. Raises ``NotFound`` if it does not exist."""
         return self._session.policy.execute(Call("GET", self._path, json_of, changes=False))
 
     @call
     def delete(self) -> Plan[None]:
-        """Delete the topic with all its records."""
+        """Delete the topic and all its records."""
         return self._session.policy.execute(Call("DELETE", self._path, lambda _reply: None))
 
 
-def _fits_a_parameter(key: bytes) -> bool:
+def _fits_in_query(key: bytes) -> bool:
     try:
-        return len(key.decode()) <= _PARAMETER_BYTES
+        return len(key.decode()) <= _MAX_QUERY_KEY_LENGTH
     except UnicodeDecodeError:
         return False
 

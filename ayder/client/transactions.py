@@ -1,7 +1,4 @@
-"""A transaction: records, keys, commits and acknowledgements that all take effect, or none does.
-
-Owns: the operations as the call wants them. Must not know: how it is repeated.
-"""
+"""Transactions, which apply records, KV writes, offset commits and acknowledgements atomically."""
 
 from __future__ import annotations
 
@@ -19,12 +16,16 @@ __all__ = ["Transaction"]
 
 
 class Transaction(Resource[W]):
-    """Collects operations in a ``with`` block. At its end they are carried out in one call; after an exception none is."""
+    """Collects operations in a ``with`` block and applies them atomically at its end. Get one from ``client.transaction()``.
+
+    If the block raises, nothing is sent. If a condition (``cas``, ``expected_offset`` or a lease) fails, leaving the block
+    raises ``Conflict`` and nothing is applied. The methods send no requests themselves, so they are never awaited.
+    """
 
     def __init__(self, session: Session, idempotency_key: str | None, timeout: float | None) -> None:
         super().__init__(session)
         self.results: Sequence[Mapping[str, Any]] = ()
-        """What each operation did, in their order; there after the block."""
+        """The result of each operation, in order. It is available after the block."""
         self._idempotency_key = idempotency_key or session.new_key()
         self._timeout = timeout
         self._operations: list[Mapping[str, object]] = []
@@ -40,30 +41,38 @@ class Transaction(Resource[W]):
         partition: int | None = None,
         expected_offset: int | None = None,
     ) -> None:
-        """Append a record. ``expected_offset`` is the one that it must get: nobody else wrote there meanwhile."""
+        """Append a record to ``topic``.
+
+        ``expected_offset`` is the offset that the record must get, which ensures that nobody else has written to the
+        partition meanwhile. The other arguments are those of ``Topic.send``.
+        """
         record = Message(value, key, headers, partition).fields()
         self._add("produce", topic=topic, **record, expected_offset=expected_offset)
 
     def put(self, namespace: str, key: str, value: Data, *, cas: int | None = None, ttl: float | None = None) -> None:
-        """Store a key; ``cas`` is the version that it must have, 0 for none."""
+        """Store a KV key.
+
+        ``cas`` is the version that it must have (0: it must not exist), and ``ttl`` its lifetime in seconds.
+        """
         ttl_ms = None if ttl is None else max(1, round(ttl * 1000))
         named, stored = text_or_base64("key", as_bytes(key)), text_or_base64("value", as_bytes(value))
         self._add("put", namespace=namespace, **named, **stored, cas=cas, ttl_ms=ttl_ms)
 
     def delete(self, namespace: str, key: str, *, cas: int | None = None) -> None:
-        """Delete a key."""
+        """Delete a KV key. ``cas`` is the version that it must have."""
         self._add("delete", namespace=namespace, **text_or_base64("key", as_bytes(key)), cas=cas)
 
     def commit(self, group: str, record: Record, *, expected_offset: int | None = None) -> None:
-        """The group has processed this record and those before it in its partition.
+        """Commit ``record``, and all earlier records in its partition, for the consumer group ``group``.
 
-        ``expected_offset`` is the committed one that this replaces, -1 for none: of two workers that read the same, one succeeds.
+        ``expected_offset`` is the offset that must currently be committed, or -1 for none. If two consumers read the same
+        record, it lets only one of them succeed.
         """
         where = {"topic": record.topic, "group": group, "partition": record.partition, "next_offset": record.offset + 1}
         self._add("commit", **where, expected_offset=expected_offset)
 
     def ack(self, job: Job[W]) -> None:
-        """Acknowledge a job. Use it inside of the job's own block, which then does nothing at its end."""
+        """Acknowledge a job. Run the transaction inside the job's own block, which then sends no acknowledgement of its own."""
         self._add("ack", topic=job.record.topic, group=job.queue.group, receipts=[job.receipt])
         self._jobs.append(job)
         job.lacks_block = False

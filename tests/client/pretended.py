@@ -1,4 +1,4 @@
-"""A cluster that is pretended: plans are carried out against functions, and pauses only move a clock."""
+"""A fake cluster: plans run against functions instead of nodes, and pauses only advance a clock."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ Answer = Reply | Exception
 
 
 def answer(status: int, body: object = None, **headers: str) -> Reply:
-    """As a node gives it."""
+    """Return a response with the header that identifies a node."""
     named = {"ayder-node": "n", **{name.replace("_", "-"): value for name, value in headers.items()}}
     return Reply(status, named, json.dumps({} if body is None else body).encode())
 
 
 def names(leader: str, status: int = 307) -> Reply:
-    """What a node says that does not lead."""
+    """Return a follower's redirect to ``leader``."""
     return answer(status, {"error": "redirect_to_leader", "message": "another node leads", "leader_url": leader})
 
 
@@ -31,7 +31,7 @@ LOST = Broken("reset")
 
 
 class FakeCluster:
-    """The nodes by address, each a function from an exchange to an answer, or a list of answers of which the last one stays."""
+    """Nodes by name. Each is a function from request to response, a response, or a list of responses whose last one repeats."""
 
     def __init__(self, **nodes: Callable[[Exchange], Answer] | Answer | list[Answer]) -> None:
         self.nodes = {f"http://{name}:80": node for name, node in nodes.items()}
@@ -39,12 +39,12 @@ class FakeCluster:
         self.now = 1000.0
 
     def policy(self, *given: str, token: str = "secret", timeout: float = 30.0) -> RetryPolicy:
-        """For a client that was given these nodes, all if none is named."""
+        """Return the retry policy of a client that was given these nodes (default: all)."""
         urls = [f"http://{name}" for name in given] or list(self.nodes)
         return RetryPolicy(Nodes(urls, lambda: 0.0), token, timeout, lambda: self.now, self.run)
 
     def run(self, plan: Plan[Any]) -> Any:
-        """Carry a plan out; returns its result."""
+        """Run a plan and return its result."""
         try:
             effect = next(plan)
             while True:
@@ -69,15 +69,15 @@ class FakeCluster:
 
     @staticmethod
     def where(exchange: Exchange) -> str:
-        """The address of the node that was asked."""
+        """Return the address that a request was sent to."""
         return "{0.scheme}://{0.netloc}".format(urlsplit(exchange.url))
 
     @property
     def order(self) -> str:
-        """The names of the nodes as they were asked."""
+        """The names of the nodes, in the order of the requests."""
         return " ".join(urlsplit(one.url).hostname or "" for one in self.asked)
 
 
 def parameters(exchange: Exchange) -> Mapping[str, str]:
-    """The query of a request."""
+    """Return the query parameters of a request."""
     return dict(parse_qsl(urlsplit(exchange.url).query))

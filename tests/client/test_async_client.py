@@ -1,4 +1,4 @@
-"""The awaited client under Trio and asyncio, against a real node: what differs from blocking code."""
+"""Behaviour specific to the async client, under Trio and asyncio, against a real node."""
 
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -27,7 +27,7 @@ def run(request: pytest.FixtureRequest, ayder_node: Node) -> Runner:
     return with_client
 
 
-def test_the_names_are_those_of_the_blocking_client(run: Runner) -> None:
+def test_the_async_client_has_the_methods_of_the_blocking_client(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         topic, group = ayder.topic("awaited"), ayder.group("awaiting")
         await topic.create()
@@ -94,7 +94,7 @@ def test_a_block_is_cancelled_when_its_lock_is_lost(run: Runner) -> None:
     run(main)
 
 
-def test_a_cancelled_block_gives_its_lock_back(run: Runner) -> None:
+def test_a_cancelled_block_releases_its_lock(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         with anyio.move_on_after(0.3) as scope:
             async with ayder.kv("tasks").lock("cancelled"):
@@ -106,7 +106,7 @@ def test_a_cancelled_block_gives_its_lock_back(run: Runner) -> None:
     run(main)
 
 
-def test_errors_leave_a_block_as_they_are(run: Runner) -> None:
+def test_errors_propagate_from_a_block_unwrapped(run: Runner) -> None:
     async def main(ayder: AsyncClient) -> None:
         with pytest.raises(KeyError):
             async with ayder.kv("tasks").lock("failing"):

@@ -1,4 +1,4 @@
-"""Producer, consumer and workers while leaders die, stop and hang: nothing is lost, nothing comes twice, order is kept."""
+"""A producer, a consumer and workers while leaders crash, stop and hang: no loss, no duplicates and no reordering."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ PATIENCE_S = 60.0
 
 
 def produce(ayder: Client, done: threading.Event, sent: list[str]) -> None:
-    """Numbered records, as quickly as they are taken, until ``done``."""
+    """Send numbered records as fast as they are accepted, until ``done`` is set."""
     with ayder.topic("war").producer(linger=0.002) as producer:
         while not done.is_set():
             number = len(sent)
@@ -30,7 +30,7 @@ def produce(ayder: Client, done: threading.Event, sent: list[str]) -> None:
 
 
 def consume(ayder: Client, seen: list[str]) -> None:
-    """What the group reads, committed as it goes, until the end of every partition."""
+    """Read and commit records until the end of every partition."""
     ends = 0
     for record in ayder.group("readers").read("war", follow=True):
         if record.text == END:
@@ -44,7 +44,7 @@ def consume(ayder: Client, seen: list[str]) -> None:
 
 
 def work(ayder: Client, done: threading.Event, asked: list[str], name: str) -> None:
-    """Asks questions, and answers those of all workers: the answer and the acknowledgement are one transaction."""
+    """Produce questions and answer those of all workers. Each answer is in one transaction with its acknowledgement."""
     queue = ayder.queue("questions", "workers")
     while not done.is_set() or any(queue.info()[state] for state in ("ready", "in_flight", "delayed")):
         if not done.is_set():
@@ -55,7 +55,7 @@ def work(ayder: Client, done: threading.Event, asked: list[str], name: str) -> N
                 with job, ayder.transaction() as answer:
                     answer.send("answers", job.value)
                     answer.ack(job)
-            except Conflict:  # it took too long, so another worker has it
+            except Conflict:  # the lease expired, so another worker has the record
                 continue
 
 
@@ -67,7 +67,7 @@ def until(condition: Callable[[], bool], what: str) -> None:
 
 
 def strike(leader: Node, how: str, goes_on: Callable[[], None]) -> None:
-    """Take the leader away, see that work goes on, and bring it back."""
+    """Disable the leader, check that work continues, and restore it."""
     {"kill": leader.kill, "stop": leader.stop, "freeze": leader.freeze}[how]()
     goes_on()
     if how == "freeze":
@@ -78,7 +78,7 @@ def strike(leader: Node, how: str, goes_on: Callable[[], None]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.chaos
-def test_nothing_is_lost_or_doubled_while_leaders_die(ayder_cluster: Cluster) -> None:
+def test_nothing_is_lost_or_duplicated_while_leaders_fail(ayder_cluster: Cluster) -> None:
     sent: list[str] = []
     seen: list[str] = []
     asked: list[list[str]] = [[], []]

@@ -1,4 +1,4 @@
-"""Erasing, from blocking and from async code, against a real node."""
+"""Erasure from blocking and async code, against a real node."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from ayder.client.erasures import Erasure
 from ayder.client.testing import Node
 
 
-def test_what_was_stored_about_somebody_is_gone(ayder: Client) -> None:
+def test_erased_records_and_keys_are_gone(ayder: Client) -> None:
     visits, customers = ayder.topic("erased.visits"), ayder.kv("erased.customers")
     visits.create(1)
     for key in ("ann", b"\xff\x00", "bob"):
@@ -26,7 +26,7 @@ def test_what_was_stored_about_somebody_is_gone(ayder: Client) -> None:
     assert ayder.erase("ann", "*").id > erasure.id
 
 
-def test_mistakes_are_said(ayder: Client) -> None:
+def test_invalid_erasure_requests_raise(ayder: Client) -> None:
     with pytest.raises(Invalid):
         ayder.erase("ann")
     with pytest.raises(NotFound):
@@ -35,12 +35,12 @@ def test_mistakes_are_said(ayder: Client) -> None:
         ayder.erasure(1 << 40)
 
 
-def test_waiting_ends_in_time(ayder: Client) -> None:
+def test_wait_respects_its_timeout(ayder: Client) -> None:
     answer = {"id": ayder.erase("ann", "*").id, "done": False, "members": {"n": False}}
     assert Erasure(ayder._session, answer).wait(0) is False
 
 
-def test_async_code_has_the_same(ayder_node: Node) -> None:
+def test_the_async_client_can_erase(ayder_node: Node) -> None:
     async def main() -> None:
         async with AsyncClient(ayder_node.url, token=ayder_node.token) as ayder:
             await ayder.topic("erased.async").send("home", key="ann", partition=0)

@@ -1,4 +1,4 @@
-"""Both HTTP transports against a server of our own that misbehaves: what an error says about the request, connections kept."""
+"""The HTTP codec, and both transports against a misbehaving server: error classification and connection reuse."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ Ask = Callable[..., Reply]
 
 @pytest.fixture(params=["blocking", "awaiting"])
 def ask(request: pytest.FixtureRequest) -> Iterator[Ask]:
-    """Makes requests with one transport, all on its connections."""
+    """A function that sends requests through one transport."""
     if request.param == "blocking":
         blocking = BlockingTransport(verify=True)
         yield lambda *about, **more: blocking.exchange(exchange(*about, **more))
@@ -88,7 +88,7 @@ class Server:
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\nAyder-Node: n\r\n\r\nhi"
 
 
-def test_a_connection_is_used_again(ask: Ask) -> None:
+def test_a_connection_is_reused(ask: Ask) -> None:
     with Server(OK, OK) as server:
         for _ in range(2):
             reply = ask(server.port, "/a%2Fb?x=1", b"END", authorization="Bearer é")
@@ -101,7 +101,7 @@ def test_a_connection_is_used_again(ask: Ask) -> None:
     assert b"content-length: 3" in head.lower()
 
 
-def test_a_connection_that_the_node_closed_is_not_used_again(ask: Ask) -> None:
+def test_a_connection_that_the_node_closed_is_not_reused(ask: Ask) -> None:
     with Server(OK, b"", OK) as server:
         ask(server.port, body=b"END")
         with pytest.raises(Broken) as caught:
@@ -173,25 +173,25 @@ def test_the_host_header_omits_the_default_port_and_can_be_replaced() -> None:
     assert request.lower().count(b"host:") == request.count(b"Host: b\r\n") == 1
 
 
-def test_a_silent_node_is_told_from_a_broken_connection(ask: Ask) -> None:
+def test_a_timeout_is_distinguished_from_a_broken_connection(ask: Ask) -> None:
     with Server(None) as server, pytest.raises(Broken) as caught:
         ask(server.port, body=b"END", silence_s=0.3)
     assert caught.value.silent
 
 
-def test_where_nobody_listens_nothing_was_sent(ask: Ask) -> None:
+def test_a_refused_connection_raises_unreachable(ask: Ask) -> None:
     with pytest.raises(Unreachable):
         ask(free_ports(1)[0])
 
 
-def test_half_an_answer_is_a_broken_one(ask: Ask) -> None:
+def test_an_incomplete_response_raises_broken(ask: Ask) -> None:
     with Server(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\nConnection: close\r\n\r\nhi") as server:
         server._answers.append(b"")
         with pytest.raises(Broken):
             ask(server.port, body=b"END", silence_s=0.3)
 
 
-def test_what_http_cannot_carry_is_a_mistake_of_the_caller(ask: Ask) -> None:
+def test_a_line_break_in_a_header_raises_value_error(ask: Ask) -> None:
     with Server(OK) as server, pytest.raises(ValueError):
         ask(server.port, body=b"END", idempotency_key="a\r\nb: c")
 
@@ -203,7 +203,7 @@ def authority() -> trustme.CA:
 
 @pytest.mark.parametrize("kind", ["blocking", "asyncio", "trio"])
 @pytest.mark.parametrize("is_known", [True, False])
-def test_certificates_are_judged(authority: trustme.CA, kind: str, is_known: bool) -> None:
+def test_certificates_are_verified(authority: trustme.CA, kind: str, is_known: bool) -> None:
     ours, theirs = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.create_default_context()
     authority.issue_cert("localhost").configure_cert(ours)
     if is_known:

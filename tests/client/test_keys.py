@@ -22,7 +22,7 @@ def test_a_namespace_is_like_a_dictionary(ayder: Client) -> None:
             missing("theme")
 
 
-def test_a_value_is_changed_only_by_those_who_know_it(ayder: Client) -> None:
+def test_compare_and_swap_requires_the_current_version(ayder: Client) -> None:
     keys = ayder.kv("versions")
     first = keys.put("n", 1, cas=0)
     assert keys.put("n", 2, cas=first) > first
@@ -96,7 +96,7 @@ def test_one_block_at_a_time_holds_a_lock(ayder: Client) -> None:
 
 def test_a_lock_is_renewed_while_it_is_held(ayder: Client) -> None:
     keys = ayder.kv("renewed")
-    with keys.lock("long", ttl=3) as lock:  # a third of it has to be enough for a busy machine
+    with keys.lock("long", ttl=3) as lock:  # a third of the TTL must be enough on a busy machine
         time.sleep(4)
         with pytest.raises(Conflict, match="holds the lock 'long'"), keys.lock("long", wait=0):
             pass
@@ -105,7 +105,7 @@ def test_a_lock_is_renewed_while_it_is_held(ayder: Client) -> None:
         assert next_lock.token > lock.token
 
 
-def test_a_lost_lock_is_said_to_be_lost(ayder: Client) -> None:
+def test_a_lost_lock_is_reported(ayder: Client) -> None:
     keys = ayder.kv("lost")
     with pytest.raises(LockLost), keys.lock("stolen", ttl=1) as lock:  # noqa: PT012
         keys["stolen"] = "by force"

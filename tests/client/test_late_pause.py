@@ -1,4 +1,4 @@
-"""A pause that takes longer than it was meant to, as on a busy machine, ends the call with its last problem."""
+"""A pause that overruns the deadline, as on a busy machine, ends the request with its last error."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.client.pretended import BUSY, FakeCluster
 
 
 class Late(FakeCluster):
-    """Wakes ten seconds after it was meant to."""
+    """Oversleeps every pause by ten seconds."""
 
     def _do(self, effect: object) -> object:
         if isinstance(effect, Pause):

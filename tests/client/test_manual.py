@@ -1,4 +1,4 @@
-"""docs/client.md: its blocks run one after the other on a fresh node, and print what the page shows."""
+"""The examples in docs/client.md run in order against a fresh node and print what the page shows."""
 
 import contextlib
 import io

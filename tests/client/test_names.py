@@ -1,4 +1,4 @@
-"""What a client shows of itself: the names of topics and groups, and what stands at a prompt."""
+"""Introspection: topic and group listings, ``repr`` and ``help``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_long_list_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch) -> No
     assert [one.url.partition("?")[2] for one in nodes.asked] == ["limit=1000", "limit=1000&after=a"]
 
 
-def test_what_a_prompt_shows_has_names_and_no_token() -> None:
+def test_repr_shows_names_but_not_the_token() -> None:
     client = Client("http://a:1,http://b:2", token="secret")
     assert repr(client) == "Client('http://a:1,http://b:2')"
     assert repr(AsyncClient("a:1")) == "AsyncClient('http://a:1')"

@@ -29,7 +29,7 @@ def test_workers_share_the_records(ayder: Client) -> None:
     assert ayder.group("workers").info()["lag"] == 0
 
 
-def test_a_job_that_fails_is_given_back(ayder: Client) -> None:
+def test_a_failed_job_is_redelivered(ayder: Client) -> None:
     ayder.topic("failing").send({"to": "alice"}, key="k")
     queue = ayder.queue("failing", "g")
     queue.configure(max_attempts=3, dead_letter="failing.dead", backoff=[])
@@ -57,7 +57,7 @@ def test_a_worker_may_start_before_the_first_record(ayder: Client, caplog: pytes
     assert caplog.messages == ["there is no topic 'not-yet' (waiting for its first record)"]
 
 
-def test_a_job_waits_as_long_as_it_was_told(ayder: Client) -> None:
+def test_a_retry_waits_for_its_delay(ayder: Client) -> None:
     ayder.topic("delayed").send("v")
     jobs = ayder.queue("delayed", "g").jobs()
     began = time.monotonic()
@@ -68,7 +68,7 @@ def test_a_job_waits_as_long_as_it_was_told(ayder: Client) -> None:
     assert time.monotonic() - began > 0.4
 
 
-def test_who_forgets_the_block_of_a_job_is_told(ayder: Client) -> None:
+def test_forgetting_the_with_block_warns(ayder: Client) -> None:
     ayder.topic("forgotten").send_batch(["1", "2", "3"], partition=0)
 
     def forgetful() -> list[str]:
@@ -82,7 +82,7 @@ def test_who_forgets_the_block_of_a_job_is_told(ayder: Client) -> None:
 def test_a_lease_is_renewed_while_its_block_runs(ayder: Client) -> None:
     ayder.topic("slow").send("v")
     queue = ayder.queue("slow", "g")
-    with next(queue.jobs(lease=3)) as job:  # a third of it has to be enough for a busy machine
+    with next(queue.jobs(lease=3)) as job:  # a third of the lease must be enough on a busy machine
         time.sleep(3.5)
         assert next(queue.jobs(follow=False), None) is None
         assert not job.lost
@@ -93,7 +93,7 @@ def test_a_lease_is_renewed_while_its_block_runs(ayder: Client) -> None:
 def test_a_job_that_waited_too_long_in_its_batch_is_left_to_others(ayder: Client) -> None:
     ayder.topic("batched").send_batch(["1", "2"], partition=0)
     queue = ayder.queue("batched", "g")
-    jobs = queue.jobs(lease=2, batch=2, follow=False)  # enough for the first one on a busy machine
+    jobs = queue.jobs(lease=2, batch=2, follow=False)  # long enough for the first job on a busy machine
     with next(jobs) as first:
         assert first.text == "1"
     time.sleep(2.2)

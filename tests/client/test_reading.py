@@ -1,4 +1,4 @@
-"""Pages of several partitions without sockets: order, the end, waiting, topics that are replaced."""
+"""Reading several partitions, without sockets: ordering, the end of the topic, following and recreated topics."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.client.pretended import DOWN, FakeCluster, answer, parameters
 
 
 class Topic:
-    """Partitions of timestamps; the value of a record is its offset."""
+    """A fake topic whose partitions are lists of timestamps. The value of a record is its offset."""
 
     def __init__(self, *partitions: list[int], page: int = 2, has_cursors: bool = True) -> None:
         self.partitions = list(partitions)
@@ -67,12 +67,12 @@ def all_of(nodes: FakeCluster, source: Reader[Record]) -> list[tuple[int, int]]:
     return found
 
 
-def test_records_of_several_partitions_come_by_time() -> None:
+def test_partitions_are_merged_by_timestamp() -> None:
     nodes = FakeCluster(a=Topic([1, 4, 5, 9], [2, 3, 6], []))
     assert all_of(nodes, reader(nodes)) == [(0, 0), (1, 0), (1, 1), (0, 1), (0, 2), (1, 2), (0, 3)]
 
 
-def test_times_that_go_back_change_no_order_within_a_partition() -> None:
+def test_decreasing_timestamps_do_not_reorder_a_partition() -> None:
     nodes = FakeCluster(a=Topic([5, 1, 9, 2], [3, 3, 3]))
     found = all_of(nodes, reader(nodes))
     for partition, count in ((0, 4), (1, 3)):
@@ -80,13 +80,13 @@ def test_times_that_go_back_change_no_order_within_a_partition() -> None:
 
 
 @pytest.mark.parametrize("newest", range(9))
-def test_the_newest_records_are_those_of_the_whole_topic(newest: int) -> None:
+def test_a_tail_count_applies_to_the_whole_topic(newest: int) -> None:
     nodes = FakeCluster(a=Topic([1, 2, 3, 10, 11], [4, 12]))
     everything = all_of(nodes, reader(nodes))
     assert all_of(nodes, reader(nodes, f"tail:{newest}")) == everything[len(everything) - newest if newest < 7 else 0 :]
 
 
-def test_it_ends_where_the_topic_ended_when_it_began() -> None:
+def test_a_read_stops_at_the_end_offsets_from_its_start() -> None:
     topic = Topic([1, 2, 3], page=1)
     nodes = FakeCluster(a=topic)
     source = reader(nodes)
@@ -95,7 +95,7 @@ def test_it_ends_where_the_topic_ended_when_it_began() -> None:
     assert all_of(nodes, source) == [(0, 1), (0, 2)]
 
 
-def test_at_the_end_one_call_waits_for_all_partitions() -> None:
+def test_one_long_poll_covers_all_partitions() -> None:
     topic = Topic([1], [2], [3])
     nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
@@ -104,7 +104,7 @@ def test_at_the_end_one_call_waits_for_all_partitions() -> None:
 
     def grows_meanwhile(asked: Exchange) -> Reply:
         reply = original(asked)
-        topic.partitions[0].append(4)  # after the cursor was made: it must come, and once
+        topic.partitions[0].append(4)  # arrives after the cursor was created, and must be delivered exactly once
         topic.all_records = original
         return reply
 
@@ -122,7 +122,7 @@ def test_at_the_end_one_call_waits_for_all_partitions() -> None:
     assert parameters(asked)["wait_ms"] == "10000"
 
 
-def test_old_nodes_are_looked_at_seldom() -> None:
+def test_old_nodes_are_polled_with_backoff() -> None:
     topic = Topic([1], [2], [3], has_cursors=False)
     nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
@@ -138,7 +138,7 @@ def test_old_nodes_are_looked_at_seldom() -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
-def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(partitions: int) -> None:
+def test_a_recreated_topic_is_detected(partitions: int) -> None:
     topic = Topic(*[[1, 2]] * partitions)
     nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
@@ -149,7 +149,7 @@ def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(partitions: int
 
 
 @pytest.mark.parametrize("start", [None, "latest", "tail:1"])
-def test_who_follows_waits_for_the_topic_and_misses_none_of_its_records(start: str | None) -> None:
+def test_following_waits_for_the_topic_and_misses_no_records(start: str | None) -> None:
     topic = Topic([1, 2])
     absent = answer(404, {"error": "topic_not_found", "message": "there is no topic 't'"})
     nodes = FakeCluster()
@@ -171,7 +171,7 @@ def test_an_empty_page_has_no_records() -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
-def test_a_reader_that_follows_outlives_any_failure(partitions: int) -> None:
+def test_a_following_reader_survives_outages(partitions: int) -> None:
     topic = Topic(*[[1]] * partitions)
     nodes = FakeCluster(a=topic)
     source, other = reader(nodes, follow=True), reader(nodes, follow=False, limit=5)

@@ -1,4 +1,4 @@
-"""The four rules without sockets: redirects, other nodes, Retry-After, repetition; and what is known about the outcome."""
+"""The retry policy, without sockets: redirects, failover, Retry-After, retries and unknown outcomes."""
 
 import pytest
 
@@ -12,7 +12,7 @@ WRITE = Call("POST", "/write", json_of, {"partition": 0, "key": None}, b"body", 
 READ = Call("GET", "/read", json_of, changes=False)
 
 
-def test_a_call_has_token_parameters_and_body() -> None:
+def test_a_request_has_token_parameters_and_body() -> None:
     nodes = FakeCluster(a=DONE)
     assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
     (asked,) = nodes.asked
@@ -21,7 +21,7 @@ def test_a_call_has_token_parameters_and_body() -> None:
 
 
 @pytest.mark.parametrize("status", [307, 503])
-def test_it_goes_to_the_leader_that_a_node_names_and_stays_there(status: int) -> None:
+def test_the_client_follows_and_remembers_the_leader(status: int) -> None:
     nodes = FakeCluster(a=names("http://c:80/", status), b=names("http://c:80", status), c=DONE)
     rules = nodes.policy("a")
     nodes.run(rules.execute(WRITE))
@@ -30,15 +30,15 @@ def test_it_goes_to_the_leader_that_a_node_names_and_stays_there(status: int) ->
     assert nodes.now < 1000.1
 
 
-def test_the_token_stays_where_no_node_named_an_address() -> None:
+def test_a_redirect_that_is_not_from_a_node_is_not_followed() -> None:
     stranger = Reply(307, {"location": "http://elsewhere/write"}, b'{"leader_url":"http://elsewhere"}')
     nodes = FakeCluster(a=stranger, elsewhere=DONE)
-    with pytest.raises(Invalid, match="no node named"):
+    with pytest.raises(Invalid, match="was not followed"):
         nodes.run(nodes.policy("a").execute(WRITE))
     assert nodes.order == "a"
 
 
-def test_a_token_that_came_over_tls_does_not_leave_it() -> None:
+def test_a_redirect_from_https_to_http_is_not_followed() -> None:
     nodes = FakeCluster(b=DONE)
     nodes.nodes["https://a:443"] = lambda asked: DONE if parameters(asked).get("forward") else names("http://b:80")
     rules = FakeCluster.policy(nodes, "ignored")
@@ -47,8 +47,8 @@ def test_a_token_that_came_over_tls_does_not_leave_it() -> None:
     assert nodes.order == "a a"
 
 
-def test_where_the_leader_is_out_of_reach_the_others_forward() -> None:
-    """As with containers: the nodes know each other by names that mean nothing outside."""
+def test_followers_forward_when_the_leader_is_unreachable() -> None:
+    """As with containers, the nodes know each other by names that the client cannot resolve."""
     nodes = FakeCluster(a=lambda asked: DONE if parameters(asked).get("forward") else names("http://inside"))
     rules = nodes.policy("a")
     nodes.run(rules.execute(WRITE))
@@ -57,7 +57,7 @@ def test_where_the_leader_is_out_of_reach_the_others_forward() -> None:
     assert nodes.order == "a inside a a"
 
 
-def test_nodes_whose_certificates_are_all_refused_are_not_asked_again() -> None:
+def test_no_retry_when_every_certificate_is_rejected() -> None:
     stranger = Unreachable("[SSL: CERTIFICATE_VERIFY_FAILED] certificate verify failed")
     nodes = FakeCluster(a=stranger, b=stranger)
     with pytest.raises(Unavailable, match="verify failed"):
@@ -67,13 +67,13 @@ def test_nodes_whose_certificates_are_all_refused_are_not_asked_again() -> None:
     assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
 
 
-def test_other_nodes_are_asked_at_once_when_one_is_down() -> None:
+def test_failover_is_immediate_when_a_node_is_down() -> None:
     nodes = FakeCluster(a=DOWN, b=DONE)
     nodes.run(nodes.policy().execute(WRITE))
     assert nodes.now < 1000.1
 
 
-def test_it_waits_as_long_as_every_node_asks() -> None:
+def test_retry_after_is_honoured() -> None:
     nodes = FakeCluster(a=[BUSY, DONE], b=[BUSY, DONE])
     nodes.run(nodes.policy().execute(WRITE))
     assert nodes.order == "a b a"
@@ -88,27 +88,27 @@ def test_a_write_that_gets_429_is_retried_with_its_key_after_a_pause() -> None:
     assert nodes.now >= 1002.0
 
 
-def test_while_the_leader_is_dead_and_still_named_it_asks_with_pauses() -> None:
+def test_redirects_to_a_dead_leader_are_retried_with_backoff() -> None:
     followers = [names("http://a:80")] * 20 + [names("http://b:80")]
     nodes = FakeCluster(a=DOWN, b=[*followers[:5], DONE], c=followers)
     nodes.run(nodes.policy().execute(WRITE))
     assert len(nodes.asked) < 40
 
 
-def test_nodes_that_name_each_other_are_not_asked_without_a_pause() -> None:
+def test_a_redirect_loop_is_retried_with_backoff() -> None:
     nodes = FakeCluster(a=names("http://b:80"), b=names("http://a:80"))
     with pytest.raises(Unavailable):
         nodes.run(nodes.policy(timeout=10).execute(WRITE))
     assert len(nodes.asked) < 250
 
 
-def test_what_is_unknown_is_repeated_as_it_was() -> None:
+def test_an_unknown_outcome_is_retried_with_the_same_request() -> None:
     nodes = FakeCluster(a=[LOST, answer(504, {"error": "commit_timeout"}), answer(500), DONE])
     assert nodes.run(nodes.policy().execute(WRITE)) == {"done": 1}
     assert len({(one.url, one.body, tuple(one.headers.items())) for one in nodes.asked}) == 1
 
 
-def test_a_silent_node_is_left_alone() -> None:
+def test_the_client_backs_off_from_a_node_that_timed_out() -> None:
     nodes = FakeCluster(a=Broken("silent", silent=True), b=DONE)
     rules = nodes.policy()
     nodes.run(rules.execute(WRITE))
@@ -125,7 +125,7 @@ def test_without_an_idempotency_key_nothing_is_sent_twice() -> None:
     assert not caught.value.can_repeat
     with pytest.raises(RuntimeError, match="twice"):
         caught.value.repeat()
-    down = FakeCluster(a=DOWN, b=BUSY, c=DONE)  # these did not happen, so it goes on
+    down = FakeCluster(a=DOWN, b=BUSY, c=DONE)  # these attempts had no effect, so they are retried
     assert down.run(down.policy().execute(once)) == {"done": 1}
 
 
@@ -140,7 +140,7 @@ def test_an_unknown_outcome_stays_unknown_until_it_is_decided() -> None:
 
 
 @pytest.mark.parametrize(("status", "error"), [(401, OutcomeUnknown), (404, OutcomeUnknown), (409, Conflict), (400, Invalid)])
-def test_a_refusal_of_the_moment_does_not_decide_an_earlier_attempt(status: int, error: type[Exception]) -> None:
+def test_a_time_dependent_rejection_leaves_an_earlier_attempt_unknown(status: int, error: type[Exception]) -> None:
     nodes = FakeCluster(a=[LOST, answer(status, {"error": "x"})])
     with pytest.raises(error):
         nodes.run(nodes.policy().execute(WRITE))
@@ -151,7 +151,7 @@ def test_a_refusal_of_the_moment_does_not_decide_an_earlier_attempt(status: int,
     [(400, Invalid), (401, Forbidden), (403, Forbidden), (404, NotFound), (409, Conflict), (410, NotFound), (422, Invalid),
      (507, Unavailable)],
 )  # fmt: skip
-def test_refusals_are_raised_at_once_with_what_the_node_said(status: int, error: type[Exception]) -> None:
+def test_rejections_are_raised_at_once_with_their_details(status: int, error: type[Exception]) -> None:
     nodes = FakeCluster(
         a=answer(status, {"ok": False, "error": "why", "message": "because", "outcome": "not_applied", "current": 3})
     )
@@ -162,7 +162,7 @@ def test_refusals_are_raised_at_once_with_what_the_node_said(status: int, error:
     assert len(nodes.asked) == 1
 
 
-def test_what_only_reads_has_no_unknown_outcome() -> None:
+def test_a_read_never_has_an_unknown_outcome() -> None:
     nodes = FakeCluster(a=LOST)
     with pytest.raises(Unavailable):
         nodes.run(nodes.policy(timeout=3).execute(READ))
@@ -170,7 +170,7 @@ def test_what_only_reads_has_no_unknown_outcome() -> None:
     assert len(nodes.asked) < 15
 
 
-def test_no_attempt_outlives_the_call() -> None:
+def test_no_attempt_exceeds_the_timeout() -> None:
     nodes = FakeCluster(a=[BUSY, BUSY, DONE])
     nodes.run(nodes.policy(timeout=4).execute(WRITE))
     assert [round(one.silence_s) for one in nodes.asked] == [4, 3, 2]

@@ -1,4 +1,4 @@
-"""``ayder.client.testing``: its nodes end with the program that started them, and the next one removes their data."""
+"""``ayder.client.testing``: nodes exit with the process that started them, and the next run removes their data."""
 
 from __future__ import annotations
 

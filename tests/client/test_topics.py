@@ -27,7 +27,7 @@ def test_what_was_sent_is_read(ayder: Client) -> None:
     assert records[1].offset == first.offset
 
 
-def test_a_key_of_your_own_stores_once_over_restarts(ayder: Client) -> None:
+def test_an_explicit_idempotency_key_deduplicates_across_restarts(ayder: Client) -> None:
     topic = ayder.topic("once")
     first = topic.send("a", idempotency_key="invoice-1")
     again = topic.send("a", idempotency_key="invoice-1")
@@ -44,7 +44,7 @@ def test_keys_of_any_bytes_and_length(ayder: Client) -> None:
     assert [one.key for one in topic.read()] == keys
 
 
-def test_a_batch_is_spread_and_receipted(ayder: Client) -> None:
+def test_a_batch_returns_a_receipt_for_each_partition(ayder: Client) -> None:
     topic = ayder.topic("batch")
     topic.create(partitions=3)
     receipts = topic.send_batch([b"line\nfeed", '"text"', {"n": 1}, Message("v", key="k", partition=2)], partition=1)
@@ -60,7 +60,7 @@ def test_a_key_that_is_a_number_is_refused(ayder: Client, key: Any) -> None:
         Message("v", key).line()
 
 
-def test_where_reading_begins(ayder: Client) -> None:
+def test_start_positions(ayder: Client) -> None:
     topic = ayder.topic("starts")
     topic.create(partitions=4)
     for number in range(20):
@@ -93,7 +93,7 @@ def test_more_than_a_page_keeps_the_order_of_each_partition(ayder: Client) -> No
 
 
 @pytest.mark.parametrize("partitions", [1, 3])
-def test_following_goes_on_at_the_end(ayder: Client, partitions: int) -> None:
+def test_following_waits_for_new_records(ayder: Client, partitions: int) -> None:
     topic = ayder.topic(f"followed-{partitions}")
     topic.create(partitions=partitions)
     topic.send("before", partition=0)
@@ -105,7 +105,7 @@ def test_following_goes_on_at_the_end(ayder: Client, partitions: int) -> None:
     later.join()
 
 
-def test_a_group_goes_on_where_it_committed(ayder: Client) -> None:
+def test_a_group_resumes_at_its_committed_offset(ayder: Client) -> None:
     topic, group = ayder.topic("grouped"), ayder.group("billing")
     topic.create(partitions=2)
     for number in range(6):
@@ -121,7 +121,7 @@ def test_a_group_goes_on_where_it_committed(ayder: Client) -> None:
     assert sorted(one.value for one in group.read("grouped")) == [b"1", b"3", b"4", b"5"]
 
 
-def test_a_group_can_be_forgotten(ayder: Client) -> None:
+def test_a_group_can_be_deleted(ayder: Client) -> None:
     group = ayder.group("forgotten")
     ayder.topic("forgetful").send("v")
     for record in group.read("forgetful"):
@@ -154,7 +154,7 @@ def test_a_producer_stores_everything_in_order(ayder: Client) -> None:
     assert producer.unsent == []
 
 
-def test_a_producer_raises_what_failed_and_keeps_what_was_not_sent(ayder: Client) -> None:
+def test_a_failed_producer_raises_and_keeps_unsent_records(ayder: Client) -> None:
     ayder.topic("refusing").create(partitions=1)
     with pytest.raises(NotFound, match="partition"), ayder.topic("refusing").producer() as producer:  # noqa: PT012
         producer.send("good")
@@ -165,7 +165,7 @@ def test_a_producer_raises_what_failed_and_keeps_what_was_not_sent(ayder: Client
     assert [one.value for one in ayder.topic("refusing").read()] == [b"good"]
 
 
-def test_an_error_in_the_block_is_the_error_of_the_block(ayder: Client) -> None:
+def test_an_exception_in_a_producer_block_propagates(ayder: Client) -> None:
     with pytest.raises(KeyError), ayder.topic("interrupted").producer() as producer:  # noqa: PT012
         producer.send("kept")
         raise KeyError

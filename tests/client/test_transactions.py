@@ -1,4 +1,4 @@
-"""Several changes in one call, against a real node: all of them happened, or none."""
+"""Transactions against a real node: either all operations are applied or none is."""
 
 import anyio
 import pytest
@@ -7,7 +7,7 @@ from ayder.client import AsyncClient, Client, Conflict
 from ayder.client.testing import Node
 
 
-def test_all_of_it_happens(ayder: Client) -> None:
+def test_all_operations_are_applied(ayder: Client) -> None:
     ayder.topic("invoices").create()
     ayder.topic("carts").send({"n": 1}, partition=0)
     keys = ayder.kv("transacted")
@@ -30,7 +30,7 @@ def test_all_of_it_happens(ayder: Client) -> None:
     assert changes.results[0] == {"partition": 1, "offset": 0}
 
 
-def test_nothing_happens_if_a_condition_fails_or_the_block_does(ayder: Client) -> None:
+def test_nothing_is_applied_if_a_condition_fails_or_the_block_raises(ayder: Client) -> None:
     keys = ayder.kv("refused")
     keys["there"] = "x"
     ayder.topic("refused").create()
@@ -44,7 +44,7 @@ def test_nothing_happens_if_a_condition_fails_or_the_block_does(ayder: Client) -
     assert keys["there"] == b"x"
 
 
-def test_a_task_can_have_one_too(ayder_node: Node) -> None:
+def test_the_async_client_supports_transactions(ayder_node: Node) -> None:
     async def main() -> None:
         async with AsyncClient(ayder_node.url) as client, client.transaction() as changes:
             changes.put("tasks", "k", "v")
@@ -56,7 +56,7 @@ def test_a_task_can_have_one_too(ayder_node: Node) -> None:
     anyio.run(main, backend="trio")
 
 
-def test_a_job_is_acknowledged_with_what_came_of_it(ayder: Client) -> None:
+def test_a_job_is_acknowledged_atomically_with_its_results(ayder: Client) -> None:
     ayder.topic("tasks").send("2", partition=0)
     ayder.topic("answers").create()
     queue = ayder.queue("tasks", "doublers")
@@ -68,7 +68,7 @@ def test_a_job_is_acknowledged_with_what_came_of_it(ayder: Client) -> None:
     assert queue.info()["in_flight"] == queue.info()["ready"] == 0
 
 
-def test_nothing_comes_of_a_job_that_another_worker_has(ayder: Client) -> None:
+def test_a_lost_lease_aborts_the_transaction(ayder: Client) -> None:
     ayder.topic("contested").send("v", partition=0)
     ayder.topic("results").create()
     queue = ayder.queue("contested", "g")

@@ -1,4 +1,4 @@
-"""What type checkers see: results in blocking code, awaitables in async code, and mistakes."""
+"""Type checkers see results in blocking code and awaitables in async code, and report misuse."""
 
 import subprocess
 import sys
@@ -39,7 +39,7 @@ with AsyncClient().kv("n").lock("k"): pass
 
 
 @pytest.mark.slow
-def test_type_checkers_see_both_worlds() -> None:
+def test_type_checkers_distinguish_blocking_and_async_clients() -> None:
     def errors(code: str) -> list[str]:
         command = [sys.executable, "-m", "mypy", "--config-file=", "--strict", "--no-error-summary", "-c", code]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)

@@ -1,6 +1,6 @@
-"""The Spark data source against a real node: what is read is what was written, and a replayed micro-batch has one effect.
+"""The Spark data source against a real node: round trips, and exactly-once writes of replayed micro-batches.
 
-Needs PySpark and a Java 17: ``make test-spark`` installs the one and uses the other. Deselected in the ordinary run.
+These tests need PySpark and Java 17, and are deselected by default. ``make test-spark`` installs PySpark and runs them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.filterwarnings("i
 
 @pytest.fixture(scope="module")
 def spark() -> Iterator[SparkSession]:
-    os.environ["PYSPARK_PYTHON"] = sys.executable  # else workers of another interpreter fail to connect back
+    os.environ["PYSPARK_PYTHON"] = sys.executable  # otherwise the workers use another interpreter and fail to connect
     root = str(Path(__file__).parents[3])
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [root, os.environ.get("PYTHONPATH")]))
     session = (
@@ -70,7 +70,7 @@ def stored(url: str, topic: str, partitions: int) -> list[Any]:
     return [message for page in pages for message in page["messages"]]
 
 
-def test_a_batch_reads_every_record_with_its_place(spark: SparkSession, url: str) -> None:
+def test_a_batch_reads_every_record_with_its_partition_and_offset(spark: SparkSession, url: str) -> None:
     filled(url, "batch", [{"n": n} for n in range(500)])
     read = spark.read.format("ayder").options(url=url, token="dev", topic="batch").load()
     rows = read.selectExpr("cast(value as string) v", "partition", "offset", "topic", "key", "timestamp").collect()
@@ -84,7 +84,7 @@ def test_a_batch_reads_every_record_with_its_place(spark: SparkSession, url: str
     assert {(row.partition, row.offset) for row in some.load().collect()} == {(0, 248), (0, 249), (1, 0), (1, 1), (1, 2)}
 
 
-def test_a_stream_resumes_where_its_checkpoint_is_and_respects_its_limit(spark: SparkSession, url: str, tmp_path: Path) -> None:
+def test_a_stream_resumes_from_its_checkpoint_and_respects_its_limit(spark: SparkSession, url: str, tmp_path: Path) -> None:
     filled(url, "stream", [{"n": n} for n in range(300)])
     seen: list[list[int]] = []
 
@@ -114,8 +114,8 @@ def test_a_stream_resumes_where_its_checkpoint_is_and_respects_its_limit(spark: 
     assert sum(entry["committed_offset"] + 1 for entry in committed["partitions"]) >= 300
 
 
-def test_a_replayed_micro_batch_has_one_effect(spark: SparkSession, url: str, tmp_path: Path) -> None:
-    """The driver dies after the sink wrote and before Spark's checkpoint says so: the micro-batch runs again."""
+def test_a_replayed_micro_batch_is_written_once(spark: SparkSession, url: str, tmp_path: Path) -> None:
+    """The driver dies after the sink has written but before Spark's checkpoint records it, so the micro-batch runs again."""
     filled(url, "from", [{"n": n} for n in range(1_000)])
     call(url, "/broker/topics", {"name": "to", "partitions": 2})
 
@@ -151,11 +151,11 @@ def test_a_batch_is_appended_and_overwriting_is_refused(spark: SparkSession, url
     assert got == {("YQ==", "AP8=", '{"h": "1"}'), (None, "", "null")}
     with pytest.raises(Exception, match="append-only"):
         rows.write.format("ayder").options(url=url, token="dev", topic="sink").mode("overwrite").save()
-    with pytest.raises(Exception, match="columns are value"):
+    with pytest.raises(Exception, match="need a value column"):
         rows.withColumn("more", f.lit(1)).write.format("ayder").options(url=url, token="dev", topic="sink").mode("append").save()
 
 
-def test_records_that_retention_took_fail_the_read_unless_that_is_wanted(url: str) -> None:
+def test_records_deleted_by_retention_fail_the_read_unless_data_loss_is_allowed(url: str) -> None:
     filled(url, "trimmed", list(range(100)), partitions=1)
     call(url, "/broker/delete-before", {"topic": "trimmed", "partition": 0, "before_offset": 40})
     from ayder.spark import _Range, _read
@@ -167,7 +167,7 @@ def test_records_that_retention_took_fail_the_read_unless_that_is_wanted(url: st
     assert [row[4] for row in rows] == list(range(40, 60))
 
 
-def test_every_timestamp_that_a_node_takes_is_read_and_written_back() -> None:
+def test_every_timestamp_that_a_node_accepts_round_trips() -> None:
     from ayder.spark import _line, _row
 
     message = {"value_b64": "", "partition": 0, "offset": 0}
@@ -177,7 +177,7 @@ def test_every_timestamp_that_a_node_takes_is_read_and_written_back() -> None:
     assert _row("t", {**message, "timestamp_ms": (1 << 53) - 1})[5].year == 9999
 
 
-def test_a_limit_is_shared_and_never_passed(url: str) -> None:
+def test_a_limit_is_shared_between_partitions_and_never_exceeded(url: str) -> None:
     from pyspark.sql.streaming.datasource import ReadMaxRows
 
     filled(url, "shared", list(range(90)), partitions=3)
@@ -197,7 +197,7 @@ def made_anew(url: str, topic: str, values: list[Any], partitions: int = 2) -> N
     filled(url, topic, values, partitions)
 
 
-def test_a_stream_does_not_take_its_old_offsets_for_a_topic_made_anew(spark: SparkSession, url: str, tmp_path: Path) -> None:
+def test_a_stream_does_not_apply_old_offsets_to_a_recreated_topic(spark: SparkSession, url: str, tmp_path: Path) -> None:
     """The new topic has more records than the old one had, so no offset is out of range."""
     filled(url, "anew", [{"n": n} for n in range(20)])
     seen: list[int] = []
@@ -216,7 +216,7 @@ def test_a_stream_does_not_take_its_old_offsets_for_a_topic_made_anew(spark: Spa
     run()
     assert sorted(seen) == list(range(20))
     made_anew(url, "anew", [{"n": n} for n in range(100, 150)])
-    with pytest.raises(Exception, match="deleted and made anew"):
+    with pytest.raises(Exception, match="deleted and recreated"):
         run()
     assert seen == []
     run(failOnDataLoss="false")
@@ -226,7 +226,7 @@ def test_a_stream_does_not_take_its_old_offsets_for_a_topic_made_anew(spark: Spa
 
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-def test_offsets_know_their_topic(url: str, storage: str) -> None:
+def test_offsets_include_the_topic_id(url: str, storage: str) -> None:
     name, options = f"known-{storage}", {"url": url, "token": "dev", "topic": f"known-{storage}", "retrytimeoutms": "1000"}
     call(url, "/broker/topics", {"name": name, "partitions": 1, "storage": storage})
     filled(url, name, list(range(5)), partitions=1)
@@ -252,7 +252,7 @@ def test_offsets_know_their_topic(url: str, storage: str) -> None:
     assert list(tolerant.read(planned)) == [], "records of the old topic; those of the new one come with the next micro-batch"
 
 
-def test_a_checkpoint_of_before_topics_had_ids_goes_on(url: str) -> None:
+def test_a_checkpoint_without_a_topic_id_still_resumes(url: str) -> None:
     filled(url, "older", list(range(10)), partitions=1)
     options = {"url": url, "token": "dev", "topic": "older", "retrytimeoutms": "1000"}
     reader = StreamReader(options)
@@ -262,8 +262,8 @@ def test_a_checkpoint_of_before_topics_had_ids_goes_on(url: str) -> None:
         reader.latestOffset({"0": 11}, ReadAllAvailable())
 
 
-def test_a_node_that_gives_no_ids_is_read_all_the_same(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As during a rolling upgrade: the checkpoint has an id, the node that answers has none."""
+def test_a_node_that_reports_no_topic_ids_can_be_read(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As during a rolling upgrade, the checkpoint has an ID but the responding node reports none."""
     filled(url, "plain", list(range(10)), partitions=1)
     reader = StreamReader({"url": url, "token": "dev", "topic": "plain"})
     start, end = reader.initialOffset(), reader.reportLatestOffset()
@@ -285,7 +285,7 @@ def test_starting_offsets_mean_what_they_do_for_kafka(url: str) -> None:
     assert start('{"0": 3}') == {"0": 3, "1": 0}
     ranges = BatchReader({**options, "startingoffsets": '{"0": -1, "1": 2}', "endingoffsets": '{"0": -1, "1": -1}'}).partitions()
     assert [(part.partition, part.start, part.end) for part in ranges] == [(1, 2, 10)]
-    for wrong, said in (('{"0": -3}', "-3 is no offset"), ('{"7": 0}', "no partition 7")):
+    for wrong, said in (('{"0": -3}', "-3 is not a valid offset"), ('{"7": 0}', "no partition 7")):
         with pytest.raises(AyderError, match=said):
             start(wrong)
 
