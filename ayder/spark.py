@@ -1,15 +1,12 @@
 """The Spark data source: ``spark.read.format("ayder")``, ``readStream`` and ``writeStream`` for a node or a cluster.
 
-This module needs PySpark 4.2 or later. It otherwise uses only the standard library, so that Spark can ship it to its workers
-as a single file.
+It needs PySpark 4.2 or later and otherwise only the standard library, so that Spark can ship it to its workers as one file.
 
-Reading: a Spark offset such as ``{"0": 1500, "1": 1498, "topic_id": "…"}`` holds the next offset of every partition, and the
-topic's ID in order to detect a topic that was recreated under the same name. Each partition of a micro-batch is one task,
-which reads the same range again if Spark retries it.
+A Spark offset such as ``{"0": 1500, "1": 1498, "topic_id": "…"}`` holds the next offset of every partition, and the topic's ID to
+detect a recreated topic. Each partition of a micro-batch is one task, which reads the same range again if Spark retries it.
 
-Writing: a task sorts its rows and sends them in chunks. The idempotency key of a chunk identifies the query, micro-batch,
-task and chunk, so a replayed micro-batch is written exactly once, as long as the topic still remembers the keys
-(``topics.idempotency_window_entries``).
+A writing task sends its rows in chunks, whose idempotency keys identify the query, micro-batch, task and chunk. A replayed
+micro-batch is therefore written once, as long as the topic remembers the keys (``topics.idempotency_window_entries``).
 """
 
 from __future__ import annotations
@@ -167,11 +164,7 @@ class _Topic:
         return described.get("epoch") or described.get(_TOPIC_ID), bounds
 
     def offsets(self, option: str) -> _Offset:
-        """Resolve the value of ``startingOffsets`` or ``endingOffsets``.
-
-        The value is ``earliest``, ``latest``, or a JSON object with offsets by partition, in which omitted partitions default
-        to the earliest offset.
-        """
+        """Resolve ``earliest``, ``latest``, or a JSON object of offsets in which omitted partitions default to the earliest."""
         topic_id, bounds = self.describe()
         keywords: dict[str, _Offset] = {"earliest": {}, "latest": dict.fromkeys(bounds, _LATEST)}
         given: _Offset = keywords[option] if option in keywords else json.loads(option)
@@ -187,10 +180,7 @@ class _Topic:
         return found if topic_id is None else {**found, _TOPIC_ID: topic_id}
 
     def continued(self, start: _Offset, end: _Offset) -> _Offset:
-        """Return ``start``, unless the topic was recreated or truncated between ``start`` and ``end``.
-
-        In that case, raise ``AyderError``, or return the earliest offsets if ``failOnDataLoss`` is false.
-        """
+        """Return ``start``. If records were lost since, raise, or return the earliest offsets with ``failOnDataLoss=false``."""
         ids = {offset[_TOPIC_ID] for offset in (start, end) if _TOPIC_ID in offset}
         if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _numbers(end)):
             return start

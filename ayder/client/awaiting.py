@@ -82,7 +82,7 @@ class _AsyncItems(Generic[T]):
     """An async iterator over pages. It is not a generator, so leaving the loop early needs no cleanup."""
 
     def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
-        self._world = backend
+        self._backend = backend
         self._items = items
         self._page: deque[T] = deque()
 
@@ -91,7 +91,7 @@ class _AsyncItems(Generic[T]):
 
     async def __anext__(self) -> T:
         while not self._page:
-            page = await self._world.run(self._items.next_page())
+            page = await self._backend.run(self._items.next_page())
             if page is None:
                 raise StopAsyncIteration
             self._page.extend(page)
@@ -102,7 +102,7 @@ class BackgroundTask:
     """A task that runs concurrently with an ``async with`` block, and cancels the block if its plan returns ``True``."""
 
     def __init__(self, backend: AsyncBackend, group: TaskGroup) -> None:
-        self._world = backend
+        self._backend = backend
         self._group = group
 
     async def start(self, plan: Plan[bool]) -> None:
@@ -111,7 +111,7 @@ class BackgroundTask:
         self._group.start_soon(self._work, plan)
 
     async def _work(self, plan: Plan[bool]) -> None:
-        if await self._world.run(plan):
+        if await self._backend.run(plan):
             self._group.cancel_scope.cancel()
 
     async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
@@ -125,10 +125,10 @@ class BackgroundTask:
             caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
         except BaseException as outer:
             with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
-                await self._world.run(end(outer))
+                await self._backend.run(end(outer))
             raise
         ours = cancelled is not None and bool(caught)
-        await self._world.run(end(None if ours else error))
+        await self._backend.run(end(None if ours else error))
         return ours
 
 

@@ -69,10 +69,11 @@ class AsyncTransport:
         connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop)
         try:
             reply = await _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, loop)
-        except BaseException as error:
+        except OSError as error:
+            connection.close()
+            raise broken(error) from None
+        except BaseException:
             connection.close()  # a late response, as after a cancellation, must never be taken for that of the next request
-            if isinstance(error, OSError):
-                raise broken(error) from None
             raise
         self._pool.release(connection)
         return reply

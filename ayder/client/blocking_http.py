@@ -29,10 +29,11 @@ class BlockingTransport:
         connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s)
         try:
             reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s)
-        except BaseException as error:
+        except OSError as error:
+            connection.close()
+            raise broken(error) from None
+        except BaseException:
             connection.close()  # a late response must never be taken for that of the next request
-            if isinstance(error, OSError):
-                raise broken(error) from None
             raise
         self._pool.release(connection)
         return reply

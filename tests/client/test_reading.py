@@ -144,7 +144,7 @@ def test_a_recreated_topic_is_detected(partitions: int) -> None:
     source = reader(nodes, follow=True)
     assert len(nodes.run(source.next_page())) == 2 * partitions
     topic.partitions = [[7]] * partitions
-    with pytest.raises(NotFound, match="anew"):
+    with pytest.raises(NotFound, match="recreated"):
         nodes.run(source.next_page())
 
 
