@@ -18,7 +18,7 @@ from ayder.cli import manual
 from ayder.cli.commands import Options
 from ayder.cli.environment import is_terminal
 from ayder.cli.manual_search import search
-from ayder.cli.outcomes import DONE, REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, CommandExit, UsageError
 
 __all__ = ["IS_LOCAL", "add_arguments", "run"]
 
@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def run(options: Options) -> int:
     """Print a page (through a pager on a terminal), search results or the list of pages."""
     if options.search and (options.page or options.directory):
-        raise WrongUsage("--search covers the whole manual and cannot be combined with a page or --directory")
+        raise UsageError("--search covers the whole manual and cannot be combined with a page or --directory")
     if options.search:
         _print_matches(" ".join(options.search))
         return DONE
@@ -69,7 +69,7 @@ def _print_matches(query: str) -> None:
     pages = {name: path.read_text(encoding="utf-8") for name, path in manual.files().items() if path.suffix == ".md"}
     matches = search(pages, query)
     if not matches:
-        raise Ended(REFUSED, f"no section of the manual matches {query!r}; try fewer or different words")
+        raise CommandExit(REFUSED, f"no section of the manual matches {query!r}; try fewer or different words")
     for match in matches[:_MAX_MATCHES]:
         print(f"{match.page}: {match.heading}\n    {match.context}")
     if len(matches) > _MAX_MATCHES:

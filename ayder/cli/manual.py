@@ -71,7 +71,9 @@ def directory() -> Path:
     for place in (_PACKAGE / "manual", _PACKAGE.parent):
         if all((place / folder).is_dir() for folder in _FOLDERS):
             return place
-    raise CommandExit(REFUSED, "this installation has no manual (the container image omits it); install ayder with pip to read it")
+    raise CommandExit(
+        REFUSED, "this installation has no manual (the container image omits it); install ayder with pip to read it"
+    )
 
 
 def files() -> dict[str, Path]:

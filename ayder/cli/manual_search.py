@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import closing
 from typing import Final, NamedTuple
 
-from ayder.cli.outcomes import REFUSED, Ended, WrongUsage
+from ayder.cli.outcomes import REFUSED, CommandExit, UsageError
 
 __all__ = ["Match", "search"]
 
@@ -42,10 +42,10 @@ def search(pages: Mapping[str, str], query: str) -> list[Match]:
     """
     words = [" ".join(parts) for word in query.split() if (parts := re.findall(r"[^\W_]+", word))]
     if not words:
-        raise WrongUsage("--search needs a word that contains a letter or digit")
+        raise UsageError("--search needs a word that contains a letter or digit")
     # The whole query as a phrase matches nothing new, but raises the rank of sections that have the words next to each other.
     expression = " AND ".join(f'"{word}"' for word in words) + f' OR "{" ".join(words)}"'
-    unavailable = Ended(
+    unavailable = CommandExit(
         REFUSED, "searching needs Python's sqlite3 module with FTS5; use grep in `ayder docs --directory` instead"
     )
     try:
