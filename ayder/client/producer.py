@@ -1,9 +1,6 @@
-"""A producer: records are sent in batches beside the code that makes them.
+"""A producer that sends records in batches in the background.
 
-Owns: the queue of records and its limits, when a batch is sent, which records are not known to be stored. Must not know: threads,
-tasks.
-
-One batch is on its way at a time, so records keep their order; while it is, the next one grows.
+Only one batch is in flight at a time, which keeps the records in order. The next batch accumulates meanwhile.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from itertools import islice
 
 from ayder.client.batches import batch_call
-from ayder.client.beside import Beside
+from ayder.client.beside import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.plans import Plan, W, Wait, call
 from ayder.client.records import Data, Message
@@ -26,27 +23,28 @@ BATCH_RECORDS = 5_000
 BATCH_BYTES = 4 << 20
 WAITING_RECORDS = 10_000
 WAITING_BYTES = 16 << 20
-LOOK_S = 1.0
-"""No wait for a bell is longer."""
+MAX_WAIT_S = 1.0
+"""Maximum time, in seconds, that the producer waits for an event before it checks its state again."""
 
 
-class Producer(Beside[W]):
-    """Sends records of one topic in the background. Leaving the ``with`` block waits for all of them, and raises what failed.
+class Producer(BackgroundContext[W]):
+    """Sends records to one topic in batches, in the background. Get one from ``Topic.producer()``.
 
-    Each batch has an idempotency key, and is repeated until it is stored or the client's ``timeout`` has passed. After a failure
-    nothing more is sent, so no record overtakes another; ``unsent`` has those that are not known to be stored.
+    Leaving its ``with`` block waits until all records are durable, and raises if a batch failed. Each batch has an
+    idempotency key and is retried until the client's ``timeout``. After a failure nothing more is sent, so records are never
+    reordered; ``unsent`` lists those that are not known to be stored.
     """
 
     def __init__(self, session: Session, path: str, linger: float) -> None:
-        """``linger`` is how many seconds a record may wait for others."""
+        """``linger`` is the time, in seconds, to wait for more records before a batch is sent."""
         super().__init__(session)
         self._path = path
         self._linger = linger
-        self._lock = session.world.lock()
-        self._room = session.world.bell()
+        self._lock = session.backend.lock()
+        self._progress = session.backend.event()
         self._waiting: deque[tuple[Message, bytes]] = deque()
         self._waiting_bytes = 0
-        self._on_its_way: list[tuple[Message, bytes]] = []
+        self._in_flight: list[tuple[Message, bytes]] = []
         self._flushing = False
         self._failure: AyderError | None = None
 
@@ -54,7 +52,7 @@ class Producer(Beside[W]):
     def unsent(self) -> Sequence[Message]:
         """The records that are not known to be stored, oldest first."""
         with self._lock:
-            return [message for message, _ in (*self._on_its_way, *self._waiting)]
+            return [message for message, _ in (*self._in_flight, *self._waiting)]
 
     @call
     def send(
@@ -66,57 +64,63 @@ class Producer(Beside[W]):
         partition: int | None = None,
         timestamp_ms: int | None = None,
     ) -> Plan[None]:
-        """Hand over a record. Waits while 10,000 records or 16 MiB wait. Raises the failure of an earlier batch."""
+        """Queue a record for sending. Wait only if 10,000 records or 16 MiB are already queued.
+
+        The arguments are those of ``Topic.send``. The record is durable once ``flush`` returns or the block exits without an
+        exception.
+
+        Raises:
+            AyderError: An earlier batch failed. This record was not queued.
+            TypeError: The value cannot be encoded as JSON, or the key is neither ``str`` nor ``bytes``.
+        """
         message = Message(value, key, headers, partition, timestamp_ms)
         text = message.line()
         while self._is_full():
-            yield Wait(self._room, LOOK_S)
-        self._demand_no_failure()
+            yield Wait(self._progress, MAX_WAIT_S)
+        self._raise_failure()
         with self._lock:
             self._waiting.append((message, text))
             self._waiting_bytes += len(text)
             waiting = len(self._waiting)
         if waiting == 1 or self._fills_a_batch():
-            self.bell.ring()
+            self.wakeup.set()
 
     @call
     def flush(self) -> Plan[None]:
-        """Wait until everything handed over so far is stored. Raises what failed."""
+        """Wait until all queued records are durable. Raises the ``AyderError`` of a batch that failed."""
         self._flushing = True
-        self.bell.ring()
+        self.wakeup.set()
         while self._failure is None and self.unsent:
-            yield Wait(self._room, LOOK_S)
+            yield Wait(self._progress, MAX_WAIT_S)
         self._flushing = False
-        self._demand_no_failure()
+        self._raise_failure()
 
-    # -- beside the block --------------------------------------------------------------------------------------------
+    # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
-        """See ``Beside``."""
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """See ``Beside``. Sends batches until the block has ended and nothing waits."""
+        """Send batches until the block has exited and the queue is empty."""
         while not self.abandoned and (self._waiting or not self.stopping):
             if not self._waiting:
-                yield Wait(self.bell, LOOK_S)
+                yield Wait(self.wakeup, MAX_WAIT_S)
                 continue
             if self._linger and not (self.stopping or self._flushing or self._fills_a_batch()):
-                yield Wait(self.bell, self._linger)
+                yield Wait(self.wakeup, self._linger)
             try:
-                yield from self._session.rules.ask(self._next_batch())
+                yield from self._session.policy.execute(self._next_batch())
             except AyderError as error:
                 self._failure = error
-                self._room.ring()
+                self._progress.set()
                 return False
-            self._on_its_way = []
-            self._room.ring()
+            self._in_flight = []
+            self._progress.set()
         return False
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """See ``Beside``."""
         if error is None:
-            self._demand_no_failure()
+            self._raise_failure()
         return
         yield
 
@@ -128,11 +132,11 @@ class Producer(Beside[W]):
                 if count and size > BATCH_BYTES:
                     break
                 count += 1
-            self._on_its_way = [self._waiting.popleft() for _ in range(count)]
-            self._waiting_bytes -= sum(len(text) for _, text in self._on_its_way)
-        self._room.ring()
+            self._in_flight = [self._waiting.popleft() for _ in range(count)]
+            self._waiting_bytes -= sum(len(text) for _, text in self._in_flight)
+        self._progress.set()
         return batch_call(
-            self._path, b"\n".join(text for _, text in self._on_its_way), self._session.fresh_key(), lambda _reply: None
+            self._path, b"\n".join(text for _, text in self._in_flight), self._session.new_key(), lambda _reply: None
         )
 
     def _is_full(self) -> bool:
@@ -141,6 +145,6 @@ class Producer(Beside[W]):
     def _fills_a_batch(self) -> bool:
         return len(self._waiting) >= BATCH_RECORDS or self._waiting_bytes >= BATCH_BYTES
 
-    def _demand_no_failure(self) -> None:
+    def _raise_failure(self) -> None:
         if self._failure is not None:
             raise self._failure

@@ -1,4 +1,4 @@
-"""A pause that takes longer than it was meant to, as on a busy machine, ends the call with its last problem."""
+"""A pause that overruns the deadline, as on a busy machine, ends the request with its last error."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ import pytest
 from ayder.client.errors import Unavailable
 from ayder.client.plans import Pause
 from ayder.client.rules import Call
-from tests.client.pretended import BUSY, Pretended
+from tests.client.pretended import BUSY, FakeCluster
 
 
-class Late(Pretended):
-    """Wakes ten seconds after it was meant to."""
+class Late(FakeCluster):
+    """Oversleeps every pause by ten seconds."""
 
     def _do(self, effect: object) -> object:
         if isinstance(effect, Pause):
@@ -23,5 +23,5 @@ def test_no_time_is_left_after_a_pause() -> None:
     late = Late(a=BUSY)
     call = Call("GET", "/broker/topics", lambda reply: reply)
     with pytest.raises(Unavailable, match="no leader"):
-        late.run(late.rules(timeout=5.0).ask(call))
+        late.run(late.policy(timeout=5.0).execute(call))
     assert len(late.asked) == 1 and all(one.connect_s > 0 for one in late.asked)

@@ -1,4 +1,4 @@
-"""Pages of several partitions without sockets: order, the end, waiting, topics that are replaced."""
+"""Reading several partitions, without sockets: ordering, the end of the topic, following and recreated topics."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from ayder.client.errors import NotFound, Unavailable
 from ayder.client.plans import Exchange, Reply
 from ayder.client.reading import Options, Reader
 from ayder.client.records import Record, records_of
-from tests.client.pretended import DOWN, Pretended, answer, parameters
+from tests.client.pretended import DOWN, FakeCluster, answer, parameters
 
 
 class Topic:
-    """Partitions of timestamps; the value of a record is its offset."""
+    """A fake topic whose partitions are lists of timestamps. The value of a record is its offset."""
 
     def __init__(self, *partitions: list[int], page: int = 2, has_cursors: bool = True) -> None:
         self.partitions = list(partitions)
@@ -56,55 +56,55 @@ def frame(partition: int, offset: int, time: int) -> bytes:
     return struct.pack("<I", len(body)) + body
 
 
-def reader(nodes: Pretended, start: str | None = None, *, follow: bool = False, limit: int | None = None) -> Reader[Record]:
-    return Reader(nodes.rules(), "t", Record, Options(start, follow, limit, None))
+def reader(nodes: FakeCluster, start: str | None = None, *, follow: bool = False, limit: int | None = None) -> Reader[Record]:
+    return Reader(nodes.policy(), "t", Record, Options(start, follow, limit, None))
 
 
-def all_of(nodes: Pretended, source: Reader[Record]) -> list[tuple[int, int]]:
+def all_of(nodes: FakeCluster, source: Reader[Record]) -> list[tuple[int, int]]:
     found = []
     while (page := nodes.run(source.next_page())) is not None:
         found += [(one.partition, one.offset) for one in page]
     return found
 
 
-def test_records_of_several_partitions_come_by_time() -> None:
-    nodes = Pretended(a=Topic([1, 4, 5, 9], [2, 3, 6], []))
+def test_partitions_are_merged_by_timestamp() -> None:
+    nodes = FakeCluster(a=Topic([1, 4, 5, 9], [2, 3, 6], []))
     assert all_of(nodes, reader(nodes)) == [(0, 0), (1, 0), (1, 1), (0, 1), (0, 2), (1, 2), (0, 3)]
 
 
-def test_times_that_go_back_change_no_order_within_a_partition() -> None:
-    nodes = Pretended(a=Topic([5, 1, 9, 2], [3, 3, 3]))
+def test_decreasing_timestamps_do_not_reorder_a_partition() -> None:
+    nodes = FakeCluster(a=Topic([5, 1, 9, 2], [3, 3, 3]))
     found = all_of(nodes, reader(nodes))
     for partition, count in ((0, 4), (1, 3)):
         assert [offset for number, offset in found if number == partition] == list(range(count))
 
 
 @pytest.mark.parametrize("newest", range(9))
-def test_the_newest_records_are_those_of_the_whole_topic(newest: int) -> None:
-    nodes = Pretended(a=Topic([1, 2, 3, 10, 11], [4, 12]))
+def test_a_tail_count_applies_to_the_whole_topic(newest: int) -> None:
+    nodes = FakeCluster(a=Topic([1, 2, 3, 10, 11], [4, 12]))
     everything = all_of(nodes, reader(nodes))
     assert all_of(nodes, reader(nodes, f"tail:{newest}")) == everything[len(everything) - newest if newest < 7 else 0 :]
 
 
-def test_it_ends_where_the_topic_ended_when_it_began() -> None:
+def test_a_read_stops_at_the_end_offsets_from_its_start() -> None:
     topic = Topic([1, 2, 3], page=1)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes)
     assert len(nodes.run(source.next_page())) == 1
     topic.partitions[0] += [4, 5]
     assert all_of(nodes, source) == [(0, 1), (0, 2)]
 
 
-def test_at_the_end_one_call_waits_for_all_partitions() -> None:
+def test_one_long_poll_covers_all_partitions() -> None:
     topic = Topic([1], [2], [3])
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     found = [(one.partition, one.offset) for one in nodes.run(source.next_page())]
     original = topic.all_records
 
     def grows_meanwhile(asked: Exchange) -> Reply:
         reply = original(asked)
-        topic.partitions[0].append(4)  # after the cursor was made: it must come, and once
+        topic.partitions[0].append(4)  # arrives after the cursor was created, and must be delivered exactly once
         topic.all_records = original
         return reply
 
@@ -122,9 +122,9 @@ def test_at_the_end_one_call_waits_for_all_partitions() -> None:
     assert parameters(asked)["wait_ms"] == "10000"
 
 
-def test_old_nodes_are_looked_at_seldom() -> None:
+def test_old_nodes_are_polled_with_backoff() -> None:
     topic = Topic([1], [2], [3], has_cursors=False)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     assert [len(nodes.run(source.next_page())) for _ in range(2)] == [3, 0]
     nodes.asked.clear()
@@ -138,21 +138,21 @@ def test_old_nodes_are_looked_at_seldom() -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
-def test_a_topic_that_was_made_anew_is_not_taken_for_the_old_one(partitions: int) -> None:
+def test_a_recreated_topic_is_detected(partitions: int) -> None:
     topic = Topic(*[[1, 2]] * partitions)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source = reader(nodes, follow=True)
     assert len(nodes.run(source.next_page())) == 2 * partitions
     topic.partitions = [[7]] * partitions
-    with pytest.raises(NotFound, match="anew"):
+    with pytest.raises(NotFound, match="recreated"):
         nodes.run(source.next_page())
 
 
 @pytest.mark.parametrize("start", [None, "latest", "tail:1"])
-def test_who_follows_waits_for_the_topic_and_misses_none_of_its_records(start: str | None) -> None:
+def test_following_waits_for_the_topic_and_misses_no_records(start: str | None) -> None:
     topic = Topic([1, 2])
     absent = answer(404, {"error": "topic_not_found", "message": "there is no topic 't'"})
-    nodes = Pretended()
+    nodes = FakeCluster()
     there_at = nodes.now + 600
     nodes.nodes["http://a:80"] = lambda asked: topic(asked) if nodes.now > there_at else absent
     with pytest.raises(NotFound, match="no topic"):
@@ -161,7 +161,7 @@ def test_who_follows_waits_for_the_topic_and_misses_none_of_its_records(start: s
 
 
 def test_a_limit_is_exact() -> None:
-    nodes = Pretended(a=Topic([1, 3, 5], [2, 4, 6]))
+    nodes = FakeCluster(a=Topic([1, 3, 5], [2, 4, 6]))
     assert all_of(nodes, reader(nodes, limit=3)) == [(0, 0), (1, 0), (0, 1)]
     assert all_of(nodes, reader(nodes, limit=0)) == []
 
@@ -171,9 +171,9 @@ def test_an_empty_page_has_no_records() -> None:
 
 
 @pytest.mark.parametrize("partitions", [1, 2])
-def test_a_reader_that_follows_outlives_any_failure(partitions: int) -> None:
+def test_a_following_reader_survives_outages(partitions: int) -> None:
     topic = Topic(*[[1]] * partitions)
-    nodes = Pretended(a=topic)
+    nodes = FakeCluster(a=topic)
     source, other = reader(nodes, follow=True), reader(nodes, follow=False, limit=5)
     assert len(nodes.run(source.next_page())) == partitions
     back_at = nodes.now + 600
