@@ -13,7 +13,7 @@ import attrs
 
 from ayder.config.settings import ArchiveConfig
 
-__all__ = ["Bucket", "BucketError", "MissingObject", "Stored", "bucket_of"]
+__all__ = ["Bucket", "BucketError", "MissingObject", "ObjectInfo", "bucket_of"]
 
 
 class BucketError(Exception):
@@ -25,7 +25,7 @@ class MissingObject(BucketError):
 
 
 @attrs.frozen(slots=True)
-class Stored:
+class ObjectInfo:
     """An object in a listing."""
 
     name: str
@@ -48,7 +48,7 @@ class Bucket(Protocol):
         """Return an object's bytes. Raise ``MissingObject`` if it does not exist."""
         ...
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         """Yield, in name order, the objects under the folder ``prefix`` whose names sort after ``after``."""
         ...
 

@@ -6,16 +6,16 @@ from typing import Final
 
 import msgspec
 
-from ayder.archive.layout import Mark
+from ayder.archive.layout import EntryId
 from ayder.model.errors import CorruptLog
 from ayder.storage.snapshots.archive import BackupManifest
 
-__all__ = ["CopyManifest", "CopyPart"]
+__all__ = ["ChunkedFile", "SnapshotManifest"]
 
 FORMAT_VERSION: Final = 1
 
 
-class CopyPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ChunkedFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location of one file's contents."""
 
     pieces: tuple[str, ...]
@@ -28,7 +28,7 @@ class _Version(msgspec.Struct):
     format: int
 
 
-class CopyManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Describes an archived snapshot of one node."""
 
     format: int
@@ -36,13 +36,13 @@ class CopyManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The same metadata as in a backup."""
     written_ms: int
     """The writer's wall clock when the upload completed."""
-    parts: tuple[CopyPart, ...]
+    parts: tuple[ChunkedFile, ...]
     """The location of each file in ``backup.parts``, in the same order."""
 
     @property
-    def mark(self) -> Mark:
+    def mark(self) -> EntryId:
         """The last entry that the snapshot includes."""
-        return Mark(self.backup.index, self.backup.term, self.backup.log_time_ms)
+        return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
 
     @property
     def pieces(self) -> set[str]:
@@ -53,7 +53,7 @@ class CopyManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return msgspec.json.encode(self)
 
     @classmethod
-    def decode(cls, name: str, data: bytes) -> CopyManifest:
+    def decode(cls, name: str, data: bytes) -> SnapshotManifest:
         """Decode the object ``name``. Raise ``CorruptLog`` if it is invalid."""
         try:
             version = msgspec.json.decode(data, type=_Version).format

@@ -13,23 +13,23 @@ from typing import Final, Protocol
 from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.copy_manifest import FORMAT_VERSION, CopyManifest, CopyPart
-from ayder.archive.layout import COPIES, PIECES, CopyName, LineName
+from ayder.archive.copy_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest
+from ayder.archive.layout import CHUNKS, SNAPSHOTS, HistoryId, SnapshotId
 from ayder.archive.pruning_rules import may_refer_to
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.archive import BackupManifest
 from ayder.storage.snapshots.snapshot_set import LOG
 
-__all__ = ["PIECE_BYTES", "CopyWriter", "KnownSegments", "PinnedParts", "known_segments", "still_there"]
+__all__ = ["CHUNK_BYTES", "KnownSegments", "PinnedParts", "SnapshotWriter", "intact_segments", "known_segments"]
 
-PIECE_BYTES: Final = 8 << 20
+CHUNK_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
 """The version that release 0.2.0 reports. Its encrypted manifests may reference chunks from before the key was set."""
 
-KnownSegments = dict[tuple[str, int, str], CopyPart]
+KnownSegments = dict[tuple[str, int, str], ChunkedFile]
 """Sealed segments that are already in the archive, by name, size and identity."""
 
 
@@ -41,14 +41,14 @@ class PinnedParts(Protocol):
         ...
 
 
-class CopyWriter:
+class SnapshotWriter:
     """Uploads one snapshot. ``known`` holds the node's segments that do not need to be uploaded again."""
 
     def __init__(
         self,
-        archived: Archived,
-        line: LineName,
-        name: CopyName,
+        catalog: ArchiveCatalog,
+        history_id: HistoryId,
+        name: SnapshotId,
         backup: BackupManifest,
         pinned: PinnedParts,
         known: KnownSegments,
@@ -57,14 +57,14 @@ class CopyWriter:
         self.name = name
         self.written_bytes = 0
         """Bytes uploaded so far, after compression."""
-        self._archived = archived
-        self._line = line
+        self._catalog = catalog
+        self._history_id = history_id
         self._backup = backup
         self._pinned = pinned
         self._clock_ms = clock_ms
         self._known = known
-        self._done: list[CopyPart] = []
-        self._pieces: list[str] = []
+        self._done: list[ChunkedFile] = []
+        self._chunks: list[str] = []
         """The uploaded chunks of the current file."""
         self._crc = 0
         self._numbers = 0
@@ -73,7 +73,7 @@ class CopyWriter:
     def segments(self) -> KnownSegments:
         """The segments of this snapshot that are in the archive so far."""
         done = zip(self._backup.parts, self._done, strict=False)
-        return {(facts.name, facts.size, part.identity): part for facts, part in done if part.identity}
+        return {(file_info.name, file_info.size, part.identity): part for file_info, part in done if part.identity}
 
     def step(self) -> bool:
         """Upload the next chunk or the manifest. Return ``False`` once the snapshot is complete.
@@ -85,20 +85,20 @@ class CopyWriter:
             self._finish()
             return False
         part = self._backup.parts[number]
-        identity = self._identity(number) if not self._pieces else ""
+        identity = self._identity(number) if not self._chunks else ""
         known = self._known.get((part.name, part.size, identity)) if identity else None
         if known is not None:
             self._done.append(known)
             return True
-        at = len(self._pieces) * PIECE_BYTES
-        data = self._pinned.read(number, at, min(PIECE_BYTES, part.size - at))
-        name = f"{self._line}/{PIECES}/{self.name}/{self._numbers:06x}"
-        packed = self._archived.envelope.close(name, data)
-        self._archived.bucket.put_new(name, packed)  # if the name exists, an earlier attempt wrote the same data
+        at = len(self._chunks) * CHUNK_BYTES
+        data = self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at))
+        name = f"{self._history_id}/{CHUNKS}/{self.name}/{self._numbers:06x}"
+        encoded = self._catalog.envelope.close(name, data)
+        self._catalog.bucket.put_new(name, encoded)  # if the name exists, an earlier attempt wrote the same data
         self._numbers += 1
-        self._pieces.append(name)
+        self._chunks.append(name)
         self._crc = crc32c(data, self._crc)
-        self.written_bytes += len(packed)
+        self.written_bytes += len(encoded)
         if at + len(data) == part.size:
             self._end_part(number)
         return True
@@ -107,8 +107,8 @@ class CopyWriter:
         part = self._backup.parts[number]
         if f"{self._crc:08x}" != part.crc32c:
             raise CorruptLog(f"{part.name} failed its checksum and was not archived")
-        self._done.append(CopyPart(tuple(self._pieces), self._identity(number)))
-        self._pieces, self._crc = [], 0
+        self._done.append(ChunkedFile(tuple(self._chunks), self._identity(number)))
+        self._chunks, self._crc = [], 0
 
     def _identity(self, number: int) -> str:
         part = self._backup.parts[number]
@@ -118,32 +118,32 @@ class CopyWriter:
         return hashlib.blake2b(trailer, digest_size=16).hexdigest()
 
     def _finish(self) -> None:
-        manifest = CopyManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
-        name = f"{self._line}/{COPIES}/{self.name}"
-        self._archived.bucket.put_new(name, self._archived.envelope.close(name, manifest.encode()))
+        manifest = SnapshotManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
+        name = f"{self._history_id}/{SNAPSHOTS}/{self.name}"
+        self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, manifest.encode()))
 
 
-def still_there(archived: Archived, segments: KnownSegments) -> KnownSegments:
+def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
     """Return the segments whose chunks all still exist. No manifest references them, so an erasure may have deleted some."""
-    folders = {piece.rpartition("/")[0] for part in segments.values() for piece in part.pieces}
-    there = {one.name for folder in folders for one in archived.bucket.objects(folder)}
+    folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
+    there = {one.name for folder in folders for one in catalog.bucket.objects(folder)}
     return {name: part for name, part in segments.items() if there.issuperset(part.pieces)}
 
 
-def known_segments(archived: Archived, node_id: str, now_ms: int, keep_ms: int) -> KnownSegments:
+def known_segments(catalog: ArchiveCatalog, node_id: str, now_ms: int, keep_ms: int) -> KnownSegments:
     """Return the reusable segments of the node's newest snapshot, provided that it will not be pruned soon."""
-    found = ((copy, line.name) for line in archived.find_lines() for copy in line.copies)
-    copies = sorted(found, key=lambda one: one[0].timestamp_ms, reverse=True)
-    for copy, line in copies[:_MANIFESTS_READ]:
-        if not may_refer_to(copy, copies[0][0], now_ms, keep_ms):
+    found = ((snapshot, history_id.name) for history_id in catalog.find_histories() for snapshot in history_id.snapshots)
+    snapshots = sorted(found, key=lambda one: one[0].timestamp_ms, reverse=True)
+    for snapshot, history_id in snapshots[:_MANIFESTS_READ]:
+        if not may_refer_to(snapshot, snapshots[0][0], now_ms, keep_ms):
             break
         try:
-            manifest = archived.read_copy(line, copy)
+            manifest = catalog.read_snapshot(history_id, snapshot)
         except (CorruptLog, MissingObject):
             continue
-        if archived.envelope.encrypts and manifest.backup.release == _MIXING_RELEASE:
+        if catalog.envelope.encrypts and manifest.backup.release == _MIXING_RELEASE:
             continue
         if manifest.backup.node_id == node_id:
             parts = zip(manifest.backup.parts, manifest.parts, strict=True)
-            return {(facts.name, facts.size, part.identity): part for facts, part in parts if part.identity}
+            return {(file_info.name, file_info.size, part.identity): part for file_info, part in parts if part.identity}
     return {}

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from ayder.archive.bucket import BucketError, MissingObject, Stored
+from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 from ayder.runtime import platform
 
@@ -35,24 +35,24 @@ class DirectoryBucket:
     def __init__(self, root: str) -> None:
         self._root = root.rstrip("/") or "/"
 
-    def _demand_root(self) -> None:
+    def _require_root(self) -> None:
         if not os.path.isdir(self._root):
             raise BucketError(f"{self._root}: there is no such directory. Mount its disk, or create the directory")
 
     def put_new(self, name: str, data: bytes) -> bool:
         path = f"{self._root}/{name}"
-        aside = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
+        temporary = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
         try:
-            self._demand_root()
+            self._require_root()
             self._make_folder(os.path.dirname(name))
             try:
-                _write(aside, data)
-                os.link(aside, path)
+                _write(temporary, data)
+                os.link(temporary, path)
                 is_new = True
             except FileExistsError:
                 is_new = False
             finally:
-                _remove(aside)
+                _remove(temporary)
             platform.sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
@@ -72,35 +72,35 @@ class DirectoryBucket:
             with open(f"{self._root}/{name}", "rb") as file:
                 return file.read()
         except FileNotFoundError:
-            self._demand_root()  # an outage must not look like a pruned object
+            self._require_root()  # an outage must not look like a pruned object
             raise MissingObject(f"{self._root}/{name}: there is no such object") from None
         except OSError as error:
             raise BucketError(f"{self._root}/{name}: {error.strerror}") from error
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         try:
-            self._demand_root()
+            self._require_root()
             yield from self._below(prefix, after)
         except OSError as error:
             raise BucketError(f"{self._root}/{prefix}: {error.strerror}") from error
 
-    def _below(self, folder: str, after: str) -> Iterator[Stored]:
+    def _below(self, folder: str, after: str) -> Iterator[ObjectInfo]:
         try:
             names = sorted(os.listdir(f"{self._root}/{folder}"))
         except FileNotFoundError:
             return
         for name in (f"{folder}/{one}" for one in names):
             try:
-                facts = os.stat(f"{self._root}/{name}")
+                status = os.stat(f"{self._root}/{name}")
             except FileNotFoundError:
                 continue  # pruned since the listing
-            if stat.S_ISDIR(facts.st_mode):
+            if stat.S_ISDIR(status.st_mode):
                 yield from self._below(name, after)
             elif name > after:
-                yield Stored(name, facts.st_size, facts.st_mtime_ns // 1_000_000)
+                yield ObjectInfo(name, status.st_size, status.st_mtime_ns // 1_000_000)
 
     def folders(self) -> list[str]:
-        self._demand_root()
+        self._require_root()
         try:
             return sorted(one.name for one in os.scandir(self._root) if one.is_dir())
         except OSError as error:
@@ -108,7 +108,7 @@ class DirectoryBucket:
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, and any folders that become empty."""
-        self._demand_root()
+        self._require_root()
         try:
             for name in names:
                 _remove(f"{self._root}/{name}")

@@ -72,12 +72,12 @@ class Envelope:
         if len(content) > _FEW:  # each compressor call releases the GIL, which is slow to reacquire on a busy node
             content = (b"".join(content),)
         compressor = zstd.ZstdCompressor(_LEVEL)
-        packed = b"".join((*map(compressor.compress, content), compressor.flush()))
+        encoded = b"".join((*map(compressor.compress, content), compressor.flush()))
         header = _HEADER.pack(FORMAT_VERSION, _ZSTANDARD, _AES_GCM if self._cipher else _PLAIN, 0, sum(map(len, content)))
         if self._cipher:
             nonce = os.urandom(_NONCE_BYTES)
-            packed = nonce + bytes(self._cipher.encrypt(nonce, packed, header + name.encode()))
-        return with_checksum(_MAGIC, header, packed)
+            encoded = nonce + bytes(self._cipher.encrypt(nonce, encoded, header + name.encode()))
+        return with_checksum(_MAGIC, header, encoded)
 
     def open(self, name: str, data: bytes) -> bytes:
         """Return an object's content. Raise ``DamagedObject`` if it cannot be decoded."""
@@ -87,9 +87,9 @@ class Envelope:
         version, compression, encryption, _, length = _HEADER.unpack(header)
         if version != FORMAT_VERSION or compression != _ZSTANDARD or encryption not in (_PLAIN, _AES_GCM):
             raise DamagedObject(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
-        packed = data[PREFIX_BYTES + _HEADER.size :]
+        encoded = data[PREFIX_BYTES + _HEADER.size :]
         if encryption == _AES_GCM:
-            packed = self._decrypt(name, header, packed)
+            encoded = self._decrypt(name, header, encoded)
         elif not self._allows_unencrypted:
             raise DamagedObject(
                 f"{name}: is not encrypted, although archive.encryption_key is set. If it was written before the key was set, "
@@ -98,17 +98,17 @@ class Envelope:
         if length > MAX_CONTENT_BYTES:
             raise DamagedObject(f"{name}: is corrupt, because it declares an impossible size of {length} bytes")
         try:
-            content = bytes(zstd.ZstdDecompressor().decompress(packed, length + 1))
+            content = bytes(zstd.ZstdDecompressor().decompress(encoded, length + 1))
         except zstd.ZstdError as error:
             raise DamagedObject(f"{name}: {error}") from error
         if len(content) != length:
             raise DamagedObject(f"{name}: is corrupt, because it holds {len(content)} bytes but declares {length}")
         return content
 
-    def _decrypt(self, name: str, header: bytes, packed: bytes) -> bytes:
+    def _decrypt(self, name: str, header: bytes, encoded: bytes) -> bytes:
         if self._cipher is None:
             raise DamagedObject(f"{name}: is encrypted, and no key is given (archive.encryption_key)")
         try:
-            return bytes(self._cipher.decrypt(packed[:_NONCE_BYTES], packed[_NONCE_BYTES:], header + name.encode()))
+            return bytes(self._cipher.decrypt(encoded[:_NONCE_BYTES], encoded[_NONCE_BYTES:], header + name.encode()))
         except (InvalidTag, ValueError):
             raise DamagedObject(f"{name}: archive.encryption_key is not the key with which it was written") from None

@@ -16,7 +16,7 @@ from typing import Final
 import attrs
 import msgspec
 
-from ayder.archive.layout import LineName
+from ayder.archive.layout import HistoryId
 from ayder.archive.log_object import LogObject
 from ayder.kv.erased_keys import Renamed, command_without, name_for
 from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE, KV_TAGS, RUN, Erase, decode_block, encode_block
@@ -36,7 +36,7 @@ _Digests = dict[bytes, dict[bytes, list["_Limit"]]]
 class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
     """An erasure as stored in the archive. It holds only hashes of keys, never the keys themselves."""
 
-    line: str
+    history_id: str
     """The history whose log contains the erasure."""
     index: LogIndex
     timestamp_ms: int
@@ -67,21 +67,21 @@ class EntryMasks:
     ``on_scanned`` is called with the size of each scanned payload, so that the caller can release the GIL periodically.
     """
 
-    def __init__(self, erasures: Sequence[ArchivedErasure], looked: Callable[[int], None] = lambda _size: None) -> None:
+    def __init__(self, erasures: Sequence[ArchivedErasure], on_scanned: Callable[[int], None] = lambda _size: None) -> None:
         self.erasures = erasures
-        self._looked = looked
-        self._last: tuple[LineName, int, EntryMask] | None = None
+        self._on_scanned = on_scanned
+        self._last: tuple[HistoryId, int, EntryMask] | None = None
 
-    def of(self, line: LineName, correction_ms: int) -> EntryMask:
+    def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
         """Return the mask for a history in which timestamps are log times plus ``correction_ms``."""
         last = self._last
-        if last is None or last[:2] != (line, correction_ms):
-            self._last = last = line, correction_ms, EntryMask(self.erasures, line, correction_ms, self._looked)
+        if last is None or last[:2] != (history_id, correction_ms):
+            self._last = last = history_id, correction_ms, EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
         return last[2]
 
-    def without(self, line: LineName, found: LogObject) -> LogObject:
+    def without(self, history_id: HistoryId, found: LogObject) -> LogObject:
         """Return the log object with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
-        mask, entries = self.of(line, found.correction_ms), []
+        mask, entries = self.of(history_id, found.correction_ms), []
         for entry in found.entries:
             is_block = entry.kind is EntryKind.BLOCK
             payload = mask.applied(entry.index, entry.log_time_ms, entry.payload) if is_block else entry.payload
@@ -93,16 +93,16 @@ class EntryMask:
     """Applies a set of erasures to the entries of one history."""
 
     def __init__(
-        self, erasures: Iterable[ArchivedErasure], line: LineName, correction_ms: int, looked: Callable[[int], None]
+        self, erasures: Iterable[ArchivedErasure], history_id: HistoryId, correction_ms: int, on_scanned: Callable[[int], None]
     ) -> None:
-        self._looked = looked
+        self._on_scanned = on_scanned
         self._records: _Digests = {}
         self._keys: _Digests = {}
         self._topics: set[int] = set()
         self._last = 0
         """Entries after this index are unaffected."""
         for one in erasures:
-            is_own = one.line == str(line)
+            is_own = one.history_id == str(history_id)
             until_ms = _NEVER if is_own else one.timestamp_ms - correction_ms
             limit = _Limit(one, frozenset(one.topic_ids), one.index if is_own else _NEVER, until_ms)
             self._last = max(self._last, limit.index)
@@ -145,7 +145,7 @@ class EntryMask:
         """Return a block's payload with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
         if self._last < index:
             return payload
-        self._looked(len(payload))
+        self._on_scanned(len(payload))
         changed: dict[int, bytes] = {}
         passed: list[tuple[bytes, ...]] = []
         """The erasures seen so far in this block. They do not apply to the commands that follow them."""

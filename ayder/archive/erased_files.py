@@ -21,7 +21,7 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import LOG
 
-__all__ = ["Replace", "erase_file", "forget_keys", "opened_segment"]
+__all__ = ["Replace", "clear_kv_checksum", "erase_file", "opened_segment"]
 
 Replace = Callable[[str, Callable[[Files, str], None]], None]
 """Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
@@ -38,7 +38,7 @@ def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Re
         _erase_export(source, root, name, mask, replace)
 
 
-def forget_keys(source: Files, root: str, name: str, replace: Replace) -> None:
+def clear_kv_checksum(source: Files, root: str, name: str, replace: Replace) -> None:
     """Rewrite a checkpoint without its checksum of KV changes, which no longer matches once KV keys have been erased."""
     index, state = read_checkpoint(read_file(source, root + name))
     replace(name, lambda files, path: write_pieces(files, path, iter((write_checkpoint(index, state, 0),))))

@@ -15,98 +15,98 @@ import trio
 
 from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
-from ayder.archive.course import Course
-from ayder.archive.erasing_pass import ErasingPass
+from ayder.archive.cursor import ArchiveCursor
+from ayder.archive.erasing_pass import ErasurePass
 from ayder.archive.erasure_list import ErasureList
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.errors import CorruptLog
 
 __all__ = ["ArchiveEraser"]
 
 logger = logging.getLogger("ayder.archive")
 
-_REST_SHARE: Final = 4
+_PAUSE_DIVISOR: Final = 4
 """After each step, pause for a quarter of the time that it took, to leave CPU time for clients."""
 _RETRY_S: Final = 10.0
 _DAMAGE_RETRY_S: Final = 3600.0
 
 
 @attrs.frozen
-class _Begun:
+class _ActivePass:
     """A pass that is in progress."""
 
     lists: list[str]
     """The names of the erasure lists that the pass applies."""
-    work: ErasingPass
+    work: ErasurePass
     steps: Iterator[None]
 
 
 class ArchiveEraser:
     """Applies pending erasures to the archive while this node leads. ``new_nonce`` returns 8 random hex digits."""
 
-    def __init__(self, node: ArchivedNode, archived: Archived, erasures: ErasureList, new_nonce: Callable[[], str]) -> None:
+    def __init__(self, node: ArchivedNode, catalog: ArchiveCatalog, erasures: ErasureList, new_nonce: Callable[[], str]) -> None:
         self._node = node
-        self._archived = archived
+        self._catalog = catalog
         self._erasures = erasures
         self._new_nonce = new_nonce
         self._threads = trio.CapacityLimiter(1)
-        self._begun: _Begun | None = None
+        self._active: _ActivePass | None = None
         self._retry_at = 0.0
         self.busy = False
-        self.has_to_wait = False
+        self.should_yield = False
         """Whether to pause because a snapshot is due."""
         self.problem = ""
         """The reason that the last pass failed, or empty if it succeeded."""
 
-    def is_due(self, course: Course) -> bool:
+    def is_due(self, cursor: ArchiveCursor) -> bool:
         """Return whether a pass should start or continue now."""
-        return trio.current_time() >= self._retry_at and (self._begun is not None or bool(self._ready(course)))
+        return trio.current_time() >= self._retry_at and (self._active is not None or bool(self._ready(cursor)))
 
-    def _ready(self, course: Course) -> list[str]:
+    def _ready(self, cursor: ArchiveCursor) -> list[str]:
         """Return the lists whose erasures are all archived and have been completed by every member."""
-        reached, line = min(course.end.index, self._node.erased_everywhere()), str(course.line)
+        reached, history_id = min(cursor.end.index, self._node.erased_everywhere()), str(cursor.history_id)
         lists = self._erasures.open.items()
-        return [name for name, erasures in lists if all(one.line != line or one.index <= reached for one in erasures)]
+        return [name for name, erasures in lists if all(one.history_id != history_id or one.index <= reached for one in erasures)]
 
-    async def run(self, course: Course) -> None:
+    async def run(self, cursor: ArchiveCursor) -> None:
         """Start or continue a pass, until it finishes or has to pause. Errors are logged and retried later."""
         try:
-            if self._begun is None:
-                lists = self._ready(course)
+            if self._active is None:
+                lists = self._ready(cursor)
                 erasures = [one for name in lists for one in self._erasures.open[name]]
-                work = ErasingPass(self._archived, erasures, self._node.position(), self._new_nonce)
-                self._begun = _Begun(lists, work, work.steps())
-            if await self._go_on(self._begun):
-                await self._finish(self._begun)
+                work = ErasurePass(self._catalog, erasures, self._node.position(), self._new_nonce)
+                self._active = _ActivePass(lists, work, work.steps())
+            if await self._continue(self._active):
+                await self._finish(self._active)
         except BucketError as error:
             self._pause(str(error) or type(error).__name__, _RETRY_S)
-            if self._begun is not None:
-                self._begun = attrs.evolve(self._begun, steps=self._begun.work.steps())
+            if self._active is not None:
+                self._active = attrs.evolve(self._active, steps=self._active.work.steps())
         except (CorruptLog, LookupError, OSError) as error:
-            self._begun = None
+            self._active = None
             self._pause(str(error), _DAMAGE_RETRY_S)
         finally:
             self.busy = False
 
-    async def _go_on(self, begun: _Begun) -> bool:
+    async def _continue(self, begun: _ActivePass) -> bool:
         """Run steps until the pass finishes or has to pause, and return whether it finished."""
-        while not self.has_to_wait:
+        while not self.should_yield:
             if not self._node.leads:
-                self._begun = None
+                self._active = None
                 return False
             began = trio.current_time()
             if await self._in_thread(lambda: next(begun.steps, self)) is self:
                 return True
-            await trio.sleep((trio.current_time() - began) / _REST_SHARE)
+            await trio.sleep((trio.current_time() - began) / _PAUSE_DIVISOR)
         return False
 
-    async def _finish(self, begun: _Begun) -> None:
+    async def _finish(self, begun: _ActivePass) -> None:
         if begun.work.problems:
-            self._begun = None
+            self._active = None
             self._pause("; ".join(begun.work.problems[:3]), _DAMAGE_RETRY_S)
             return
         await self._in_thread(lambda: self._erasures.remove(begun.lists))
-        self._begun, self.problem = None, ""
+        self._active, self.problem = None, ""
         logger.info("erased data has been removed from the archive", extra={"objects": begun.work.written})
 
     def _pause(self, problem: str, retry_s: float) -> None:

@@ -17,46 +17,46 @@ from typing import Final
 
 import msgspec
 
-from ayder.archive.bucket import MissingObject, Stored
-from ayder.archive.copy_manifest import CopyManifest, CopyPart
+from ayder.archive.bucket import MissingObject, ObjectInfo
+from ayder.archive.copy_manifest import ChunkedFile, SnapshotManifest
 from ayder.archive.erased_entries import ArchivedErasure, EntryMasks
-from ayder.archive.erased_files import erase_file, forget_keys
-from ayder.archive.layout import COPIES, LOG, PIECES, CopyName, LineName, Position, edition_of, log_index_of, log_name
+from ayder.archive.erased_files import clear_kv_checksum, erase_file
+from ayder.archive.layout import CHUNKS, LOG, SNAPSHOTS, HistoryId, Position, SnapshotId, log_index_of, log_name, revision_of
 from ayder.archive.log_object import LogObject
 from ayder.archive.piece_files import ArchivedFiles, NewFile
-from ayder.archive.survey import Archived, copies_of, lines_of
+from ayder.archive.survey import ArchiveCatalog, histories_of, snapshots_of
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
 from ayder.storage.snapshots.archive import BackupPart
 
-__all__ = ["ErasingPass"]
+__all__ = ["ErasurePass"]
 
-_AT_ONCE: Final = 4
+_MAX_BATCH: Final = 4
 """Maximum number of small log objects that are read concurrently."""
-_TOGETHER_BYTES: Final = 64 << 10
+_MAX_BATCH_BYTES: Final = 64 << 10
 """Maximum stored size of such a batch. The objects may be many times larger once decompressed."""
 _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Hashing keys holds the GIL, so pause regularly to let the event loop run."""
-_Described = tuple[BackupPart, CopyPart]
+_Described = tuple[BackupPart, ChunkedFile]
 
 
-class ErasingPass:
+class ErasurePass:
     """Applies ``erasures`` to a whole archive. ``began`` is the node's applied position when the pass started."""
 
     def __init__(
-        self, archived: Archived, erasures: Sequence[ArchivedErasure], began: Position, new_nonce: Callable[[], str]
+        self, catalog: ArchiveCatalog, erasures: Sequence[ArchivedErasure], began: Position, new_nonce: Callable[[], str]
     ) -> None:
-        self._archived = archived.allowing_unencrypted()
-        self._masks = EntryMasks(erasures, self._looked)
+        self._catalog = catalog.allowing_unencrypted()
+        self._masks = EntryMasks(erasures, self._on_scanned)
         self._began = began
         self._new_nonce = new_nonce
-        self._seen: dict[tuple[LineName, CopyPart], _Described | None] = {}
+        self._seen: dict[tuple[HistoryId, ChunkedFile], _Described | None] = {}
         """The replacement of each file, or ``None`` if it was clean. Snapshots share segments, so this avoids repeated work."""
-        self._log_done: dict[LineName, LogIndex] = {}
+        self._log_done: dict[HistoryId, LogIndex] = {}
         """For each history, the first index of the newest log object that has been processed."""
-        self._copies_done: set[tuple[LineName, CopyName]] = set()
+        self._snapshots_done: set[tuple[HistoryId, SnapshotId]] = set()
         self._since_pause = 0
         self.problems: list[str] = []
         """A message for each unreadable object, which may still contain erased data."""
@@ -68,95 +68,97 @@ class ErasingPass:
 
         After a ``BucketError``, call this method again to resume.
         """
-        for line in lines_of(self._archived.bucket):
-            yield from self._erase_log(line)
-            for copy in self._single_copies(line):
-                if (line, copy) not in self._copies_done:
-                    yield from self._erase_copy(line, copy)
-                    self._copies_done.add((line, copy))
+        for history_id in histories_of(self._catalog.bucket):
+            yield from self._erase_log(history_id)
+            for snapshot in self._deduplicate_snapshots(history_id):
+                if (history_id, snapshot) not in self._snapshots_done:
+                    yield from self._erase_snapshot(history_id, snapshot)
+                    self._snapshots_done.add((history_id, snapshot))
         if not self.problems:
             yield
-            self._drop_pieces()
+            self._drop_chunks()
 
-    def _rewriter_of(self, name: str) -> Archived:
+    def _rewriter_of(self, name: str) -> ArchiveCatalog:
         """Return the archive with the right envelope for objects that replace the object ``name``."""
-        bucket, envelope = self._archived.bucket, self._archived.envelope
-        return Archived(bucket, envelope.like(bucket.get(name)) if envelope.encrypts else envelope)
+        bucket, envelope = self._catalog.bucket, self._catalog.envelope
+        return ArchiveCatalog(bucket, envelope.like(bucket.get(name)) if envelope.encrypts else envelope)
 
-    def _looked(self, size: int) -> None:
+    def _on_scanned(self, size: int) -> None:
         self._since_pause += size
         if self._since_pause >= _PAUSE_BYTES:
             self._since_pause = 0
             time.sleep(_PAUSE_S)
 
-    def _erase_log(self, line: LineName) -> Iterator[None]:
-        mask = self._masks.of(line, 0)
-        listed = [one for one in self._archived.bucket.objects(f"{line}/{LOG}") if log_index_of(one.name) is not None]
-        editions = [list(group) for _, group in groupby(listed, key=lambda one: log_index_of(one.name))]
-        indexes = [log_index_of(group[0].name) or 0 for group in editions]
-        done = self._log_done.get(line, 0)
-        wanted = [group for index, group in zip(indexes, editions, strict=True) if index > done and not mask.ends_before(index)]
-        for batch in _together(wanted):
+    def _erase_log(self, history_id: HistoryId) -> Iterator[None]:
+        mask = self._masks.of(history_id, 0)
+        listed = [one for one in self._catalog.bucket.objects(f"{history_id}/{LOG}") if log_index_of(one.name) is not None]
+        revisions = [list(group) for _, group in groupby(listed, key=lambda one: log_index_of(one.name))]
+        indexes = [log_index_of(group[0].name) or 0 for group in revisions]
+        done = self._log_done.get(history_id, 0)
+        wanted = [group for index, group in zip(indexes, revisions, strict=True) if index > done and not mask.ends_before(index)]
+        for batch in _batches(wanted):
             with ThreadPoolExecutor(len(batch), "archive") as threads:
                 found = list(threads.map(self._read_log, [group[-1].name for group in batch]))
             for group, log in zip(batch, found, strict=True):
-                if log is not None and self._erase_log_object(line, group[-1].name, log):
-                    self._archived.bucket.delete([one.name for one in group[:-1]])  # older revisions left by an interrupted pass
-                self._log_done[line] = log_index_of(group[0].name) or 0
+                if log is not None and self._erase_log_object(history_id, group[-1].name, log):
+                    self._catalog.bucket.delete([one.name for one in group[:-1]])  # older revisions left by an interrupted pass
+                self._log_done[history_id] = log_index_of(group[0].name) or 0
             yield
 
     def _read_log(self, name: str) -> LogObject | None:
         try:
-            return self._archived.read_log(name)
+            return self._catalog.read_log(name)
         except MissingObject:
             return None  # it was pruned
         except CorruptLog as damage:
             self.problems.append(str(damage))
             return None
 
-    def _erase_log_object(self, line: LineName, name: str, found: LogObject) -> bool:
+    def _erase_log_object(self, history_id: HistoryId, name: str, found: LogObject) -> bool:
         """Rewrite a log object if necessary. Return whether its newest revision is now free of erased data."""
         try:
-            new = self._masks.without(line, found)
+            new = self._masks.without(history_id, found)
         except CorruptLog as damage:
             self.problems.append(f"{name}: {damage}")
             return False
         if new is found:
             return True
-        new_name = log_name(line, found.first, edition_of(name) + 1)
+        new_name = log_name(history_id, found.first, revision_of(name) + 1)
         envelope = self._rewriter_of(name).envelope
-        if self._archived.bucket.put_new(new_name, envelope.close(new_name, *new.encode())):
+        if self._catalog.bucket.put_new(new_name, envelope.close(new_name, *new.encode())):
             self.written += 1
-        elif (theirs := self._read_log(new_name)) is None or not self._erase_log_object(line, new_name, theirs):
+        elif (theirs := self._read_log(new_name)) is None or not self._erase_log_object(history_id, new_name, theirs):
             return False  # another node wrote this revision, perhaps for fewer erasures
-        self._archived.bucket.delete([name])
+        self._catalog.bucket.delete([name])
         return True
 
-    def _single_copies(self, line: LineName) -> list[CopyName]:
+    def _deduplicate_snapshots(self, history_id: HistoryId) -> list[SnapshotId]:
         """Return the history's snapshots, after deleting duplicates left by an interrupted pass."""
-        copies = copies_of(self._archived.bucket, line)
-        for copy, following in pairwise(tuple(copies)):
-            if (copy.index, copy.timestamp_ms) == (following.index, following.timestamp_ms):
-                self._archived.read_copy(line, following)  # check that the replacement is readable
-                self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])
-                copies.remove(copy)
-        return copies
+        snapshots = snapshots_of(self._catalog.bucket, history_id)
+        for snapshot, following in pairwise(tuple(snapshots)):
+            if (snapshot.index, snapshot.timestamp_ms) == (following.index, following.timestamp_ms):
+                self._catalog.read_snapshot(history_id, following)  # check that the replacement is readable
+                self._catalog.bucket.delete([f"{history_id}/{SNAPSHOTS}/{snapshot}"])
+                snapshots.remove(snapshot)
+        return snapshots
 
-    def _erase_copy(self, line: LineName, copy: CopyName) -> Iterator[None]:
+    def _erase_snapshot(self, history_id: HistoryId, snapshot: SnapshotId) -> Iterator[None]:
         try:
-            manifest = self._archived.read_copy(line, copy)
-            yield from self._erase_files(line, copy, manifest)
+            manifest = self._catalog.read_snapshot(history_id, snapshot)
+            yield from self._erase_files(history_id, snapshot, manifest)
         except MissingObject:
-            self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])  # pruned, or missing a chunk and so impossible to restore
+            self._catalog.bucket.delete(
+                [f"{history_id}/{SNAPSHOTS}/{snapshot}"]
+            )  # pruned, or missing a chunk and so impossible to restore
         except (CorruptLog, OSError) as damage:
-            self.problems.append(f"{line}/{COPIES}/{copy}: {damage}")
+            self.problems.append(f"{history_id}/{SNAPSHOTS}/{snapshot}: {damage}")
 
-    def _erase_files(self, line: LineName, copy: CopyName, manifest: CopyManifest) -> Iterator[None]:
-        mask = self._masks.of(line, copy.timestamp_ms - manifest.backup.log_time_ms)
-        files = ArchivedFiles(manifest, self._archived.read_piece)
-        new_copy = CopyName(copy.index, copy.timestamp_ms, self._new_nonce())
-        rewriter = self._rewriter_of(f"{line}/{COPIES}/{copy}")
-        writer = _PieceWriter(rewriter, line, new_copy)
+    def _erase_files(self, history_id: HistoryId, snapshot: SnapshotId, manifest: SnapshotManifest) -> Iterator[None]:
+        mask = self._masks.of(history_id, snapshot.timestamp_ms - manifest.backup.log_time_ms)
+        files = ArchivedFiles(manifest, self._catalog.read_content)
+        new_snapshot = SnapshotId(snapshot.index, snapshot.timestamp_ms, self._new_nonce())
+        rewriter = self._rewriter_of(f"{history_id}/{SNAPSHOTS}/{snapshot}")
+        writer = _ChunkWriter(rewriter, history_id, new_snapshot)
         new: dict[str, _Described] = {}
 
         def replace(name: str, write: Callable[[Files, str], None]) -> None:
@@ -164,66 +166,66 @@ class ErasingPass:
             write(file, name)
             new[name] = file.described(name, is_segment=name.startswith(f"{LOG}/seg-"))
 
-        for facts, part in zip(manifest.backup.parts, manifest.parts, strict=True):
-            if (line, part) not in self._seen:
-                erase_file(files, "", facts.name, mask, replace)
-                self._seen[line, part] = new.get(facts.name)
+        for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True):
+            if (history_id, part) not in self._seen:
+                erase_file(files, "", file_info.name, mask, replace)
+                self._seen[history_id, part] = new.get(file_info.name)
                 yield
-            elif (described := self._seen[line, part]) is not None:
-                new[facts.name] = described
+            elif (described := self._seen[history_id, part]) is not None:
+                new[file_info.name] = described
         if not new:
             return
         if mask.names_keys:
-            forget_keys(files, "", manifest.backup.set.checkpoint, replace)
-        old = {facts.name: (facts, part) for facts, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
+            clear_kv_checksum(files, "", manifest.backup.set.checkpoint, replace)
+        old = {file_info.name: (file_info, part) for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
         files_now = [new.get(name, old[name]) for name in old]
-        backup = msgspec.structs.replace(manifest.backup, parts=tuple(facts for facts, _ in files_now))
+        backup = msgspec.structs.replace(manifest.backup, parts=tuple(file_info for file_info, _ in files_now))
         renewed = msgspec.structs.replace(manifest, backup=backup, parts=tuple(part for _, part in files_now))
-        name = f"{line}/{COPIES}/{new_copy}"
-        self._archived.bucket.put_new(name, rewriter.envelope.close(name, renewed.encode()))
-        self._copies_done.add((line, new_copy))
-        self._archived.bucket.delete([f"{line}/{COPIES}/{copy}"])
+        name = f"{history_id}/{SNAPSHOTS}/{new_snapshot}"
+        self._catalog.bucket.put_new(name, rewriter.envelope.close(name, renewed.encode()))
+        self._snapshots_done.add((history_id, new_snapshot))
+        self._catalog.bucket.delete([f"{history_id}/{SNAPSHOTS}/{snapshot}"])
         self.written += 1
         yield
 
-    def _drop_pieces(self) -> None:
+    def _drop_chunks(self) -> None:
         """Delete unreferenced chunks, except those of a snapshot that another node started after this pass."""
-        lines = lines_of(self._archived.bucket)
+        histories = histories_of(self._catalog.bucket)
         needed: set[str] = set()
-        for line in lines:
-            for copy in copies_of(self._archived.bucket, line):
-                needed |= self._archived.read_copy(line, copy).pieces
-        for line in lines:
-            pieces = [one.name for one in self._archived.bucket.objects(f"{line}/{PIECES}")]
-            self._archived.bucket.delete([name for name in pieces if name not in needed and self._is_older(name)])
+        for history_id in histories:
+            for snapshot in snapshots_of(self._catalog.bucket, history_id):
+                needed |= self._catalog.read_snapshot(history_id, snapshot).pieces
+        for history_id in histories:
+            pieces = [one.name for one in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
+            self._catalog.bucket.delete([name for name in pieces if name not in needed and self._is_older(name)])
 
-    def _is_older(self, piece: str) -> bool:
-        copy = CopyName.read(piece.split("/")[2])
+    def _is_older(self, chunk: str) -> bool:
+        snapshot = SnapshotId.read(chunk.split("/")[2])
         began = self._began  # the index decides for a snapshot taken while the clock was ahead
-        return copy is None or copy.timestamp_ms <= began.timestamp_ms or copy.index <= began.mark.index
+        return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.mark.index
 
 
-class _PieceWriter:
+class _ChunkWriter:
     """Uploads the chunks of one snapshot."""
 
-    def __init__(self, archived: Archived, line: LineName, copy: CopyName) -> None:
-        self._archived = archived
-        self._folder = f"{line}/{PIECES}/{copy}"
+    def __init__(self, catalog: ArchiveCatalog, history_id: HistoryId, snapshot: SnapshotId) -> None:
+        self._catalog = catalog
+        self._folder = f"{history_id}/{CHUNKS}/{snapshot}"
         self._count = 0
 
     def put(self, data: bytes) -> str:
         name = f"{self._folder}/{self._count:06x}"
         self._count += 1
-        self._archived.bucket.put_new(name, self._archived.envelope.close(name, data))
+        self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, data))
         return name
 
 
-def _together(groups: Sequence[list[Stored]]) -> Iterator[Collection[list[Stored]]]:
+def _batches(groups: Sequence[list[ObjectInfo]]) -> Iterator[Collection[list[ObjectInfo]]]:
     """Group log objects into batches that are small enough to read concurrently."""
-    batch: list[list[Stored]] = []
+    batch: list[list[ObjectInfo]] = []
     size = 0
     for group in groups:
-        if batch and (len(batch) == _AT_ONCE or size + group[-1].size > _TOGETHER_BYTES):
+        if batch and (len(batch) == _MAX_BATCH or size + group[-1].size > _MAX_BATCH_BYTES):
             yield batch
             batch, size = [], 0
         batch.append(group)

@@ -14,8 +14,8 @@ import msgspec
 
 from ayder.archive.bucket import MissingObject
 from ayder.archive.erased_entries import ArchivedErasure
-from ayder.archive.layout import ERASURES, LineName, erasure_name
-from ayder.archive.survey import Archived
+from ayder.archive.layout import ERASURES, HistoryId, erasure_name
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.commands import Erase, decode_block
 from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.erasing import DIGEST_BYTES, Erasure, deleted_keys
@@ -24,7 +24,7 @@ from ayder.model.records import topic_of
 
 __all__ = ["ErasureList", "archived_erasure", "erasures_in"]
 
-_REMAINS: Final = ".part"
+_TEMPORARY_SUFFIX: Final = ".part"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
 
@@ -32,8 +32,8 @@ _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
 class ErasureList:
     """Reads and writes an archive's erasure lists. ``open`` holds the lists that this process knows about."""
 
-    def __init__(self, archived: Archived) -> None:
-        self._archived = archived
+    def __init__(self, catalog: ArchiveCatalog) -> None:
+        self._catalog = catalog
         self.open: dict[str, tuple[ArchivedErasure, ...]] = {}
         """The pending erasures by object name. The dict is replaced, never modified, so any thread may read it."""
         self._changing = Lock()
@@ -43,8 +43,8 @@ class ErasureList:
     def load(self) -> None:
         """Read all lists. Raises ``BucketError``."""
         found, damages = {}, []
-        for one in self._archived.bucket.objects(ERASURES):
-            if not one.name.endswith(_REMAINS):
+        for one in self._catalog.bucket.objects(ERASURES):
+            if not one.name.endswith(_TEMPORARY_SUFFIX):
                 try:
                     found[one.name] = self.open.get(one.name) or self._read(one.name)
                 except MissingObject:
@@ -55,23 +55,23 @@ class ErasureList:
             self.open, self.damages = found, damages
 
     def _read(self, name: str) -> tuple[ArchivedErasure, ...]:
-        return _decode(self._archived.envelope.open(name, self._archived.bucket.get(name)))
+        return _decode(self._catalog.envelope.open(name, self._catalog.bucket.get(name)))
 
     @property
     def erasures(self) -> list[ArchivedErasure]:
         return [one for erasures in self.open.values() for one in erasures]
 
-    def add(self, line: LineName, erasures: Sequence[ArchivedErasure]) -> None:
+    def add(self, history_id: HistoryId, erasures: Sequence[ArchivedErasure]) -> None:
         """Write a list durably. Raises ``BucketError``."""
         if erasures:
-            name = erasure_name(line, max(one.index for one in erasures), max(one.timestamp_ms for one in erasures))
-            self._archived.bucket.put_new(name, self._archived.envelope.close(name, _encode(erasures)))
+            name = erasure_name(history_id, max(one.index for one in erasures), max(one.timestamp_ms for one in erasures))
+            self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, _encode(erasures)))
             with self._changing:
                 self.open = {**self.open, name: tuple(erasures)}
 
     def remove(self, names: Collection[str]) -> None:
         """Delete lists whose erasures are complete. May raise ``BucketError``."""
-        self._archived.bucket.delete(names)
+        self._catalog.bucket.delete(names)
         with self._changing:
             self.open = {name: erasures for name, erasures in self.open.items() if name not in names}
 
@@ -80,22 +80,23 @@ class ErasureList:
         return bool(self.damages) or any(one.index == index for one in self.erasures)
 
 
-def erasures_in(entry: LogEntry, line: LineName, correction_ms: int) -> list[ArchivedErasure]:
+def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> list[ArchivedErasure]:
     """Return the erasures that a log entry starts."""
     commands = (command for _, _, _, command in decode_block(entry.payload) if isinstance(command, Erase))
     return [
-        _archived(line, entry.index, entry.log_time_ms + correction_ms, one.topic_ids, one.salt, one.digests) for one in commands
+        _to_archived(history_id, entry.index, entry.log_time_ms + correction_ms, one.topic_ids, one.salt, one.digests)
+        for one in commands
     ]
 
 
-def archived_erasure(erasure: Erasure, line: LineName, correction_ms: int) -> ArchivedErasure:
+def archived_erasure(erasure: Erasure, history_id: HistoryId, correction_ms: int) -> ArchivedErasure:
     """Convert an erasure whose entry is no longer in the log. Only the topics that had records at the time are known."""
     topics = tuple(dict.fromkeys(map(topic_of, erasure.ends)))
-    return _archived(line, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
+    return _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
 
 
-def _archived(
-    line: LineName, index: LogIndex, timestamp_ms: int, topics: tuple[int, ...], salt: bytes, digests: tuple[bytes, ...]
+def _to_archived(
+    history_id: HistoryId, index: LogIndex, timestamp_ms: int, topics: tuple[int, ...], salt: bytes, digests: tuple[bytes, ...]
 ) -> ArchivedErasure:
     records = tuple(one for one in digests if len(one) == DIGEST_BYTES)
-    return ArchivedErasure(str(line), index, timestamp_ms, topics, salt, records, deleted_keys(digests))
+    return ArchivedErasure(str(history_id), index, timestamp_ms, topics, salt, records, deleted_keys(digests))

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.layout import HEADS, LineName
-from ayder.archive.survey import Archived
+from ayder.archive.layout import HEADS, HistoryId
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 
@@ -35,16 +35,16 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     """The writer's wall clock."""
 
 
-def write_head(archived: Archived, line: LineName, head: Head) -> None:
+def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> None:
     """Store a head. Raises ``BucketError``."""
-    name = f"{line}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
-    archived.bucket.put_new(name, archived.envelope.close(name, msgspec.msgpack.encode(head)))
+    name = f"{history_id}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
+    catalog.bucket.put_new(name, catalog.envelope.close(name, msgspec.msgpack.encode(head)))
 
 
-def newest_head(archived: Archived, line: LineName) -> Head | None:
+def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
     """Return a history's newest readable head. May raise ``BucketError``."""
-    names = [one.name for one in archived.bucket.objects(f"{line}/{HEADS}") if _NAME.fullmatch(one.name)]
+    names = [one.name for one in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(one.name)]
     for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
-            return msgspec.msgpack.decode(archived.read_piece(name), type=Head)
+            return msgspec.msgpack.decode(catalog.read_content(name), type=Head)
     return None

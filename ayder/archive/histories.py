@@ -18,13 +18,13 @@ from contextlib import suppress
 from functools import cached_property
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.copy_manifest import CopyManifest
+from ayder.archive.copy_manifest import SnapshotManifest
 from ayder.archive.erased_files import opened_segment
 from ayder.archive.heads import newest_head
-from ayder.archive.layout import BEFORE_ALL, LOG, CopyName, LineName, Mark, log_index_of
+from ayder.archive.layout import BEFORE_ALL, LOG, EntryId, HistoryId, SnapshotId, log_index_of
 from ayder.archive.log_object import LogObject
 from ayder.archive.piece_files import ArchivedFiles
-from ayder.archive.survey import Archived, copies_of, lines_of, log_of
+from ayder.archive.survey import ArchiveCatalog, histories_of, log_of, snapshots_of
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.frame import HARD_STATE
@@ -35,49 +35,49 @@ __all__ = ["Histories", "History"]
 class History:
     """One history of the archive, as it was when this object was created."""
 
-    def __init__(self, archived: Archived, name: LineName) -> None:
-        self.archived = archived
+    def __init__(self, catalog: ArchiveCatalog, name: HistoryId) -> None:
+        self.catalog = catalog
         self.name = name
-        self.head = newest_head(archived, name)  # first, so that the listings below include everything it vouches for
-        self.copies = copies_of(archived.bucket, name)
-        self.log = log_of(archived.bucket, name, 0)
+        self.head = newest_head(catalog, name)  # first, so that the listings below include everything it vouches for
+        self.snapshots = snapshots_of(catalog.bucket, name)
+        self.log = log_of(catalog.bucket, name, 0)
         self.damage = ""
         """The error from the first unreadable object, if any."""
-        self.newest = self._first_readable(reversed(self.copies))
+        self.newest = self._first_readable(reversed(self.snapshots))
         """The manifest of the newest readable snapshot."""
         self.last = self._read_log(self.log[-1].name) if self.log else None
         """The last log object, unless it is unreadable."""
 
-    def read_copy(self, copy: CopyName) -> CopyManifest | None:
+    def read_snapshot(self, snapshot: SnapshotId) -> SnapshotManifest | None:
         """Return a snapshot's manifest, or ``None`` if it is unreadable."""
         try:
-            return self.archived.read_copy(self.name, copy)
+            return self.catalog.read_snapshot(self.name, snapshot)
         except (CorruptLog, MissingObject) as damage:
             self.damage = self.damage or str(damage)
             return None
 
-    def _first_readable(self, copies: Iterable[CopyName]) -> CopyManifest | None:
-        return next((manifest for manifest in map(self.read_copy, copies) if manifest is not None), None)
+    def _first_readable(self, snapshots: Iterable[SnapshotId]) -> SnapshotManifest | None:
+        return next((manifest for manifest in map(self.read_snapshot, snapshots) if manifest is not None), None)
 
     def _read_log(self, name: str) -> LogObject | None:
         try:
-            return self.archived.read_newest_log(self.name, name)
+            return self.catalog.read_newest_log(self.name, name)
         except (CorruptLog, MissingObject) as damage:
             self.damage = self.damage or str(damage)
             return None
 
     @cached_property
-    def oldest(self) -> CopyManifest | None:
+    def oldest(self) -> SnapshotManifest | None:
         """The manifest of the oldest readable snapshot."""
-        return self._first_readable(self.copies)
+        return self._first_readable(self.snapshots)
 
     @cached_property
-    def end(self) -> Mark:
+    def end(self) -> EntryId:
         """The last entry. If the objects at the end are unreadable, each field is a lower bound."""
         marks = [BEFORE_ALL, *([self.newest.mark] if self.newest else []), *([self.last.end] if self.last else [])]
         mark = max(marks, key=lambda one: one.index)
-        listed = [*(copy.index for copy in self.copies), *(log_index_of(one.name) or 0 for one in self.log[-1:])]
-        return Mark(max([mark.index, *listed]), mark.term, mark.log_time_ms)
+        listed = [*(snapshot.index for snapshot in self.snapshots), *(log_index_of(one.name) or 0 for one in self.log[-1:])]
+        return EntryId(max([mark.index, *listed]), mark.term, mark.log_time_ms)
 
     @property
     def written_ms(self) -> int:
@@ -87,24 +87,24 @@ class History:
             times.append(self.log[-1].modified_ms)
         return max(times, default=self.name.began_ms)
 
-    def mark_at(self, index: LogIndex) -> Mark | None:
+    def mark_at(self, index: LogIndex) -> EntryId | None:
         """The entry at ``index``, if a readable log object has it."""
         names = [one.name for one in self.log if (log_index_of(one.name) or 0) <= index]
         found = self._read_log(names[-1]) if names else None
         return found.mark_at(index) if found is not None and index <= found.end.index else None
 
     @cached_property
-    def origin(self) -> Mark | None:
+    def origin(self) -> EntryId | None:
         """The oldest known entry that has a log time. The first entries of every log have none, and look alike."""
         if (manifest := self.oldest) is None:
             return None
-        files = ArchivedFiles(manifest, self.archived.read_piece)
+        files = ArchivedFiles(manifest, self.catalog.read_content)
         with suppress(CorruptLog, MissingObject, OSError):
             for name in manifest.backup.set.segments if manifest.mark.log_time_ms else ():
                 with opened_segment(files, LOG, name) as segment:
                     for frame in segment.frames():
                         if frame.log_time_ms and frame.kind != HARD_STATE:
-                            return Mark(frame.index, frame.term, frame.log_time_ms)
+                            return EntryId(frame.index, frame.term, frame.log_time_ms)
         if manifest.mark.log_time_ms:
             return manifest.mark
         objects = (self._read_log(one.name) for one in self.log)
@@ -147,7 +147,7 @@ class History:
         return _follows(theirs, own) if own.index < theirs.index else _follows(own, theirs) and _follows(other.end, own)
 
 
-def _follows(later: Mark, earlier: Mark) -> bool:
+def _follows(later: EntryId, earlier: EntryId) -> bool:
     """Whether one log could have both entries, in this order."""
     return later.index >= earlier.index and later.term >= earlier.term and later.log_time_ms >= earlier.log_time_ms
 
@@ -158,10 +158,10 @@ class Histories:
     Unencrypted objects are read too, so that turning on encryption hides no history. No restored data is read through this class.
     """
 
-    def __init__(self, archived: Archived) -> None:
-        archived = archived.allowing_unencrypted()
-        found = (History(archived, line) for line in lines_of(archived.bucket))
-        self.all = [one for one in found if one.copies or one.log]
+    def __init__(self, catalog: ArchiveCatalog) -> None:
+        catalog = catalog.allowing_unencrypted()
+        found = (History(catalog, history_id) for history_id in histories_of(catalog.bucket))
+        self.all = [one for one in found if one.snapshots or one.log]
 
     def _related_to(self, history: History) -> list[History]:
         related = [history]
@@ -171,26 +171,26 @@ class Histories:
             ]
         return related
 
-    def unrelated_to(self, line: LineName) -> list[LineName]:
+    def unrelated_to(self, history_id: HistoryId) -> list[HistoryId]:
         """Return the histories that are unrelated to ``history_id`` and may hold restorable data."""
-        related = [other for one in self.all if one.name == line for other in self._related_to(one)]
-        others = [one for one in self.all if one not in related and one.name != line]
-        return [one.name for one in others if one.copies and (one.newest is None or one.origin is not None or one.damage)]
+        related = [other for one in self.all if one.name == history_id for other in self._related_to(one)]
+        others = [one for one in self.all if one not in related and one.name != history_id]
+        return [one.name for one in others if one.snapshots and (one.newest is None or one.origin is not None or one.damage)]
 
     def newest(self) -> History | None:
         """Return the history with the newest state, or ``None`` if that is ambiguous. The archive must not be empty."""
         remaining = _not_superseded(self.all)
         chosen = max(remaining, key=lambda one: (one.written_ms, one.name))
-        others = [one for one in remaining if one is not chosen and (one.copies or _follows(one.end, chosen.end))]
+        others = [one for one in remaining if one is not chosen and (one.snapshots or _follows(one.end, chosen.end))]
         if any(one.may_continue(chosen) for one in others):  # the logs and the wall clocks disagree about the order
             return None
-        return None if chosen.copies and others and self._has_rival(chosen, others, others) else chosen
+        return None if chosen.snapshots and others and self._has_rival(chosen, others, others) else chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
         """Return the history in ``covering`` that was in use at the given time, or ``None`` if that is ambiguous."""
         remaining = _not_superseded(covering)
         chosen = min(remaining, key=lambda one: (one.written_ms, one.name))  # a descendant inherits times at which it did not run
-        earlier = [one for one in _not_superseded(self.all) if one.copies and one.name.began_ms <= timestamp_ms]
+        earlier = [one for one in _not_superseded(self.all) if one.snapshots and one.name.began_ms <= timestamp_ms]
         others = [one for one in remaining if one is not chosen]
         return None if self._has_rival(chosen, [*others, *earlier], others) else chosen
 

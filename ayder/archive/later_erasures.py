@@ -17,8 +17,8 @@ from ayder.archive.bucket import MissingObject
 from ayder.archive.erased_entries import ArchivedErasure
 from ayder.archive.erasure_list import archived_erasure, erasures_in
 from ayder.archive.histories import History
-from ayder.archive.layout import Mark
-from ayder.archive.reader import ArchivedSet, FoundCopy, LogEnd, later_commands
+from ayder.archive.layout import EntryId
+from ayder.archive.reader import ArchivedSet, LogEnd, SnapshotRef, later_commands
 from ayder.broker.state.checkpoint import decode_image
 from ayder.broker.state.timestamps import Timestamps, correction_at
 from ayder.model.commands import ERASE_LEVEL, CorrectClock, Erase, RaiseLevel, encode_block, encode_command
@@ -40,7 +40,7 @@ larger than a new cluster's elections reach.
 class LaterErasures:
     """Collects the erasures that came after the entry ``end`` of ``history``, whose timestamp is ``timestamp_ms``."""
 
-    def __init__(self, history: History, end: Mark, timestamp_ms: int) -> None:
+    def __init__(self, history: History, end: EntryId, timestamp_ms: int) -> None:
         self._history = history
         self._end = end
         self._timestamp_ms = timestamp_ms
@@ -56,21 +56,21 @@ class LaterErasures:
                 self._digests.setdefault((one.salt, tuple(sorted(one.topic_ids))), set()).update(one.digests)
 
     def _is_later(self, erasure: ArchivedErasure) -> bool:
-        is_own = erasure.line == str(self._history.name)
+        is_own = erasure.history_id == str(self._history.name)
         return erasure.index > self._end.index if is_own else erasure.timestamp_ms > self._timestamp_ms
 
     def search(self, history: History) -> None:
         """Add the later erasures of a history, searching back from its newest snapshot as far as necessary."""
         known_from: LogIndex | None = None
         until_ms: int | None = None
-        for copy in reversed(history.copies):
-            if (manifest := history.read_copy(copy)) is None:
+        for snapshot in reversed(history.snapshots):
+            if (manifest := history.read_snapshot(snapshot)) is None:
                 continue
-            if known_from is None or copy.index < known_from:
-                found = FoundCopy(history.name, copy)
+            if known_from is None or snapshot.index < known_from:
+                found = SnapshotRef(history.name, snapshot)
                 try:
                     oldest = self._search_from(
-                        history, found, ArchivedSet(history.archived, manifest, str(found), lambda _: None), until_ms
+                        history, found, ArchivedSet(history.catalog, manifest, str(found), lambda _: None), until_ms
                     )
                 except (CorruptLog, MissingObject) as damage:
                     self.damages.append(str(damage))
@@ -80,18 +80,23 @@ class LaterErasures:
                 known_from = oldest.index
             until_ms = manifest.mark.log_time_ms
 
-    def _search_from(self, history: History, copy: FoundCopy, files: ArchivedSet, until_ms: int | None) -> ArchivedErasure | None:
+    def _search_from(
+        self, history: History, snapshot: SnapshotRef, files: ArchivedSet, until_ms: int | None
+    ) -> ArchivedErasure | None:
         """Search a snapshot's checkpoint and the log after it. Return the oldest erasure that the checkpoint remembers."""
         image = decode_image(read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))[1])
         timestamps = Timestamps(image.timestamps)
-        known = [archived_erasure(one, copy.line, correction_at(timestamps.stretches, one.log_time_ms)) for one in image.erasures]
+        known = [
+            archived_erasure(one, snapshot.history_id, correction_at(timestamps.stretches, one.log_time_ms))
+            for one in image.erasures
+        ]
         self.add(known)
-        end = LogEnd(Mark(image.applied_index, image.applied_term, image.log_time_ms), 0)
-        for entry, command in later_commands(history.archived, copy, end, until_ms):
+        end = LogEnd(EntryId(image.applied_index, image.applied_term, image.log_time_ms), 0)
+        for entry, command in later_commands(history.catalog, snapshot, end, until_ms):
             if isinstance(command, CorrectClock):
                 timestamps.correct(command, entry.log_time_ms)
             elif isinstance(command, Erase):
-                self.add(erasures_in(entry, copy.line, timestamps.correction_ms))
+                self.add(erasures_in(entry, snapshot.history_id, timestamps.correction_ms))
         if end.damage:
             self.damages.append(end.damage)
         return known[0] if known else None

@@ -25,13 +25,26 @@ from ayder.broker.state.timestamps import Stretch
 from ayder.model.entries import LogIndex, Term
 
 __all__ = [
-    "BEFORE_ALL", "COPIES", "ERASURES", "HEADS", "LOG", "PIECES", "CopyName", "LineName", "Mark", "Position", "edition_of",
-    "erasure_name", "erasure_time_of", "log_index_of", "log_name",
+    "BEFORE_ALL",
+    "CHUNKS",
+    "ERASURES",
+    "HEADS",
+    "LOG",
+    "SNAPSHOTS",
+    "EntryId",
+    "HistoryId",
+    "Position",
+    "SnapshotId",
+    "erasure_name",
+    "erasure_time_of",
+    "log_index_of",
+    "log_name",
+    "revision_of",
 ]  # fmt: skip
 
 LOG: Final = "log"
-COPIES: Final = "copies"
-PIECES: Final = "pieces"
+SNAPSHOTS: Final = "copies"
+CHUNKS: Final = "pieces"
 HEADS: Final = "heads"
 ERASURES: Final = "erasures"
 _INDEX_DIGITS: Final = 16
@@ -43,7 +56,7 @@ _LOG: Final = re.compile(r"([0-9a-f]{16})(?:-([0-9a-f]{4}))?")
 
 
 @attrs.frozen(slots=True)
-class Mark:
+class EntryId:
     """Identifies a log entry across histories, which may have different entries at the same index."""
 
     index: LogIndex
@@ -51,14 +64,14 @@ class Mark:
     log_time_ms: int
 
 
-BEFORE_ALL: Final = Mark(0, 0, 0)
+BEFORE_ALL: Final = EntryId(0, 0, 0)
 
 
 @attrs.frozen(slots=True)
 class Position:
     """A node's last applied entry, with its clock state and cluster id."""
 
-    mark: Mark
+    mark: EntryId
     correction_ms: int
     """The current difference between timestamps and log time."""
     now_ms: int = 0
@@ -74,7 +87,7 @@ class Position:
 
 
 @attrs.frozen(slots=True, order=True)
-class LineName:
+class HistoryId:
     """The id of a history, which is also the name of its folder."""
 
     began_ms: int
@@ -92,7 +105,7 @@ class LineName:
 
 
 @attrs.frozen(slots=True, order=True)
-class CopyName:
+class SnapshotId:
     """The id of an archived snapshot."""
 
     index: LogIndex
@@ -111,9 +124,9 @@ class CopyName:
         return None if found is None else cls(int(found[1], 16), int(found[2], 16), found[3])
 
 
-def log_name(line: LineName, first: LogIndex, edition: int = 0) -> str:
+def log_name(history_id: HistoryId, first: LogIndex, revision: int = 0) -> str:
     """Return the name of the log object that starts at entry ``first``."""
-    return f"{line}/{LOG}/{first:016x}" + (f"-{edition:04x}" if edition else "")
+    return f"{history_id}/{LOG}/{first:016x}" + (f"-{revision:04x}" if revision else "")
 
 
 def log_index_of(name: str) -> LogIndex | None:
@@ -122,14 +135,14 @@ def log_index_of(name: str) -> LogIndex | None:
     return None if found is None else int(found[1], 16)
 
 
-def edition_of(name: str) -> int:
+def revision_of(name: str) -> int:
     """Return the revision in a log object's name. The original is revision 0."""
     return int(name.rpartition("-")[2], 16) if len(name.rpartition("/")[2]) > _INDEX_DIGITS else 0
 
 
-def erasure_name(line: LineName, index: LogIndex, timestamp_ms: int) -> str:
+def erasure_name(history_id: HistoryId, index: LogIndex, timestamp_ms: int) -> str:
     """Return the name of an erasure list whose last erasure has this index and timestamp."""
-    return f"{ERASURES}/{timestamp_ms:012x}-{line}-{index:016x}"
+    return f"{ERASURES}/{timestamp_ms:012x}-{history_id}-{index:016x}"
 
 
 def erasure_time_of(name: str) -> int | None:

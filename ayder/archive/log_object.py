@@ -13,7 +13,7 @@ from typing import Final
 import attrs
 import msgspec
 
-from ayder.archive.layout import Mark
+from ayder.archive.layout import EntryId
 from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
 from ayder.model.errors import CorruptLog
 
@@ -42,7 +42,7 @@ class _Head(msgspec.Struct, array_like=True, frozen=True):
 class LogObject:
     """Consecutive entries, with the id of the preceding entry so that histories cannot be mixed up."""
 
-    before: Mark
+    before: EntryId
     entries: Sequence[LogEntry]
     written_ms: int
     """The writer's wall clock."""
@@ -55,16 +55,16 @@ class LogObject:
         return self.before.index + 1
 
     @property
-    def end(self) -> Mark:
+    def end(self) -> EntryId:
         """The last entry."""
         return self.mark_at(self.before.index + len(self.entries))
 
-    def mark_at(self, index: LogIndex) -> Mark:
+    def mark_at(self, index: LogIndex) -> EntryId:
         """Return the id of the entry at ``index``, which must be in this object or immediately precede it."""
         if index < self.first:
             return self.before
         entry = self.entries[index - self.first]
-        return Mark(index, entry.term, entry.log_time_ms)
+        return EntryId(index, entry.term, entry.log_time_ms)
 
     def encode(self) -> list[bytes]:
         """Encode the object as a list of buffers, which avoids copying large payloads."""
@@ -89,7 +89,7 @@ class LogObject:
             at += one.length
         if not entries or head.first < 1 or at != len(data):
             raise CorruptLog(f"{name}: is corrupt, because its length does not match its header")
-        before = Mark(head.first - 1, head.term_before, head.time_before_ms)
+        before = EntryId(head.first - 1, head.term_before, head.time_before_ms)
         return cls(before, entries, head.written_ms, head.correction_ms)
 
 

@@ -9,12 +9,12 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from ayder.archive.course import Course, CourseLimits, FoundLine
+from ayder.archive.cursor import ArchiveCursor, HistorySummary, SnapshotSchedule
 from ayder.archive.erasure_list import ErasureList, archived_erasure, erasures_in
 from ayder.archive.heads import Head, write_head
-from ayder.archive.layout import BEFORE_ALL, LineName, Mark, Position, log_name
+from ayder.archive.layout import BEFORE_ALL, EntryId, HistoryId, Position, log_name
 from ayder.archive.log_object import LogObject
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.broker.state.timestamps import correction_at
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Erasure
@@ -34,70 +34,74 @@ class LogWriter:
 
     def __init__(
         self,
-        archived: Archived,
+        catalog: ArchiveCatalog,
         store: LogStore,
-        limits: CourseLimits,
+        limits: SnapshotSchedule,
         *,
         clock_ms: Callable[[], int],
         new_nonce: Callable[[], str],
         known: Callable[[], Sequence[Erasure]] = tuple,
     ) -> None:
         """``known`` returns the erasures in the node's state, and must be safe to call from any thread."""
-        self._archived = archived
+        self._catalog = catalog
         self._store = store
         self._limits = limits
         self._clock_ms = clock_ms
         self._new_nonce = new_nonce
         self._known = known
-        self.erasures = ErasureList(archived.allowing_unencrypted())  # erasures outlive a change of the key setting
-        self.course: Course | None = None
+        self.erasures = ErasureList(catalog.allowing_unencrypted())  # erasures outlive a change of the key setting
+        self.cursor: ArchiveCursor | None = None
         """The writer's position, or ``None`` before it has read the archive and after leadership is lost."""
 
-    def take_up(self, applied: Position) -> Course:
+    def resume(self, applied: Position) -> ArchiveCursor:
         """Resume the history that this node's log continues, or start a new one. May raise ``BucketError``."""
-        lines = self._own_lines(applied)
+        histories = self._own_histories(applied)
         self.erasures.load()
-        for damage in (*self._archived.damages, *self.erasures.damages):
+        for damage in (*self._catalog.damages, *self.erasures.damages):
             logger.error("an object of the archive is damaged", extra={"reason": damage})
-        self._archived.damages.clear()
-        self.course = Course.take_up(lines, self._recaller(applied), self._limits) or self._begin_line(applied)
-        return self.course
+        self._catalog.damages.clear()
+        self.cursor = ArchiveCursor.resume(histories, self._entry_lookup(applied), self._limits) or self._begin_history(applied)
+        return self.cursor
 
-    def _own_lines(self, applied: Position) -> list[FoundLine]:
-        lines = self._archived.find_lines()
-        return [one for one in lines if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
+    def _own_histories(self, applied: Position) -> list[HistorySummary]:
+        histories = self._catalog.find_histories()
+        return [one for one in histories if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
 
     def archived_by_leader(self, applied: Position) -> LogIndex:
         """Return the last entry that a follower does not need to retain for the archive. May raise ``BucketError``."""
-        recall = self._recaller(applied)
-        ends = [one.end for one in self._own_lines(applied)]
-        self._archived.damages.clear()  # the leader reports them
-        ends = [end for end in ends if end.index > applied.mark.index or recall(end.index) == end]
+        lookup = self._entry_lookup(applied)
+        ends = [one.end for one in self._own_histories(applied)]
+        self._catalog.damages.clear()  # the leader reports them
+        ends = [end for end in ends if end.index > applied.mark.index or lookup(end.index) == end]
         return max((end.index for end in ends), default=applied.mark.index)  # no history could be continued from this log anyway
 
     def write_head(self, applied: Position) -> None:
         """Record that the archive is complete as of ``applied``, if it is. Raises ``BucketError``."""
-        if self.course is not None and self.course.end == applied.mark:
+        if self.cursor is not None and self.cursor.end == applied.mark:
             log_time_ms = max(applied.now_ms, applied.mark.log_time_ms)
             write_head(
-                self._archived, self.course.line, Head(applied.mark.index, log_time_ms, applied.correction_ms, self._clock_ms())
+                self._catalog,
+                self.cursor.history_id,
+                Head(applied.mark.index, log_time_ms, applied.correction_ms, self._clock_ms()),
             )
 
-    def _begin_line(self, applied: Position) -> Course:
+    def _begin_history(self, applied: Position) -> ArchiveCursor:
         """Start a history at the last applied entry. Its first snapshot will cover everything earlier."""
-        line = LineName(self._clock_ms(), self._new_nonce())
-        logger.info("starting a new archive history with a snapshot", extra={"line": str(line), "index": applied.mark.index})
-        is_readable = self._store.first_index <= applied.mark.index
-        before = self._recaller(applied)(applied.mark.index - 1) if is_readable else None
-        course = Course(line, before or applied.mark, None, self._limits)
-        missed = [one for one in self._known() if one.index <= course.end.index]  # their entries will not be archived
-        self.erasures.add(
-            line, [archived_erasure(one, line, correction_at(applied.stretches, one.log_time_ms)) for one in missed]
+        history_id = HistoryId(self._clock_ms(), self._new_nonce())
+        logger.info(
+            "starting a new archive history with a snapshot", extra={"line": str(history_id), "index": applied.mark.index}
         )
-        return course
+        is_readable = self._store.first_index <= applied.mark.index
+        before = self._entry_lookup(applied)(applied.mark.index - 1) if is_readable else None
+        cursor = ArchiveCursor(history_id, before or applied.mark, None, self._limits)
+        missed = [one for one in self._known() if one.index <= cursor.end.index]  # their entries will not be archived
+        self.erasures.add(
+            history_id, [archived_erasure(one, history_id, correction_at(applied.stretches, one.log_time_ms)) for one in missed]
+        )
+        return cursor
 
-    def _recaller(self, applied: Position) -> Callable[[LogIndex], Mark | None]:
-        def recall(index: LogIndex) -> Mark | None:
+    def _entry_lookup(self, applied: Position) -> Callable[[LogIndex], EntryId | None]:
+        def lookup(index: LogIndex) -> EntryId | None:
             if index == applied.mark.index:
                 return applied.mark
             if index == 0:
@@ -108,37 +112,37 @@ class LogWriter:
                 (entry,) = self._store.read_entries(index, index, 1)
             except LookupError:  # removed from the log in the meantime
                 return None
-            return Mark(index, entry.term, entry.log_time_ms)
+            return EntryId(index, entry.term, entry.log_time_ms)
 
-        return recall
+        return lookup
 
     def write_next(self, applied: Position) -> bool:
         """Upload the next log object, and return whether more entries remain up to ``applied``.
 
         May raise ``BucketError`` or ``CorruptLog``.
         """
-        course = self.course or self.take_up(applied)
-        first = course.end.index + 1
+        cursor = self.cursor or self.resume(applied)
+        first = cursor.end.index + 1
         if first > applied.mark.index:
             return False
         try:
-            if not course.follows(self._store.first_index):
+            if not cursor.follows(self._store.first_index):
                 raise LookupError
             entries = self._store.read_entries(first, applied.mark.index, MAX_OBJECT_BYTES)
         except LookupError:
             logger.warning("entries were removed from the log before they were archived", extra={"first": first})
-            self.course = self._begin_line(applied)
+            self.cursor = self._begin_history(applied)
             return True
         erasing = {one.index for one in self._known()}
-        begun = [erasures_in(one, course.line, applied.correction_ms) for one in entries if one.index in erasing]
-        self.erasures.add(course.line, [one for erasures in begun for one in erasures])
-        found = LogObject(course.end, entries, self._clock_ms(), applied.correction_ms)
-        name = log_name(course.line, first)
-        data = self._archived.envelope.close(name, *found.encode())
-        if not self._archived.bucket.put_new(name, data):
+        begun = [erasures_in(one, cursor.history_id, applied.correction_ms) for one in entries if one.index in erasing]
+        self.erasures.add(cursor.history_id, [one for erasures in begun for one in erasures])
+        found = LogObject(cursor.end, entries, self._clock_ms(), applied.correction_ms)
+        name = log_name(cursor.history_id, first)
+        data = self._catalog.envelope.close(name, *found.encode())
+        if not self._catalog.bucket.put_new(name, data):
             return self._follow(name, applied)
-        course.stored(found.end, len(data))
-        return course.end.index < applied.mark.index
+        cursor.stored(found.end, len(data))
+        return cursor.end.index < applied.mark.index
 
     def _follow(self, name: str, applied: Position) -> bool:
         """Handle an object name that already exists, and return whether to continue uploading now.
@@ -146,18 +150,18 @@ class LogWriter:
         The object may come from an earlier attempt, from another leader or from a diverged log. If it reaches beyond this
         node's applied entries, the node must catch up first.
         """
-        assert self.course is not None
+        assert self.cursor is not None
         try:
-            theirs = self._archived.read_log(name)
+            theirs = self._catalog.read_log(name)
             common = theirs.mark_at(min(theirs.end.index, applied.mark.index))
             self.erasures.load()  # the other writer may have listed erasures first
-            if theirs.before != self.course.end or self._recaller(applied)(common.index) != common:
+            if theirs.before != self.cursor.end or self._entry_lookup(applied)(common.index) != common:
                 raise CorruptLog(f"{name} belongs to another history of the log")
         except CorruptLog as reason:
             logger.error("cannot continue this archive history; starting a new one", extra={"reason": str(reason)})
-            self.course = self._begin_line(applied)
+            self.cursor = self._begin_history(applied)
             return True
         if common != theirs.end:
             return False
-        self.course.stored(common, 0)
+        self.cursor.stored(common, 0)
         return common.index < applied.mark.index

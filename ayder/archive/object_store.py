@@ -16,7 +16,7 @@ import obstore
 from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError, UnknownConfigurationKeyError
 from obstore.store import S3Store
 
-from ayder.archive.bucket import BucketError, MissingObject, Stored
+from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 
 __all__ = ["ObjectStoreBucket", "open_bucket"]
@@ -87,13 +87,13 @@ class ObjectStoreBucket:
         except _ERRORS as error:
             raise self._failed(name, error) from error
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         offset = self._prefix + after if after else None
         try:
             for page in obstore.list(self._store, self._prefix + prefix, offset=offset, chunk_size=_PAGE):
                 for one in page:
                     modified_ms = round(one["last_modified"].timestamp() * 1000)
-                    yield Stored(one["path"].removeprefix(self._prefix), one["size"], modified_ms)
+                    yield ObjectInfo(one["path"].removeprefix(self._prefix), one["size"], modified_ms)
         except _ERRORS as error:
             raise self._failed(prefix, error) from error
 

@@ -13,8 +13,8 @@ from typing import Final
 
 from crc32c import crc32c
 
-from ayder.archive.copy_manifest import CopyManifest, CopyPart
-from ayder.archive.copy_writer import PIECE_BYTES
+from ayder.archive.copy_manifest import ChunkedFile, SnapshotManifest
+from ayder.archive.copy_writer import CHUNK_BYTES
 from ayder.storage.files import Buffer
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments.footer import TRAILER_BYTES
@@ -22,19 +22,19 @@ from ayder.storage.snapshots.archive import BackupPart
 
 __all__ = ["ArchivedFiles", "NewFile"]
 
-_KEPT: Final = 2
+_CACHED_CHUNKS: Final = 2
 """Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
 
 
 class ArchivedFiles(ReadOnlyFiles):
     """Read-only access to a snapshot's files. ``read`` returns a chunk's content, and its errors propagate."""
 
-    def __init__(self, manifest: CopyManifest, read: Callable[[str], bytes]) -> None:
-        self._names = [facts.name for facts in manifest.backup.parts]
-        self._sizes = [facts.size for facts in manifest.backup.parts]
+    def __init__(self, manifest: SnapshotManifest, read: Callable[[str], bytes]) -> None:
+        self._names = [file_info.name for file_info in manifest.backup.parts]
+        self._sizes = [file_info.size for file_info in manifest.backup.parts]
         self._parts = manifest.parts
         self._read = read
-        self._pieces: OrderedDict[str, bytes] = OrderedDict()
+        self._chunks: OrderedDict[str, bytes] = OrderedDict()
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         """Return a descriptor that is valid only for this object."""
@@ -51,21 +51,21 @@ class ArchivedFiles(ReadOnlyFiles):
         end = min(position + length, self._sizes[fd])
         found = []
         while position < end:
-            number, start = divmod(position, PIECE_BYTES)
-            found.append(self._piece(self._parts[fd].pieces[number])[start : start + end - position])
+            number, start = divmod(position, CHUNK_BYTES)
+            found.append(self._chunk(self._parts[fd].pieces[number])[start : start + end - position])
             if not found[-1]:
                 raise OSError(errno.EIO, f"{self._names[fd]}: a chunk is too short")
             position += len(found[-1])
         return b"".join(found)
 
-    def _piece(self, name: str) -> bytes:
-        piece = self._pieces.pop(name, None)
-        if piece is None:
-            piece = self._read(name)
-        self._pieces[name] = piece
-        if len(self._pieces) > _KEPT:
-            self._pieces.popitem(last=False)
-        return piece
+    def _chunk(self, name: str) -> bytes:
+        chunk = self._chunks.pop(name, None)
+        if chunk is None:
+            chunk = self._read(name)
+        self._chunks[name] = chunk
+        if len(self._chunks) > _CACHED_CHUNKS:
+            self._chunks.popitem(last=False)
+        return chunk
 
 
 class NewFile(ReadOnlyFiles):
@@ -75,7 +75,7 @@ class NewFile(ReadOnlyFiles):
         self._put = put
         self._waiting = bytearray()
         self._end = b""
-        self._pieces: list[str] = []
+        self._chunks: list[str] = []
         self._size = self._crc = 0
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
@@ -89,20 +89,20 @@ class NewFile(ReadOnlyFiles):
         self._size += len(data)
         self._end = (self._end + data)[-TRAILER_BYTES:]
         self._waiting += data
-        while len(self._waiting) > PIECE_BYTES:
+        while len(self._waiting) > CHUNK_BYTES:
             self._store()
         return len(data)
 
     def fsync(self, fd: int) -> None:
         """Upload the remaining data. The file is complete after this call."""
-        while self._waiting or not self._pieces:
+        while self._waiting or not self._chunks:
             self._store()
 
     def _store(self) -> None:
-        self._pieces.append(self._put(bytes(self._waiting[:PIECE_BYTES])))
-        del self._waiting[:PIECE_BYTES]
+        self._chunks.append(self._put(bytes(self._waiting[:CHUNK_BYTES])))
+        del self._waiting[:CHUNK_BYTES]
 
-    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, CopyPart]:
+    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, ChunkedFile]:
         """Return the file's manifest entries."""
         identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
-        return BackupPart(name, self._size, f"{self._crc:08x}"), CopyPart(tuple(self._pieces), identity)
+        return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)

@@ -15,17 +15,17 @@ import attrs
 from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.copy_manifest import CopyManifest
-from ayder.archive.layout import COPIES, CopyName, LineName, Mark, log_index_of
+from ayder.archive.copy_manifest import SnapshotManifest
+from ayder.archive.layout import SNAPSHOTS, EntryId, HistoryId, SnapshotId, log_index_of
 from ayder.archive.log_object import LogObject
-from ayder.archive.survey import Archived, log_of
+from ayder.archive.survey import ArchiveCatalog, log_of
 from ayder.model.commands import Command, decode_block
 from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.snapshot_set import Manifest
 
-__all__ = ["ArchivedSet", "FoundCopy", "LogEnd", "entries_behind", "later_commands", "read_ahead"]
+__all__ = ["ArchivedSet", "LogEnd", "SnapshotRef", "entries_after", "later_commands", "read_ahead"]
 
 _AHEAD: Final = 8
 """Number of objects read concurrently. Each holds at most 8 MiB."""
@@ -35,28 +35,30 @@ _Result = TypeVar("_Result")
 
 
 @attrs.frozen
-class FoundCopy:
+class SnapshotRef:
     """A snapshot in a particular history."""
 
-    line: LineName
-    name: CopyName
+    history_id: HistoryId
+    name: SnapshotId
 
     def __str__(self) -> str:
-        return f"{self.line}/{COPIES}/{self.name}"
+        return f"{self.history_id}/{SNAPSHOTS}/{self.name}"
 
 
 class ArchivedSet:
     """The files of an archived snapshot, as a ``RestorableSet``."""
 
-    def __init__(self, archived: Archived, manifest: CopyManifest, name: str, told: Callable[[int], None]) -> None:
+    def __init__(
+        self, catalog: ArchiveCatalog, manifest: SnapshotManifest, name: str, on_progress: Callable[[int], None]
+    ) -> None:
         """``on_progress`` is called with the size of each chunk that is read."""
         self.path = name
         self.set: Manifest = manifest.backup.set
-        self._archived = archived
-        self._parts = {facts.name: part for facts, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
-        self._sizes = {facts.name: facts.size for facts in manifest.backup.parts}
-        self._crcs = {facts.name: int(facts.crc32c, 16) for facts in manifest.backup.parts}
-        self._told = told
+        self._catalog = catalog
+        self._parts = {file_info.name: part for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
+        self._sizes = {file_info.name: file_info.size for file_info in manifest.backup.parts}
+        self._crcs = {file_info.name: int(file_info.crc32c, 16) for file_info in manifest.backup.parts}
+        self._on_progress = on_progress
         self._trailers: dict[str, bytes] = {}
         self.begun = False
         """Whether any file has been requested."""
@@ -66,12 +68,12 @@ class ArchivedSet:
         self.begun = True
         crc = size = 0
         trailer = b""
-        for piece in read_ahead(self._parts[name].pieces, self._archived.read_piece):
-            crc = crc32c(piece, crc)
-            size += len(piece)
-            trailer = (trailer + piece[-TRAILER_BYTES:])[-TRAILER_BYTES:]
-            self._told(len(piece))
-            yield piece
+        for chunk in read_ahead(self._parts[name].pieces, self._catalog.read_content):
+            crc = crc32c(chunk, crc)
+            size += len(chunk)
+            trailer = (trailer + chunk[-TRAILER_BYTES:])[-TRAILER_BYTES:]
+            self._on_progress(len(chunk))
+            yield chunk
         if (size, crc) != (self._sizes[name], self._crcs[name]):
             raise CorruptLog(f"{name} in {self.path} fails its checksum")
         self._trailers[name] = trailer
@@ -91,7 +93,7 @@ class ArchivedSet:
 class LogEnd:
     """The last entry read so far, and the reason if reading stopped early."""
 
-    mark: Mark
+    mark: EntryId
     timestamp_ms: int
     expected_index: LogIndex = 0
     """The log is known to have been archived at least up to this entry."""
@@ -99,9 +101,9 @@ class LogEnd:
     """The problem with the next object. Empty if the log ended normally or the requested time was reached."""
 
 
-def entries_behind(
-    archived: Archived,
-    copy: FoundCopy,
+def entries_after(
+    catalog: ArchiveCatalog,
+    snapshot: SnapshotRef,
     end: LogEnd,
     until_ms: int | None,
     change: Callable[[LogObject], LogObject] = lambda found: found,
@@ -111,12 +113,12 @@ def entries_behind(
     ``end`` is updated as entries are read. ``change`` transforms each object, and is called from several threads. May raise
     ``BucketError``.
     """
-    log = log_of(archived.bucket, copy.line, 0)
-    first = max((at for at, one in enumerate(log) if (log_index_of(one.name) or 0) <= copy.name.index + 1), default=0)
+    log = log_of(catalog.bucket, snapshot.history_id, 0)
+    first = max((at for at, one in enumerate(log) if (log_index_of(one.name) or 0) <= snapshot.name.index + 1), default=0)
 
     def read(name: str) -> LogObject | CorruptLog | MissingObject:
         try:
-            return change(archived.read_newest_log(copy.line, name))
+            return change(catalog.read_newest_log(snapshot.history_id, name))
         except (CorruptLog, MissingObject) as damage:
             return damage
 
@@ -127,24 +129,28 @@ def entries_behind(
         if found.end.index <= end.mark.index:
             continue
         if found.first > end.mark.index + 1 or found.mark_at(end.mark.index) != end.mark:
-            end.damage = f"entry {end.mark.index + 1} is missing in {copy.line}"
+            end.damage = f"entry {end.mark.index + 1} is missing in {snapshot.history_id}"
             return
         entries = found.entries[end.mark.index + 1 - found.first :]
         wanted = [one for one in entries if until_ms is None or one.log_time_ms <= until_ms]
         if wanted:
             last = wanted[-1]
-            end.mark = Mark(last.index, last.term, last.log_time_ms)
+            end.mark = EntryId(last.index, last.term, last.log_time_ms)
             end.timestamp_ms = last.log_time_ms + found.correction_ms
             yield wanted
         if len(wanted) < len(entries):
             return
     if end.mark.index < end.expected_index:
-        end.damage = f"entries {end.mark.index + 1} to {end.expected_index} were archived and are missing in {copy.line}"
+        end.damage = (
+            f"entries {end.mark.index + 1} to {end.expected_index} were archived and are missing in {snapshot.history_id}"
+        )
 
 
-def later_commands(archived: Archived, copy: FoundCopy, end: LogEnd, until_ms: int | None) -> Iterator[tuple[LogEntry, Command]]:
+def later_commands(
+    catalog: ArchiveCatalog, snapshot: SnapshotRef, end: LogEnd, until_ms: int | None
+) -> Iterator[tuple[LogEntry, Command]]:
     """Yield each command in ``entries_after`` with its entry. May raise ``BucketError`` or ``CorruptLog``."""
-    for entries in entries_behind(archived, copy, end, until_ms):
+    for entries in entries_after(catalog, snapshot, end, until_ms):
         for entry in entries:
             if entry.kind is EntryKind.BLOCK:
                 yield from ((entry, command) for *_, command in decode_block(entry.payload) if command is not None)

@@ -12,7 +12,7 @@ import datetime
 import attrs
 
 from ayder.archive.histories import Histories, History
-from ayder.archive.reader import FoundCopy
+from ayder.archive.reader import SnapshotRef
 from ayder.archive.timeline import Timeline
 from ayder.model.errors import CorruptLog
 
@@ -28,7 +28,7 @@ class RestorePoint:
     """A state that can be restored."""
 
     history: History
-    copies: list[FoundCopy]
+    snapshots: list[SnapshotRef]
     """The snapshots that the restore can start from, newest first."""
     notes: list[str]
     """Remarks for the operator."""
@@ -52,11 +52,11 @@ def find_restore_point(histories: Histories, until_ms: int | None, name: str | N
     history = candidates[0] if len(candidates) == 1 else histories.newest()
     if history is None:
         raise _refusal(_AMBIGUOUS, histories)
-    if not history.copies:
+    if not history.snapshots:
         reason = f"history {history.name} has no complete snapshot, so its entries cannot be restored"
         raise _refusal(f"{reason}. To accept an older state, choose another history with --history", histories)
-    copies = [FoundCopy(history.name, copy) for copy in reversed(history.copies)]
-    return RestorePoint(history, copies, _others(histories, history))
+    snapshots = [SnapshotRef(history.name, snapshot) for snapshot in reversed(history.snapshots)]
+    return RestorePoint(history, snapshots, _others(histories, history))
 
 
 _AMBIGUOUS = (
@@ -78,12 +78,12 @@ def _point_at(histories: Histories, candidates: list[History], until_ms: int) ->
     if history is None:
         raise _refusal(_AMBIGUOUS, histories)
     log_time_ms, *other_times = covering[history]
-    newest = max(copy.index for copy, mark in timelines[history].copies if mark.log_time_ms <= log_time_ms)
+    newest = max(snapshot.index for snapshot, mark in timelines[history].snapshots if mark.log_time_ms <= log_time_ms)
     notes = _others(histories, history)
     if other_times:
         notes.append(f"the clock was set back and showed {time_text(until_ms)} more than once: check the result")
-    copies = [FoundCopy(history.name, copy) for copy in reversed(history.copies) if copy.index <= newest]
-    return RestorePoint(history, copies, notes, log_time_ms, timelines[history])
+    snapshots = [SnapshotRef(history.name, snapshot) for snapshot in reversed(history.snapshots) if snapshot.index <= newest]
+    return RestorePoint(history, snapshots, notes, log_time_ms, timelines[history])
 
 
 def _others(histories: Histories, chosen: History) -> list[str]:
@@ -97,7 +97,7 @@ def _refusal(reason: str, histories: Histories) -> NotRestorable:
 
 def _describe(history: History) -> str:
     timeline = Timeline(history)
-    if history.newest is None or not timeline.copies:
+    if history.newest is None or not timeline.snapshots:
         return f"{history.name} ({history.damage or 'no complete snapshot'}, last written {time_text(history.written_ms)})"
     first, last = map(time_text, timeline.span())
     return f"{history.name} (node {history.newest.backup.node_id!r}, {history.end.index} entries, from {first} to {last})"

@@ -19,7 +19,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from ayder.archive.histories import History
-from ayder.archive.reader import FoundCopy, LogEnd, later_commands, read_ahead
+from ayder.archive.reader import LogEnd, SnapshotRef, later_commands, read_ahead
 from ayder.model.commands import CorrectClock
 from ayder.model.errors import CorruptLog
 
@@ -41,10 +41,14 @@ class Timeline:
 
     def __init__(self, history: History) -> None:
         self.history = history
-        marks = read_ahead(history.copies, lambda copy: manifest.mark if (manifest := history.read_copy(copy)) else None)
-        self.copies = [(copy, mark) for copy, mark in zip(history.copies, marks, strict=True) if mark is not None]
+        marks = read_ahead(
+            history.snapshots, lambda snapshot: manifest.mark if (manifest := history.read_snapshot(snapshot)) else None
+        )
+        self.snapshots = [(snapshot, mark) for snapshot, mark in zip(history.snapshots, marks, strict=True) if mark is not None]
         """The readable snapshots, oldest first."""
-        self._known = [_Correction(mark.log_time_ms, copy.timestamp_ms - mark.log_time_ms) for copy, mark in self.copies]
+        self._known = [
+            _Correction(mark.log_time_ms, snapshot.timestamp_ms - mark.log_time_ms) for snapshot, mark in self.snapshots
+        ]
         """The correction at each snapshot, and at the end of the history."""
         if self._known:
             self._known.append(self._end())
@@ -66,7 +70,7 @@ class Timeline:
 
         Its first snapshot may be much older, or have no time at all on a new node.
         """
-        first, following = self._known[0], self.history.mark_at(self.copies[0][1].index + 1)
+        first, following = self._known[0], self.history.mark_at(self.snapshots[0][1].index + 1)
         latest_ms = self._known[-1].since_ms if following is None or not following.log_time_ms else following.log_time_ms
         return max(first.since_ms, min(self.history.name.began_ms - first.by_ms, latest_ms))
 
@@ -113,8 +117,8 @@ class Timeline:
     def _scan(self, number: int, until_ms: int) -> list[_Correction]:
         """Return the corrections in the readable log after a snapshot."""
         if number not in self._scanned:
-            (copy, mark), found = self.copies[number], self._scanned.setdefault(number, [])
-            commands = later_commands(self.history.archived, FoundCopy(self.history.name, copy), LogEnd(mark, 0), until_ms)
+            (snapshot, mark), found = self.snapshots[number], self._scanned.setdefault(number, [])
+            commands = later_commands(self.history.catalog, SnapshotRef(self.history.name, snapshot), LogEnd(mark, 0), until_ms)
             with suppress(CorruptLog):
                 for entry, command in commands:
                     if isinstance(command, CorrectClock):

@@ -14,11 +14,11 @@ import trio
 
 from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
-from ayder.archive.copier import Copier
-from ayder.archive.course import Course
+from ayder.archive.cursor import ArchiveCursor
 from ayder.archive.eraser import ArchiveEraser
-from ayder.archive.layout import LineName, Position
+from ayder.archive.layout import HistoryId, Position
 from ayder.archive.log_writer import LogWriter
+from ayder.archive.uploader import SnapshotUploader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 
@@ -28,9 +28,9 @@ logger = logging.getLogger("ayder.archive")
 
 _Result = TypeVar("_Result")
 
-_REST_SHARE: Final = 4
+_PAUSE_DIVISOR: Final = 4
 """While catching up, pause after each object for a quarter of the time that it took, to leave CPU time for clients."""
-_LONGEST_RETRY_S: Final = 10.0
+_MAX_RETRY_S: Final = 10.0
 _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
 """While the log is idle, a head is written after an eighth of the idle time, within these bounds."""
 
@@ -38,11 +38,13 @@ _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
 class ArchiveWriter:
     """Uploads a node's new log entries every ``interval_s`` seconds."""
 
-    def __init__(self, node: ArchivedNode, log: LogWriter, eraser: ArchiveEraser, copier: Copier, interval_s: float) -> None:
+    def __init__(
+        self, node: ArchivedNode, log: LogWriter, eraser: ArchiveEraser, uploader: SnapshotUploader, interval_s: float
+    ) -> None:
         self._node = node
         self._log = log
         self._eraser = eraser
-        self._copier = copier
+        self._uploader = uploader
         self._interval_s = interval_s
         self._threads = trio.CapacityLimiter(1)
         """A separate limiter, so that a hanging bucket cannot use up the node's worker threads."""
@@ -53,7 +55,7 @@ class ArchiveWriter:
         """The last entry that a restore would find, or ``None`` if this node has not read the archive yet."""
         self._seen_archived: LogIndex | None = None
         """On a follower, the leader's last archived entry when this node last checked."""
-        self._head: tuple[tuple[LineName, LogIndex], float, float] | None = None
+        self._head: tuple[tuple[HistoryId, LogIndex], float, float] | None = None
         """The history and entry of the last head, and the times at which a head was first and last written for them."""
         self.problem = ""
         """The reason that the last upload failed, or empty if it succeeded."""
@@ -76,24 +78,24 @@ class ArchiveWriter:
         as it may. A follower only delays erasures, because they rewrite the newest segments, which it needs if it becomes the
         leader.
         """
-        if (course := self._log.course) is not None:
-            return course.end.index
+        if (cursor := self._log.cursor) is not None:
+            return cursor.end.index
         if not self._node.is_following:
             return self._node.oldest_held()
         return max(self._node.oldest_held(), self._seen_archived or 0) if self._node.is_erasing else None
 
     def has_erased(self, index: LogIndex) -> bool:
         """Return whether the erasure at ``index`` is known to be complete in the archive."""
-        course = self._log.course
-        return course is not None and course.end.index >= index and not self._log.erasures.has(index)
+        cursor = self._log.cursor
+        return cursor is not None and cursor.end.index >= index and not self._log.erasures.has(index)
 
     def warnings(self) -> list[str]:
         """Return the current problems, as messages for the operator."""
         problems = (
             ("cannot write to the archive", self.problem),
-            ("cannot upload a snapshot to the archive", self._copier.problem),
+            ("cannot upload a snapshot to the archive", self._uploader.problem),
             ("the archive still contains erased data", self._eraser.problem),
-            ("the archive holds unrelated histories, which are never pruned", ", ".join(map(str, self._copier.unrelated))),
+            ("the archive holds unrelated histories, which are never pruned", ", ".join(map(str, self._uploader.unrelated))),
         )
         return [f"{what}: {problem}" for what, problem in problems if problem]
 
@@ -104,11 +106,11 @@ class ArchiveWriter:
                 if self._node.leads:
                     await self._write_log(nursery)
                 else:
-                    self._log.course = self._complete_at = self._restorable = None
+                    self._log.cursor = self._complete_at = self._restorable = None
                     self.problem, self._failures = "", 0
                     if self._node.is_following and self._node.is_erasing:
                         await self._watch_leader()
-                await trio.sleep(min(max(_LONGEST_RETRY_S, self._interval_s), self._interval_s * 2 ** min(self._failures, 10)))
+                await trio.sleep(min(max(_MAX_RETRY_S, self._interval_s), self._interval_s * 2 ** min(self._failures, 10)))
 
     async def _watch_leader(self) -> None:
         try:
@@ -121,9 +123,9 @@ class ArchiveWriter:
 
     async def _write_head(self, applied: Position) -> None:
         """Write a head after new entries, and at growing intervals while there are none."""
-        if self._log.course is None:
+        if self._log.cursor is None:
             return
-        place, now = (self._log.course.line, applied.mark.index), trio.current_time()
+        place, now = (self._log.cursor.history_id, applied.mark.index), trio.current_time()
         first_at = now
         if self._head is not None and self._head[0] == place:
             _, first_at, last_at = self._head
@@ -142,33 +144,33 @@ class ArchiveWriter:
                 if not await self._in_thread(self._log.write_next, applied):
                     await self._write_head(applied)
                     break
-                await trio.sleep((trio.current_time() - began) / _REST_SHARE)
+                await trio.sleep((trio.current_time() - began) / _PAUSE_DIVISOR)
         except (BucketError, CorruptLog, OSError) as error:
             self._failed(error)
             return
         self._recovered()
-        course = self._log.course
-        if course is not None:
-            self._copier.note_copy()  # safe here, because no thread is using the cursor
-            if course.copy is not None:  # the log cannot be restored without a snapshot
-                self._restorable, self._complete_at = course.end.index, began
+        cursor = self._log.cursor
+        if cursor is not None:
+            self._uploader.report_snapshot()  # safe here, because no thread is using the cursor
+            if cursor.snapshot is not None:  # the log cannot be restored without a snapshot
+                self._restorable, self._complete_at = cursor.end.index, began
             elif self._restorable is None:
                 self._restorable = 0
-            self._eraser.has_to_wait = course.copy_is_due(applied.timestamp_ms, applied.mark.index)
-            if not (self._copier.busy or self._eraser.busy):
-                self._tend_copies(nursery, course)
+            self._eraser.should_yield = cursor.snapshot_is_due(applied.timestamp_ms, applied.mark.index)
+            if not (self._uploader.busy or self._eraser.busy):
+                self._start_background_work(nursery, cursor)
 
-    def _tend_copies(self, nursery: trio.Nursery, course: Course) -> None:
+    def _start_background_work(self, nursery: trio.Nursery, cursor: ArchiveCursor) -> None:
         """Start a snapshot upload, an erasure pass or pruning, whichever is due first."""
-        if self._eraser.has_to_wait:
-            self._copier.busy = True
-            nursery.start_soon(self._copier.copy, course)
-        elif self._eraser.is_due(course):
+        if self._eraser.should_yield:
+            self._uploader.busy = True
+            nursery.start_soon(self._uploader.upload, cursor)
+        elif self._eraser.is_due(cursor):
             self._eraser.busy = True
-            nursery.start_soon(self._eraser.run, course)
-        elif self._copier.prune_is_due():
-            self._copier.busy = True
-            nursery.start_soon(self._copier.prune, course)
+            nursery.start_soon(self._eraser.run, cursor)
+        elif self._uploader.prune_is_due():
+            self._uploader.busy = True
+            nursery.start_soon(self._uploader.prune, cursor)
 
     def _failed(self, error: Exception) -> None:
         self._failures += 1

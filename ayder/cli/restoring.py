@@ -70,7 +70,7 @@ def _restore_moment(options: argparse.Namespace, config: Config, incarnation: in
             until_ms=until_ms,
             new_cluster=options.new_cluster,
             incarnation=incarnation,
-            told=lambda size: progress.add(1, size),
+            on_progress=lambda size: progress.add(1, size),
             history=options.history,
             allow_unencrypted=options.allow_unencrypted,
         )

@@ -12,12 +12,12 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from ayder.archive.bucket import bucket_of
-from ayder.archive.copier import Copier
-from ayder.archive.course import CourseLimits
+from ayder.archive.cursor import SnapshotSchedule
 from ayder.archive.eraser import ArchiveEraser
-from ayder.archive.layout import Mark, Position
+from ayder.archive.layout import EntryId, Position
 from ayder.archive.log_writer import LogWriter
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
+from ayder.archive.uploader import SnapshotUploader
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
 from ayder.broker.eraser import Eraser
@@ -55,7 +55,7 @@ class _Archived:
     def position(self) -> Position:
         """See ``ArchivedNode.position``."""
         state = self._broker.state
-        mark = Mark(state.applied_index, state.applied_term, state.log_time_ms)
+        mark = EntryId(state.applied_index, state.applied_term, state.log_time_ms)
         return Position(
             mark,
             state.timestamps.correction_ms,
@@ -94,7 +94,7 @@ class _Archived:
         return self._backups.pinned()
 
 
-def open_archive(url: str, config: ArchiveConfig) -> Archived:
+def open_archive(url: str, config: ArchiveConfig) -> ArchiveCatalog:
     """The archive at ``url``, with the keys in ``config``. It is not called yet.
 
     Raises ``ConfigError`` where a key is missing, or the extra is not installed.
@@ -106,7 +106,7 @@ def open_archive(url: str, config: ArchiveConfig) -> Archived:
     try:
         from ayder.archive.envelope import Envelope  # noqa: PLC0415  (optional)
 
-        return Archived(bucket_of(url, config), Envelope(bytes.fromhex(config.encryption_key)))
+        return ArchiveCatalog(bucket_of(url, config), Envelope(bytes.fromhex(config.encryption_key)))
     except ImportError as missing:
         raise ConfigError([f"archive: {_MISSING.format(missing.name)}"]) from missing
 
@@ -123,7 +123,7 @@ def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Cal
         raise ConfigError([f"archive.url: the log store {broker.config.storage.log!r} makes no snapshots to archive"])
     archived = open_archive(config.url, config)
     node, new_nonce = _Archived(broker, backups, eraser), partial(secrets.token_hex, 4)
-    limits = CourseLimits(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
+    limits = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(
         archived, broker.store, limits, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known
     )
@@ -131,6 +131,6 @@ def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Cal
         node,
         log,
         ArchiveEraser(node, archived, log.erasures, new_nonce),
-        Copier(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
+        SnapshotUploader(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
         config.interval_ms / 1000,
     )

@@ -21,14 +21,14 @@ import attrs
 
 from ayder.archive.bucket import MissingObject
 from ayder.archive.erased_entries import EntryMasks
-from ayder.archive.erased_files import erase_file, forget_keys
+from ayder.archive.erased_files import clear_kv_checksum, erase_file
 from ayder.archive.erasure_list import ErasureList
 from ayder.archive.histories import Histories
 from ayder.archive.later_erasures import LaterErasures
 from ayder.archive.log_object import LogObject
-from ayder.archive.reader import ArchivedSet, FoundCopy, LogEnd, entries_behind
+from ayder.archive.reader import ArchivedSet, LogEnd, SnapshotRef, entries_after
 from ayder.archive.restore_point import RestorePoint, find_restore_point, time_text
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.archive.timeline import Timeline
 from ayder.broker.state.checkpoint import decode_image, without_membership
 from ayder.config.settings import Config
@@ -60,7 +60,7 @@ class _Wanted:
     config: Config
     new_cluster: bool
     incarnation: int
-    told: Callable[[int], None]
+    on_progress: Callable[[int], None]
     erased: EntryMasks
     """The erasures that the archive has not carried out yet."""
     histories: Histories
@@ -74,13 +74,13 @@ def restore_moment(
     until_ms: int | None,
     new_cluster: bool,
     incarnation: int,
-    told: Callable[[int], None],
+    on_progress: Callable[[int], None],
     history: str | None = None,
     allow_unencrypted: bool = False,
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``; returns what was found.
 
-    ``until_ms``: the last timestamp that counts; ``None``: all. ``incarnation`` is as for ``restore``. ``told`` is called with
+    ``until_ms``: the last timestamp that counts. ``incarnation`` is as for ``restore``. ``on_progress`` is called with
     the number of bytes that were read. ``history`` names the only line to consider. Raises ``CorruptLog``, ``BucketError``,
     ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, and ``ConfigError`` where a library is missing; then the
     directory is empty again.
@@ -92,18 +92,18 @@ def restore_moment(
     erasures.load()
     if erasures.damages:
         raise CorruptLog(f"{erasures.damages[0]}. It says what was erased: delete it only to restore that too")
-    damages: dict[FoundCopy, str] = {}
+    damages: dict[SnapshotRef, str] = {}
     while True:
         histories = Histories(archived)  # anew for each attempt: an erasure may have rewritten the copy that failed
         point = find_restore_point(histories, until_ms, history)
-        copy = next((one for one in point.copies if one not in damages), None)
-        if copy is None:
+        snapshot = next((one for one in point.snapshots if one not in damages), None)
+        if snapshot is None:
             raise CorruptLog("; ".join(list(damages.values())[:3]))
-        wanted = _Wanted(config, new_cluster, incarnation, told, EntryMasks(erasures.erasures), histories, point)
+        wanted = _Wanted(config, new_cluster, incarnation, on_progress, EntryMasks(erasures.erasures), histories, point)
         try:
-            findings = _restore(archived, copy, wanted)
+            findings = _restore(archived, snapshot, wanted)
         except _DamagedCopy as damage:
-            damages[copy] = str(damage)
+            damages[snapshot] = str(damage)
             continue
         findings.facts[:0] = [*point.notes, *(f"passed over a damaged copy: {damage}" for damage in damages.values())]
         return findings
@@ -113,24 +113,24 @@ class _DamagedCopy(CorruptLog):
     """The files of a copy are damaged; another one may lead to the same state."""
 
 
-def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
+def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, wanted: _Wanted) -> Findings:
     directory = wanted.config.storage.data_dir
     try:
-        manifest = archived.read_copy(copy.line, copy.name)
+        manifest = archived.read_snapshot(snapshot.history_id, snapshot.name)
     except (CorruptLog, MissingObject) as damage:
         raise _DamagedCopy(str(damage)) from damage
     identity = identity_for(manifest.backup, wanted.config, wanted.new_cluster, wanted.incarnation)
     state = without_membership if wanted.new_cluster else bytes
     was_there = os.path.isdir(directory)
-    files = ArchivedSet(archived, manifest, str(copy), wanted.told)
+    files = ArchivedSet(archived, manifest, str(snapshot), wanted.on_progress)
     history = wanted.point.history
-    end = LogEnd(manifest.mark, copy.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
+    end = LogEnd(manifest.mark, snapshot.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
     if identity.damaged and any(one.keys for one in wanted.erased.erasures):
         # The log of the running cluster names keys as they were, and here some may have other names already.
         raise CorruptLog(
             "keys are being erased from the archive: try again when that is done, or start this member on an empty disk"
         )
-    rest = _Rest(archived, copy, end, identity, wanted)
+    rest = _Rest(archived, snapshot, end, identity, wanted)
     is_done = False
     try:
         restore_archive(files, directory, identity, state, finish=rest.add)
@@ -143,7 +143,7 @@ def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
         if files.begun and not is_done:  # else the directory is as it was, and may be somebody else's
             _clear(directory, was_there=was_there)
     end = rest.end
-    source = f"archive of node {manifest.backup.node_id!r}: copy at entry {copy.name.index}"
+    source = f"archive of node {manifest.backup.node_id!r}: copy at entry {snapshot.name.index}"
     rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
     if count := len(wanted.erased.erasures):
         rest.findings.facts.insert(1, f"left out what is being erased from the archive: {count} erasures")
@@ -168,8 +168,8 @@ def _clear(directory: str, *, was_there: bool) -> None:
 class _Rest:
     """What follows the files of a copy: the log behind it."""
 
-    archived: Archived
-    copy: FoundCopy
+    archived: ArchiveCatalog
+    snapshot: SnapshotRef
     end: LogEnd
     identity: MetaState
     wanted: _Wanted
@@ -196,8 +196,8 @@ class _Rest:
             incarnation=0,
         )
         try:
-            for entries in _joined(entries_behind(self.archived, self.copy, self.end, until_ms, self._without_erased)):
-                self.wanted.told(sum(len(one.payload) for one in entries))
+            for entries in _joined(entries_after(self.archived, self.snapshot, self.end, until_ms, self._without_erased)):
+                self.wanted.on_progress(sum(len(one.payload) for one in entries))
                 kept = [_founding(one) for one in entries] if self.wanted.new_cluster else entries
                 log.append(kept, HardState(entries[-1].term, None))
                 has_queries = has_queries or (may_erase and any(map(_creates_query, entries)))
@@ -220,7 +220,7 @@ class _Rest:
             raise CorruptLog(f"{end.damage}. {offer}" if end.mark.log_time_ms else end.damage)
 
     def _copy_has_queries(self) -> bool:
-        path = f"{self.wanted.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.copy.name.index)}"
+        path = f"{self.wanted.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}"
         return bool(decode_image(read_checkpoint(read_file(REAL_FILES, path))[1]).streams)
 
     def _repeat_later_erasures(self, log: LogStore) -> list[str]:
@@ -238,7 +238,7 @@ class _Rest:
         return notes
 
     def _erase_files(self, root: str) -> None:
-        mask = self.wanted.erased.of(self.copy.line, self.end.timestamp_ms - self.end.mark.log_time_ms)
+        mask = self.wanted.erased.of(self.snapshot.history_id, self.end.timestamp_ms - self.end.mark.log_time_ms)
 
         replaced = []
 
@@ -253,12 +253,12 @@ class _Rest:
             if name != open_segment:
                 erase_file(REAL_FILES, root, name, mask, replace)
         if replaced and mask.names_keys:
-            forget_keys(REAL_FILES, root, f"{CHECKPOINTS}/{checkpoint_name(self.copy.name.index)}", replace)
+            clear_kv_checksum(REAL_FILES, root, f"{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}", replace)
         for folder in (LOG, CHECKPOINTS):
             REAL_FILES.fsync_dir(root + folder)
 
     def _without_erased(self, found: LogObject) -> LogObject:
-        return self.wanted.erased.without(self.copy.line, found) if self.wanted.erased.erasures else found
+        return self.wanted.erased.without(self.snapshot.history_id, found) if self.wanted.erased.erasures else found
 
 
 def _creates_query(entry: LogEntry) -> bool:

@@ -12,13 +12,13 @@ from typing import Any
 
 from crc32c import crc32c
 
-from ayder.archive.bucket import BucketError, MissingObject, Stored
-from ayder.archive.copy_writer import CopyWriter
-from ayder.archive.course import CourseLimits
+from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
+from ayder.archive.copy_writer import SnapshotWriter
+from ayder.archive.cursor import SnapshotSchedule
 from ayder.archive.envelope import Envelope
-from ayder.archive.layout import CopyName, LineName, Mark, Position
+from ayder.archive.layout import EntryId, HistoryId, Position, SnapshotId
 from ayder.archive.log_writer import LogWriter
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.commands import RUN, Erase, decode_block, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.erasing import Erasure, digest_of
@@ -30,7 +30,7 @@ from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
 HOUR = 3_600_000
 SALT = b"s" * 16
-LIMITS = CourseLimits(copy_bytes=1 << 20, copy_interval_ms=24 * HOUR)
+LIMITS = SnapshotSchedule(snapshot_bytes=1 << 20, snapshot_interval_ms=24 * HOUR)
 
 
 class MemoryBucket:
@@ -59,10 +59,10 @@ class MemoryBucket:
             raise MissingObject(name)
         return self.held[name][0]
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         self._ask("list")
         names = sorted(name for name in self.held if name.startswith(f"{prefix}/") and name > after)
-        return iter([Stored(name, len(self.held[name][0]), self.held[name][1]) for name in names])
+        return iter([ObjectInfo(name, len(self.held[name][0]), self.held[name][1]) for name in names])
 
     def folders(self) -> list[str]:
         self._ask("list")
@@ -93,8 +93,8 @@ class Log:
         return Position(mark_of(self.history[self.applied - 1]), self.correction_ms)
 
 
-def mark_of(entry: LogEntry) -> Mark:
-    return Mark(entry.index, entry.term, entry.log_time_ms)
+def mark_of(entry: LogEntry) -> EntryId:
+    return EntryId(entry.index, entry.term, entry.log_time_ms)
 
 
 def entry(index: int, term: int, time_ms: int) -> LogEntry:
@@ -127,7 +127,7 @@ class World:
         self.release = "0"
         self.chance = random.Random(seed)
         self.bucket = MemoryBucket(lambda: self.now_ms)
-        self.archived = Archived(self.bucket, Envelope(key))
+        self.archived = ArchiveCatalog(self.bucket, Envelope(key))
 
     def nonce(self) -> str:
         return f"{self.chance.getrandbits(32):08x}"
@@ -136,7 +136,7 @@ class World:
         known = partial(erasures_until, log)
         return LogWriter(self.archived, log, LIMITS, clock_ms=lambda: self.now_ms, new_nonce=self.nonce, known=known)
 
-    def copy(self, line: LineName, log: Log, known: Any = None, node_id: str = "n") -> CopyWriter:
+    def copy(self, line: HistoryId, log: Log, known: Any = None, node_id: str = "n") -> SnapshotWriter:
         """A copy of a node at what it has applied; its segment has the number of its entries in it."""
         mark = log.position.mark
         trailer = b"%d entries of %s " % (mark.index, node_id.encode()) * 20
@@ -146,8 +146,8 @@ class World:
         backup = BackupManifest(
             1, self.release, self.now_ms, node_id, False, "0" * 32, mark.index, mark.term, mark.log_time_ms, "", parts
         )
-        name = CopyName(mark.index, log.position.timestamp_ms, self.nonce())
-        return CopyWriter(self.archived, line, name, backup, _Pinned(data), dict(known or {}), lambda: self.now_ms)
+        name = SnapshotId(mark.index, log.position.timestamp_ms, self.nonce())
+        return SnapshotWriter(self.archived, line, name, backup, _Pinned(data), dict(known or {}), lambda: self.now_ms)
 
 
 class _Pinned:

@@ -46,7 +46,12 @@ async def restored(
     config = load_config(settings, {}, TOML)
     await trio.to_thread.run_sync(
         lambda: restore_moment(
-            f"file://{source}", config, until_ms=until_ms, new_cluster=new_cluster, incarnation=1 << 60, told=lambda _size: None
+            f"file://{source}",
+            config,
+            until_ms=until_ms,
+            new_cluster=new_cluster,
+            incarnation=1 << 60,
+            on_progress=lambda _size: None,
         )
     )
 

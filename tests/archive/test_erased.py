@@ -36,7 +36,7 @@ async def filled(client: Client) -> int:
     await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
     await client.call("PUT", "/kv/app/other", b"stays", ok=200)
     await archived(client)
-    await client.node.archive._copier.copy(client.node.archive._log.course)
+    await client.node.archive._uploader.upload(client.node.archive._log.cursor)
     await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE + b"-2", ok=200)
     await client.call("POST", f"/broker/topics/t/produce?partition=0&key={KEY.decode()}", VALUE, ok=200)
     await client.call("PUT", "/kv/app/later", b"stays too", ok=200)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from ayder.archive import erased_entries
 from ayder.archive.erased_entries import ArchivedErasure, EntryMasks
-from ayder.archive.layout import LineName
+from ayder.archive.layout import HistoryId
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.commands import stored_key
 from ayder.kv.idempotency import Use, encode_once
@@ -25,7 +25,7 @@ from tests.kv.log import delete, expire, put
 from tests.support.drawn import drawn
 
 SALT = b"s" * 16
-LINE, OTHER = LineName(1, "0" * 8), LineName(2, "0" * 8)
+LINE, OTHER = HistoryId(1, "0" * 8), HistoryId(2, "0" * 8)
 SECRET, VALUE = b"customer-4711", b"lives-in-elm-street"
 KEYS = (SECRET, b"bob", b"")
 
@@ -37,7 +37,7 @@ class Sink:
 
 
 def erasure(
-    index: int, *, line: LineName = LINE, deleted_at: int = 0, time_ms: int = 0, topics: tuple[int, ...] = (1,)
+    index: int, *, line: HistoryId = LINE, deleted_at: int = 0, time_ms: int = 0, topics: tuple[int, ...] = (1,)
 ) -> ArchivedErasure:
     record, stored = digest_of(SALT, SECRET), digest_of(SALT, stored_key("ns", SECRET))
     return ArchivedErasure(str(line), index, time_ms, topics, SALT, (record, stored), {stored: deleted_at} if deleted_at else {})

@@ -16,10 +16,10 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 from ayder.archive.bucket import BucketError
 from ayder.archive.directory import DirectoryBucket
 from ayder.archive.envelope import Envelope
-from ayder.archive.erasing_pass import ErasingPass
+from ayder.archive.erasing_pass import ErasurePass
 from ayder.archive.erasure_list import ErasureList
-from ayder.archive.layout import Mark, Position
-from ayder.archive.survey import Archived
+from ayder.archive.layout import EntryId, Position
+from ayder.archive.survey import ArchiveCatalog
 from ayder.broker import eraser
 from tests.archive.test_erased import BODY, filled, key_names, left_in
 from tests.archive.test_restore import archived, archiving, restored
@@ -83,12 +83,12 @@ class Flaky(DirectoryBucket):
             super().delete([name])
 
 
-def pass_over(bucket: DirectoryBucket) -> tuple[ErasingPass, ErasureList]:
-    place = Archived(bucket, Envelope())
+def pass_over(bucket: DirectoryBucket) -> tuple[ErasurePass, ErasureList]:
+    place = ArchiveCatalog(bucket, Envelope())
     erasures = ErasureList(place)
     erasures.load()
-    now = Position(Mark(1 << 40, 1, 1 << 45), 0)
-    return ErasingPass(place, erasures.erasures, now, lambda: f"{next(NONCES):08x}"), erasures
+    now = Position(EntryId(1 << 40, 1, 1 << 45), 0)
+    return ErasurePass(place, erasures.erasures, now, lambda: f"{next(NONCES):08x}"), erasures
 
 
 def erase(root: Path, steps: int = 1 << 30) -> None:
@@ -158,7 +158,7 @@ async def test_after_errors_of_the_bucket_it_goes_on_where_it_was(tmp_path: Path
 
 async def test_pieces_that_stay_are_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
-    monkeypatch.setattr(ErasingPass, "_drop_pieces", lambda _self: None)
+    monkeypatch.setattr(ErasurePass, "_drop_chunks", lambda _self: None)
     async with archiving(tmp_path / "a") as client:
         await filled(client)
         await client.post("/broker/erase", BODY)

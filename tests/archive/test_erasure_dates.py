@@ -11,5 +11,5 @@ def test_a_restored_node_lists_an_earlier_erasure_with_its_original_timestamp():
     log = Log([entry(1, 1, HOUR), erasure(2, 1, 2 * HOUR, customer=1), entry(3, 1, 3 * HOUR), entry(4, 2, 4 * HOUR)])
     log.applied, log.correction_ms = 4, 100 * HOUR  # the time between the backup and the restore
     writer = world.writer(log)
-    writer.take_up(attrs.evolve(log.position, stretches=(Stretch(4 * HOUR, log.correction_ms),)))
+    writer.resume(attrs.evolve(log.position, stretches=(Stretch(4 * HOUR, log.correction_ms),)))
     assert [one.timestamp_ms for one in writer.erasures.erasures] == [2 * HOUR]

@@ -9,9 +9,9 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 import msgspec
 
 from ayder.archive import copy_manifest, envelope
-from ayder.archive.copy_manifest import CopyManifest
+from ayder.archive.copy_manifest import SnapshotManifest
 from ayder.archive.envelope import DamagedObject, Envelope
-from ayder.archive.layout import Mark
+from ayder.archive.layout import EntryId
 from ayder.archive.log_object import LogObject
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import CorruptLog
@@ -19,7 +19,7 @@ from tests.archive.small_world import Log, World, entry
 
 NAME = "a/log/7"
 OBJECT = LogObject(
-    Mark(6, 2, 1000),
+    EntryId(6, 2, 1000),
     [LogEntry(7, 3, EntryKind.NOOP, 1001, b""), LogEntry(8, 3, EntryKind.BLOCK, 1002, b"payload")],
     written_ms=5000,
     correction_ms=-3,
@@ -59,17 +59,17 @@ def test_what_a_later_release_wrote_is_refused_by_name(monkeypatch: pytest.Monke
     writer = world.writer(log)
     log.applied = 1
     writer.write_next(log.position)
-    assert writer.course is not None
-    copy = world.copy(writer.course.line, log)
+    assert writer.cursor is not None
+    copy = world.copy(writer.cursor.history_id, log)
     while copy.step():
         pass
-    manifest = world.archived.read_copy(writer.course.line, copy.name)
-    assert CopyManifest.decode(NAME, manifest.encode()) == manifest
-    with pytest.raises(CorruptLog, match=f"{NAME}: format version 77"):
-        CopyManifest.decode(NAME, msgspec.structs.replace(manifest, format=77).encode())
+    manifest = world.archived.read_snapshot(writer.cursor.history_id, copy.name)
+    assert SnapshotManifest.decode(NAME, manifest.encode()) == manifest
+    with pytest.raises(CorruptLog, match=f"{NAME}: has format version 77"):
+        SnapshotManifest.decode(NAME, msgspec.structs.replace(manifest, format=77).encode())
     with monkeypatch.context() as later:
         later.setattr(envelope, "FORMAT_VERSION", 77)
         written = Envelope().close(NAME, b"x")
-    with pytest.raises(DamagedObject, match=f"{NAME}: format version 77"):
+    with pytest.raises(DamagedObject, match=f"{NAME}: has format version 77"):
         Envelope().open(NAME, written)
     assert copy_manifest.FORMAT_VERSION == 1

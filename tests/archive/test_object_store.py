@@ -88,12 +88,12 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
         source = await everything(client)
         archive = client.node.archive
         with trio.fail_after(60):
-            while archive.lag_entries or archive.reach() is None or archive._log.course.copy is None:
+            while archive.lag_entries or archive.reach() is None or archive._log.cursor.snapshot is None:
                 await trio.sleep(0.05)
     flags = {name.replace("__", "."): value for name, value in settings.items()}
     config = load_config({"storage.data_dir": str(tmp_path / "b"), **flags}, {}, "")
     found = await trio.to_thread.run_sync(
-        lambda: restore_moment(url, config, until_ms=None, new_cluster=False, incarnation=7, told=lambda _size: None)
+        lambda: restore_moment(url, config, until_ms=None, new_cluster=False, incarnation=7, on_progress=lambda _size: None)
     )
     assert found.damages == []
     async with living(tmp_path / "b") as client:

@@ -179,7 +179,7 @@ async def test_rows_of_continuous_queries_stay_erased(tmp_path: Path, copies: in
                 await trio.sleep(0.02)
         for _ in range(copies):
             await client.call("PUT", "/kv/a/later", b"2", ok=200)
-            await client.node.archive._copier.copy(client.node.archive._log.course)
+            await client.node.archive._uploader.upload(client.node.archive._log.cursor)
     for path in tmp_path.glob("archive/*/log/*") if copies else ():
         if int(path.name[:16], 16) >= begun["id"]:
             path.write_bytes(b"")

@@ -36,7 +36,7 @@ async def archived(client: Client) -> None:
     archive = client.node.archive
     assert archive is not None
     with trio.fail_after(120):
-        while archive._log.course is None or archive._log.course.copy is None or archive.lag_entries:
+        while archive._log.cursor is None or archive._log.cursor.snapshot is None or archive.lag_entries:
             await trio.sleep(0.01)
 
 
@@ -44,7 +44,7 @@ def restored(source: Path, directory: Path, until_ms: int | None = None, *, new_
     config = load_config({"storage.data_dir": str(directory), **settings}, {}, "")
     read: list[int] = []
     found = restore_moment(
-        f"file://{source}", config, until_ms=until_ms, new_cluster=new_cluster, incarnation=77, told=read.append
+        f"file://{source}", config, until_ms=until_ms, new_cluster=new_cluster, incarnation=77, on_progress=read.append
     )
     assert found.damages == [] and sum(read) > 0
     return directory
@@ -174,7 +174,7 @@ async def test_damage_is_named_and_the_last_whole_moment_offered(tmp_path: Path)
             await trio.sleep(0.002)
     damaged = sorted(archive.glob("*/log/*"))[-2]
     damaged.write_bytes(damaged.read_bytes()[:-3])
-    with pytest.raises(CorruptLog, match=rf"{damaged.name}: .* no whole object.*--until (\S+) restores that") as caught:
+    with pytest.raises(CorruptLog, match=rf"{damaged.name}: .*not an archive object.*--until (\S+) restores that") as caught:
         restored(archive, tmp_path / "b")
     assert not (tmp_path / "b").exists(), "the same command can be given again"
     moment = parse_time(re.findall(r"--until (\S+)", str(caught.value))[0])
@@ -191,7 +191,7 @@ async def test_a_damaged_copy_is_replaced_by_the_one_before(tmp_path: Path) -> N
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await client.produce("t", b"the first")
         await archived(client)
-        await client.node.archive._copier.copy(client.node.archive._log.course)
+        await client.node.archive._uploader.upload(client.node.archive._log.cursor)
         await client.produce("t", b"the last one")
         await archived(client)
         source = await records(client)

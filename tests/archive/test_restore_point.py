@@ -9,12 +9,12 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 from ayder.archive.copy_writer import known_segments
 from ayder.archive.envelope import Envelope
-from ayder.archive.erasing_pass import ErasingPass
+from ayder.archive.erasing_pass import ErasurePass
 from ayder.archive.histories import Histories
-from ayder.archive.layout import CopyName, LineName
+from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.restore_point import NotRestorable, find_restore_point
-from ayder.archive.survey import Archived, lines_of
+from ayder.archive.survey import ArchiveCatalog, histories_of
 from ayder.model.commands import CorrectClock, encode_block, encode_command
 from tests.archive.small_world import HOUR, Log, World, entry, erasure
 from tests.archive.test_writers import KEEP_MS, LogPass, archive_all, grow, state_at
@@ -51,7 +51,7 @@ def correct(world: World, log: Log, correction_ms: int, uncounted_ms: int | None
 
 
 def copy(world: World, log: Log) -> None:
-    writer = world.copy(lines_of(world.bucket)[-1], log)
+    writer = world.copy(histories_of(world.bucket)[-1], log)
     while writer.step():
         pass
 
@@ -65,7 +65,7 @@ def test_times_before_the_start_in_a_gap_and_after_the_end_are_refused() -> None
     archive_all(world, log)
     grow(world, log, 2, term=1)
     archive_all(world, log)
-    assert len(lines_of(world.bucket)) == 2
+    assert len(histories_of(world.bucket)) == 2
     for second in (0, 3, 5, 15, 17):
         assert last_index(world, began + second * 1000) == second + 1
     for until_ms in (began - 1, began + 5001, began + 14_999, began + 17_001):
@@ -86,13 +86,13 @@ def test_a_head_extends_the_archive_over_an_idle_time() -> None:
 def test_newer_entries_without_a_copy_are_not_dropped_silently() -> None:
     world = World()
     log = started(world)
-    (old,) = lines_of(world.bucket)
+    (old,) = histories_of(world.bucket)
     grow(world, log, 10, term=1)
     log.first_index, log.applied = 15, 16
     writer = world.writer(log)
     while writer.write_next(log.position):
         pass
-    with pytest.raises(NotRestorable, match="has no whole copy"):
+    with pytest.raises(NotRestorable, match="has no complete snapshot"):
         state_at(world, None)
     assert find_restore_point(Histories(world.archived), None, str(old)).history.name == old
 
@@ -102,10 +102,10 @@ def test_newer_entries_without_a_copy_are_not_dropped_silently() -> None:
 def test_an_unrelated_history_neither_hides_nor_prunes_the_real_one(entries: int, clock_ms: int) -> None:
     world = World()
     started(world)
-    (real,), objects, real_end = lines_of(world.bucket), dict(world.bucket.held), world.now_ms
+    (real,), objects, real_end = histories_of(world.bucket), dict(world.bucket.held), world.now_ms
     world.now_ms += clock_ms
     started(world, entries)
-    (other,) = set(lines_of(world.bucket)) - {real}
+    (other,) = set(histories_of(world.bucket)) - {real}
     for until_ms in (None, world.now_ms) if clock_ms > 0 else (None,):
         with pytest.raises(NotRestorable, match=f"--history.*(?=.*{real})(?=.*{other})"):
             state_at(world, until_ms)
@@ -123,14 +123,14 @@ def test_a_history_that_went_on_in_another_is_pruned_by_its_last_head() -> None:
     grow(world, log, 10, term=1)
     log.first_index = 15
     archive_all(world, log)
-    old, new = lines_of(world.bucket)
+    old, new = histories_of(world.bucket)
     pruner = Pruner(world.archived, KEEP_MS, lambda: world.now_ms)
     pruner.prune(new)
     assert last_index(world, world.now_ms - HOUR) == 6
     assert len(list(world.bucket.objects(f"{old}/heads"))) == 1
     world.now_ms += KEEP_MS
     pruner.prune(new)
-    assert lines_of(world.bucket) == [new]
+    assert histories_of(world.bucket) == [new]
 
 
 def test_a_clock_that_was_ahead_at_the_copy() -> None:
@@ -187,27 +187,27 @@ def test_a_time_that_the_clock_jumped_over_is_known_only_if_no_node_ran(was_off:
 def test_an_erasure_drops_the_old_pieces_of_a_copy_that_was_made_with_a_clock_ahead() -> None:
     world = World()
     log = started(world)
-    line = lines_of(world.bucket)[0]
-    replaced, being_written = (f"{line}/pieces/{CopyName(index, world.now_ms + HOUR, '0' * 8)}/000000" for index in (3, 7))
+    line = histories_of(world.bucket)[0]
+    replaced, being_written = (f"{line}/pieces/{SnapshotId(index, world.now_ms + HOUR, '0' * 8)}/000000" for index in (3, 7))
     for name in (replaced, being_written):
         world.bucket.put_new(name, b"")
-    ErasingPass(world.archived, [], log.position, world.nonce)._drop_pieces()
+    ErasurePass(world.archived, [], log.position, world.nonce)._drop_chunks()
     assert replaced not in world.bucket.held and being_written in world.bucket.held
 
 
-def unencrypted(world: World, line: LineName) -> list[bool]:
+def unencrypted(world: World, line: HistoryId) -> list[bool]:
     return [data[11] == 0 for name, (data, _) in world.bucket.held.items() if name.startswith(str(line))]
 
 
 def test_a_new_key_begins_an_encrypted_history_and_the_old_one_is_still_erased_and_pruned() -> None:
     world = World()
     log = started(world)
-    world.archived = Archived(world.bucket, Envelope(KEY))
+    world.archived = ArchiveCatalog(world.bucket, Envelope(KEY))
     assert known_segments(world.archived, "n", world.now_ms, KEEP_MS) == {}
     world.now_ms += 1000
     log.history.append(erasure(7, 1, world.now_ms, customer=0))
     archive_all(world, log)
-    old, new = lines_of(world.bucket)
+    old, new = histories_of(world.bucket)
     assert last_index(world, None) == 7
     writer = world.writer(log)
     writer.erasures.load()
@@ -216,7 +216,7 @@ def test_a_new_key_begins_an_encrypted_history_and_the_old_one_is_still_erased_a
     assert work.written and not work.problems
     assert all(unencrypted(world, old)) and not any(unencrypted(world, new))
     Pruner(world.archived, KEEP_MS, lambda: world.now_ms + 2 * KEEP_MS).prune(new)
-    assert lines_of(world.bucket) == [new]
+    assert histories_of(world.bucket) == [new]
 
 
 def test_an_encrypted_copy_reuses_no_piece_of_the_release_that_mixed_them() -> None:
@@ -234,11 +234,11 @@ def test_an_abandoned_history_does_not_pass_for_the_continuation_of_a_rollback()
     grow(world, log, 20, term=3)
     archive_all(world, log)
     copy(world, log)
-    (old,) = lines_of(world.bucket)
+    (old,) = histories_of(world.bucket)
     world.now_ms += HOUR
     archive_all(world, Log([*log.history[:3], entry(4, 2, log.history[2].log_time_ms + 1)]))
     assert last_index(world, None) == 4
     Pruner(world.archived, 0, lambda: world.now_ms).prune(old)
-    assert len(lines_of(world.bucket)) == 2
+    assert len(histories_of(world.bucket)) == 2
     with pytest.raises(NotRestorable, match="several histories"):
         state_at(world, None)

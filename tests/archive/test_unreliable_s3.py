@@ -13,7 +13,7 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 from ayder.archive import object_store
 from ayder.archive.bucket import Bucket, BucketError, MissingObject, bucket_of
 from ayder.archive.envelope import Envelope
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.config.settings import ArchiveConfig
 from tests.archive.small_world import Log, World, entry
 from tests.archive.unreliable_s3 import PAGE, UnreliableS3, unreliable_s3
@@ -76,7 +76,7 @@ def test_half_an_answer_is_never_taken_for_the_whole(service: UnreliableS3, buck
 def test_an_object_whose_answer_was_lost_is_recognised(service: UnreliableS3, bucket: Bucket) -> None:
     """The next try finds the name taken: by this node itself, or by another history."""
     world = World()
-    world.archived = Archived(bucket, Envelope())
+    world.archived = ArchiveCatalog(bucket, Envelope())
     log = Log([entry(1, 1, world.now_ms)])
     log.applied = 1
     writer = world.writer(log)
@@ -90,7 +90,7 @@ def test_an_object_whose_answer_was_lost_is_recognised(service: UnreliableS3, bu
                 break
         except BucketError:
             continue
-    assert writer.course is not None and writer.course.end.index == 4
+    assert writer.cursor is not None and writer.cursor.end.index == 4
     assert len({name.split("/")[1] for name in service.held}) == 1, "the same line goes on"
 
 

@@ -16,16 +16,16 @@ from hypothesis import strategies as st
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder.archive.bucket import BucketError
-from ayder.archive.copy_writer import known_segments, still_there
+from ayder.archive.copy_writer import intact_segments, known_segments
 from ayder.archive.erased_entries import ArchivedErasure, EntryMasks
-from ayder.archive.erasing_pass import ErasingPass
+from ayder.archive.erasing_pass import ErasurePass
 from ayder.archive.erasure_list import ErasureList, archived_erasure
 from ayder.archive.histories import Histories
-from ayder.archive.layout import CopyName, LineName
+from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
-from ayder.archive.reader import LogEnd, entries_behind
+from ayder.archive.reader import LogEnd, entries_after
 from ayder.archive.restore_point import NotRestorable, find_restore_point
-from ayder.archive.survey import lines_of, log_of
+from ayder.archive.survey import histories_of, log_of
 from ayder.model.entries import LogEntry
 from tests.archive.small_world import HOUR, Log, World, entry, erasure, erasures_until, mark_of
 from tests.support.drawn import drawn
@@ -36,12 +36,12 @@ KEEP_MS = 72 * HOUR
 def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], str]:
     """What a restore finds: where the copy stands, the entries behind it, and what is wrong with the rest."""
     point = find_restore_point(Histories(world.archived), until_ms, None)
-    best = point.copies[0]
-    manifest = world.archived.read_copy(best.line, best.name)
+    best = point.snapshots[0]
+    manifest = world.archived.read_snapshot(best.history_id, best.name)
     for piece in manifest.pieces:
         world.archived.envelope.open(piece, world.bucket.get(piece))
     end = LogEnd(manifest.mark, best.name.timestamp_ms)
-    behind = [one for block in entries_behind(world.archived, best, end, point.log_time_ms) for one in block]
+    behind = [one for block in entries_after(world.archived, best, end, point.log_time_ms) for one in block]
     return best.name.index, behind, end.damage
 
 
@@ -64,34 +64,34 @@ def test_what_is_restored_is_one_history_whatever_failed(seed: int) -> None:
         if chance.random() < 0.1:
             log.first_index = chance.randint(log.first_index, log.applied + 1)
         if chance.random() < 0.2:
-            writer.course = None
+            writer.cursor = None
         try:
             while writer.write_next(log.position):
                 pass
-            if writer.course and writer.course.copy_is_due(world.now_ms, log.applied):
+            if writer.cursor and writer.cursor.snapshot_is_due(world.now_ms, log.applied):
                 known = known_segments(world.archived, str(number), world.now_ms, KEEP_MS)
-                copy = world.copy(writer.course.line, log, known, node_id=str(number))
+                copy = world.copy(writer.cursor.history_id, log, known, node_id=str(number))
                 while copy.step():
                     pass
-                writer.course.copied(copy.name, 0)
-            if chance.random() < 0.2 and writer.course:
-                pruner.prune(writer.course.line)
+                writer.cursor.snapshot_stored(copy.name, 0)
+            if chance.random() < 0.2 and writer.cursor:
+                pruner.prune(writer.cursor.history_id)
         except BucketError:
             continue
     world.bucket.fails = lambda _what: False
     world.now_ms += 1
     last = writers[0]
-    last.course, logs[0].applied = None, len(history)
+    last.cursor, logs[0].applied = None, len(history)
     while last.write_next(logs[0].position):
         pass
-    assert last.course is not None
-    copy = world.copy(last.course.line, logs[0])
+    assert last.cursor is not None
+    copy = world.copy(last.cursor.history_id, logs[0])
     while copy.step():
         pass
-    pruner.prune(last.course.line)
+    pruner.prune(last.cursor.history_id)
     stands, behind, damage = state_at(world, None)
     assert (stands + len(behind), damage) == (len(history), ""), "the archive ends where the log ends"
-    for line in lines_of(world.bucket):
+    for line in histories_of(world.bucket):
         objects = [world.archived.read_log(one.name) for one in log_of(world.bucket, line, 0)]
         assert all(one.end == following.before for one, following in pairwise(objects)), "no gap, and nothing twice"
     for until_ms in range(world.now_ms - KEEP_MS, world.now_ms + 1, 5 * HOUR):
@@ -102,14 +102,14 @@ def test_what_is_restored_is_one_history_whatever_failed(seed: int) -> None:
             assert all(one.log_time_ms >= until_ms for one in history[stands + len(behind) :]), "nothing earlier is missing"
 
 
-class LogPass(ErasingPass):
+class LogPass(ErasurePass):
     """The segments of this world are none."""
 
-    def _erase_copy(self, line: LineName, copy: CopyName) -> Iterator[None]:
+    def _erase_snapshot(self, line: HistoryId, copy: SnapshotId) -> Iterator[None]:
         yield
 
 
-def erased_from(erasures: Sequence[ArchivedErasure], line: LineName, entries: Iterable[LogEntry]) -> list[LogEntry]:
+def erased_from(erasures: Sequence[ArchivedErasure], line: HistoryId, entries: Iterable[LogEntry]) -> list[LogEntry]:
     mask = EntryMasks(erasures).of(line, 0)
     return [attrs.evolve(one, payload=mask.applied(one.index, one.log_time_ms, one.payload)) for one in entries]
 
@@ -128,16 +128,18 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
     def erase(number: int) -> None:
         """As ``ArchiveEraser`` does."""
         writer, begun = writers[number], passes[number]
-        if begun is None and writer.course is not None:
-            reached, line = min(writer.course.end.index, *(log.applied for log in logs)), str(writer.course.line)
+        if begun is None and writer.cursor is not None:
+            reached, line = min(writer.cursor.end.index, *(log.applied for log in logs)), str(writer.cursor.history_id)
             lists = [
-                name for name, found in writer.erasures.open.items() if all(e.line != line or e.index <= reached for e in found)
+                name
+                for name, found in writer.erasures.open.items()
+                if all(e.history_id != line or e.index <= reached for e in found)
             ]
             erasures = [one for name in lists for one in writer.erasures.open[name]]
             begun = LogPass(world.archived, erasures, logs[number].position, world.nonce), lists
             passes[number] = begun = begun if lists else None
             for log in logs:  # who has nothing of it left has written its segments anew
-                log.first_index = max(log.first_index, *(one.index + 1 for one in erasures if one.line == line), 0)
+                log.first_index = max(log.first_index, *(one.index + 1 for one in erasures if one.history_id == line), 0)
         if begun is not None:
             for _ in begun[0].steps():
                 pass
@@ -148,11 +150,11 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
     def write(number: int) -> None:
         while writers[number].write_next(logs[number].position):
             pass
-        if (course := writers[number].course) is not None and course.copy is None:
-            copy = world.copy(course.line, logs[number])
+        if (course := writers[number].cursor) is not None and course.snapshot is None:
+            copy = world.copy(course.history_id, logs[number])
             while copy.step():
                 pass
-            course.copied(copy.name, 0)
+            course.snapshot_stored(copy.name, 0)
 
     for _ in range(chance.randrange(10, 60)):
         for _ in range(chance.randrange(4)):
@@ -165,7 +167,7 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
         if chance.random() < 0.05:
             log.first_index = chance.randint(log.first_index, log.applied + 1)
         if chance.random() < 0.2:  # it leads again
-            writers[number].course = passes[number] = None
+            writers[number].cursor = passes[number] = None
         with suppress(BucketError):
             write(number)
             if chance.random() < 0.3:
@@ -173,14 +175,14 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
     for log in logs:
         log.applied = len(history)
     world.bucket.fails = lambda _what: False
-    writers[0].course = passes[0] = None
+    writers[0].cursor = passes[0] = None
     write(0)
     known = erasures_until(logs[0])
     for is_done in (False, True):
         pending = ErasureList(world.archived)
         pending.load()
         assert pending.damages == []
-        for line in lines_of(world.bucket):
+        for line in histories_of(world.bucket):
             everything = [archived_erasure(one, line, 0) for one in known]
             for stored in log_of(world.bucket, line, 0):
                 found = world.archived.read_log(stored.name).entries
@@ -196,9 +198,9 @@ def archive_all(world: World, log: Log) -> None:
     log.applied = len(log.history)
     while writer.write_next(log.position):
         pass
-    assert writer.course is not None
-    if writer.course.copy_is_due(world.now_ms, log.applied):
-        copy = world.copy(writer.course.line, log)
+    assert writer.cursor is not None
+    if writer.cursor.snapshot_is_due(world.now_ms, log.applied):
+        copy = world.copy(writer.cursor.history_id, log)
         while copy.step():
             pass
 
@@ -259,8 +261,8 @@ def test_a_copy_refers_to_the_segments_of_the_one_before() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
-    (found,) = world.archived.find_lines()
-    before = world.archived.read_copy(found.name, found.copies[0])
+    (found,) = world.archived.find_histories()
+    before = world.archived.read_snapshot(found.name, found.snapshots[0])
     known = known_segments(world.archived, "n", world.now_ms, KEEP_MS)
     again = world.copy(found.name, log, known)
     while again.step():
@@ -268,7 +270,7 @@ def test_a_copy_refers_to_the_segments_of_the_one_before() -> None:
     other = world.copy(found.name, log, known, node_id="another")
     while other.step():
         pass
-    shared = [len(world.archived.read_copy(found.name, one.name).pieces & before.pieces) for one in (again, other)]
+    shared = [len(world.archived.read_snapshot(found.name, one.name).pieces & before.pieces) for one in (again, other)]
     assert shared == [1, 0]
 
 
@@ -277,14 +279,14 @@ def test_a_copy_does_not_refer_to_pieces_that_are_gone() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
-    (found,) = world.archived.find_lines()
+    (found,) = world.archived.find_histories()
     given_up = world.copy(found.name, log, node_id="m")
     while not given_up.segments:
         given_up.step()
-    assert still_there(world.archived, given_up.segments) == given_up.segments
+    assert intact_segments(world.archived, given_up.segments) == given_up.segments
     ((part,),) = [[part] for part in given_up.segments.values()]
     world.bucket.delete(part.pieces[:1])
-    assert still_there(world.archived, given_up.segments) == {}
+    assert intact_segments(world.archived, given_up.segments) == {}
 
 
 def test_pruning_keeps_what_the_kept_time_needs() -> None:
@@ -294,11 +296,11 @@ def test_pruning_keeps_what_the_kept_time_needs() -> None:
         world.now_ms += 24 * HOUR
         grow(world, log, 5, term=1)
         archive_all(world, log)
-    (found,) = world.archived.find_lines()
+    (found,) = world.archived.find_histories()
     removed = Pruner(world.archived, KEEP_MS, lambda: world.now_ms).prune(found.name)
     assert removed > 0
-    (left,) = world.archived.find_lines()
-    assert len(left.copies) == 4, "three days, and the copy that the first of them begins with"
+    (left,) = world.archived.find_histories()
+    assert len(left.snapshots) == 4, "three days, and the copy that the first of them begins with"
     for hours in range(0, 72, 7):
         stands, behind, damage = state_at(world, world.now_ms - hours * HOUR)
         assert damage == "" and behind == log.history[stands : stands + len(behind)]

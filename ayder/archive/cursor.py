@@ -15,23 +15,23 @@ from collections.abc import Callable, Sequence
 
 import attrs
 
-from ayder.archive.layout import CopyName, LineName, Mark
+from ayder.archive.layout import EntryId, HistoryId, SnapshotId
 from ayder.model.entries import LogIndex
 
-__all__ = ["Course", "CourseLimits", "FoundLine"]
+__all__ = ["ArchiveCursor", "HistorySummary", "SnapshotSchedule"]
 
-Recall = Callable[[LogIndex], Mark | None]
+EntryLookup = Callable[[LogIndex], EntryId | None]
 """Returns the id of the entry at an index in this node's log, or ``None`` if that entry cannot be read."""
 
 
 @attrs.frozen(slots=True)
-class FoundLine:
+class HistorySummary:
     """The state of one history, as found in the archive."""
 
-    name: LineName
-    end: Mark
+    name: HistoryId
+    end: EntryId
     """The last archived entry."""
-    copies: tuple[CopyName, ...]
+    snapshots: tuple[SnapshotId, ...]
     log_bytes: int
     """Total size of the log objects after the newest snapshot."""
     cluster_id: str = ""
@@ -39,56 +39,56 @@ class FoundLine:
 
 
 @attrs.frozen(slots=True)
-class CourseLimits:
+class SnapshotSchedule:
     """The amount of log, or of time, after which a new snapshot is due."""
 
-    copy_bytes: int
-    copy_interval_ms: int
+    snapshot_bytes: int
+    snapshot_interval_ms: int
 
 
 @attrs.define(slots=True)
-class Course:
+class ArchiveCursor:
     """A writer's position in one history."""
 
-    line: LineName
-    end: Mark
+    history_id: HistoryId
+    end: EntryId
     """The last archived entry or, in a new history, the entry that precedes it."""
-    copy: CopyName | None
+    snapshot: SnapshotId | None
     """The history's newest complete snapshot."""
-    limits: CourseLimits
+    limits: SnapshotSchedule
     log_bytes: int = 0
     """Bytes of log archived since that snapshot."""
 
     @classmethod
-    def take_up(cls, lines: Sequence[FoundLine], recall: Recall, limits: CourseLimits) -> Course | None:
+    def resume(cls, histories: Sequence[HistorySummary], lookup: EntryLookup, limits: SnapshotSchedule) -> ArchiveCursor | None:
         """Resume the longest history whose last entry is in this node's log. Return ``None`` if a new history is needed."""
-        fitting = [one for one in lines if recall(one.end.index) == one.end]
+        fitting = [one for one in histories if lookup(one.end.index) == one.end]
         if not fitting:
             return None
         found = max(fitting, key=lambda one: (one.end.index, one.name))
-        return cls(found.name, found.end, max(found.copies, default=None), limits, found.log_bytes)
+        return cls(found.name, found.end, max(found.snapshots, default=None), limits, found.log_bytes)
 
     def follows(self, first_index: LogIndex) -> bool:
         """Return whether a log that starts at ``first_index`` still has the next entry. If not, the history cannot continue."""
         return self.end.index + 1 >= first_index
 
-    def stored(self, end: Mark, size: int) -> None:
+    def stored(self, end: EntryId, size: int) -> None:
         """Advance past a newly archived log object whose last entry is ``end``."""
         assert end.index > self.end.index
         self.end = end
         self.log_bytes += size
 
-    def copy_is_due(self, timestamp_ms: int, applied_index: LogIndex) -> bool:
+    def snapshot_is_due(self, timestamp_ms: int, applied_index: LogIndex) -> bool:
         """Return whether a snapshot should be uploaded now."""
-        if self.copy is None:
+        if self.snapshot is None:
             return True
-        if applied_index <= self.copy.index:
+        if applied_index <= self.snapshot.index:
             return False
-        made_ms = max(self.copy.timestamp_ms, self.line.began_ms)  # the first entries of a log may have no timestamp
-        return self.log_bytes >= self.limits.copy_bytes or timestamp_ms - made_ms >= self.limits.copy_interval_ms
+        made_ms = max(self.snapshot.timestamp_ms, self.history_id.began_ms)  # the first entries of a log may have no timestamp
+        return self.log_bytes >= self.limits.snapshot_bytes or timestamp_ms - made_ms >= self.limits.snapshot_interval_ms
 
-    def copied(self, copy: CopyName, log_bytes_before: int) -> None:
+    def snapshot_stored(self, snapshot: SnapshotId, log_bytes_before: int) -> None:
         """Record a completed snapshot. ``log_bytes_before`` is the value that ``log_bytes`` had when it was started."""
-        if self.copy is None or copy.index > self.copy.index:
-            self.copy = copy
+        if self.snapshot is None or snapshot.index > self.snapshot.index:
+            self.snapshot = snapshot
             self.log_bytes = max(0, self.log_bytes - log_bytes_before)

@@ -15,30 +15,30 @@ import trio
 
 from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
-from ayder.archive.copy_writer import CopyWriter, KnownSegments, known_segments, still_there
-from ayder.archive.course import Course
-from ayder.archive.layout import CopyName, LineName
+from ayder.archive.copy_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
+from ayder.archive.cursor import ArchiveCursor
+from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
-from ayder.archive.pruning_rules import YOUNG_MS
-from ayder.archive.survey import Archived
+from ayder.archive.pruning_rules import GRACE_PERIOD_MS
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.errors import AyderError, CorruptLog
 
-__all__ = ["Copier"]
+__all__ = ["SnapshotUploader"]
 
 logger = logging.getLogger("ayder.archive")
 
-_LIMIT_S: Final = YOUNG_MS / 2000
+_LIMIT_S: Final = GRACE_PERIOD_MS / 2000
 """Maximum duration of an upload, in seconds: half the grace period for which unreferenced chunks are kept."""
 _GIVE_UP_S: Final = 600.0
 _RETRY_S: Final = 5.0
 _PAUSE_S: Final = 60.0
 """Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
 _PRUNE_INTERVAL_S: Final = 24 * 3600
-_REST_SHARE: Final = 4
+_PAUSE_DIVISOR: Final = 4
 """After each chunk, pause for a quarter of the time that it took."""
 
 
-class Copier:
+class SnapshotUploader:
     """Uploads one node's snapshots, one at a time.
 
     ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits.
@@ -47,20 +47,20 @@ class Copier:
     def __init__(
         self,
         node: ArchivedNode,
-        archived: Archived,
+        catalog: ArchiveCatalog,
         keep_ms: int,
         *,
         clock_ms: Callable[[], int],
         new_nonce: Callable[[], str],
     ) -> None:
         self._node = node
-        self._archived = archived
+        self._catalog = catalog
         self._keep_ms = keep_ms
         self._clock_ms = clock_ms
         self._new_nonce = new_nonce
-        self._pruner = Pruner(archived, keep_ms, clock_ms)
+        self._pruner = Pruner(catalog, keep_ms, clock_ms)
         self._threads = trio.CapacityLimiter(1)
-        self._whole: tuple[Course, CopyName, int] | None = None
+        self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
         """A completed snapshot that has not been reported to its cursor yet."""
         self._unfinished: tuple[float, KnownSegments] = (0.0, {})
         """The start time of the last upload attempt, and the segments that it uploaded."""
@@ -70,21 +70,21 @@ class Copier:
         """The reason that the last upload failed, or empty if it succeeded."""
 
     @property
-    def unrelated(self) -> list[LineName]:
+    def unrelated(self) -> list[HistoryId]:
         return self._pruner.unrelated
 
-    def note_copy(self) -> None:
+    def report_snapshot(self) -> None:
         """Report a newly completed snapshot to its cursor."""
-        if self._whole is not None:
-            course, name, log_bytes = self._whole
-            self._whole = None
-            course.copied(name, log_bytes)
+        if self._completed is not None:
+            cursor, name, log_bytes = self._completed
+            self._completed = None
+            cursor.snapshot_stored(name, log_bytes)
 
-    async def copy(self, course: Course) -> None:
+    async def upload(self, cursor: ArchiveCursor) -> None:
         """Upload a snapshot to the cursor's history, then prune. Errors are logged, and the snapshot remains due."""
         try:
             with trio.fail_after(_LIMIT_S):
-                await self._copy(course)
+                await self._upload(cursor)
             self.problem = ""
         except (AyderError, BucketError, CorruptLog, LookupError, OSError, trio.TooSlowError) as error:
             self.problem = str(error) or type(error).__name__
@@ -93,27 +93,27 @@ class Copier:
         finally:
             self.busy = False
 
-    async def _copy(self, course: Course) -> None:
-        began, log_bytes = trio.current_time(), course.log_bytes
-        keep = partial(known_segments, self._archived, self._node.node_id, self._clock_ms(), self._keep_ms)
+    async def _upload(self, cursor: ArchiveCursor) -> None:
+        began, log_bytes = trio.current_time(), cursor.log_bytes
+        keep = partial(known_segments, self._catalog, self._node.node_id, self._clock_ms(), self._keep_ms)
         known: KnownSegments = await self._in_thread(keep)
         if began - self._unfinished[0] < _LIMIT_S:
-            known |= await self._in_thread(partial(still_there, self._archived, self._unfinished[1]))
+            known |= await self._in_thread(partial(intact_segments, self._catalog, self._unfinished[1]))
         async with self._node.pinned() as (backup, pinned):
             timestamp_ms = backup.log_time_ms + self._node.position().correction_ms
-            name = CopyName(backup.index, timestamp_ms, self._new_nonce())
-            writer = CopyWriter(self._archived, course.line, name, backup, pinned, known, self._clock_ms)
+            name = SnapshotId(backup.index, timestamp_ms, self._new_nonce())
+            writer = SnapshotWriter(self._catalog, cursor.history_id, name, backup, pinned, known, self._clock_ms)
             try:
-                is_whole = await self._write(writer)
+                is_complete = await self._write(writer)
             finally:
                 self._unfinished = (began, writer.segments)
-        if is_whole:
-            self._whole = (course, name, log_bytes)
+        if is_complete:
+            self._completed = (cursor, name, log_bytes)
             seconds = round(trio.current_time() - began, 1)
             logger.info("snapshot archived", extra={"index": name.index, "bytes": writer.written_bytes, "seconds": seconds})
-            await self._prune(course)
+            await self._prune(cursor)
 
-    async def _write(self, writer: CopyWriter) -> bool:
+    async def _write(self, writer: SnapshotWriter) -> bool:
         """Upload the snapshot. Return ``False`` if this node loses leadership first."""
         answered = trio.current_time()
         while self._node.leads:
@@ -122,7 +122,7 @@ class Copier:
                 if not await self._in_thread(writer.step):
                     return True
                 answered = trio.current_time()
-                await trio.sleep((answered - began) / _REST_SHARE)
+                await trio.sleep((answered - began) / _PAUSE_DIVISOR)
             except BucketError:
                 if trio.current_time() - answered > _GIVE_UP_S:
                     raise
@@ -135,17 +135,17 @@ class Copier:
             self._pruned_at = trio.current_time()
         return trio.current_time() - self._pruned_at > _PRUNE_INTERVAL_S
 
-    async def prune(self, course: Course) -> None:
+    async def prune(self, cursor: ArchiveCursor) -> None:
         """Prune the archive without uploading a snapshot."""
         try:
-            await self._prune(course)
+            await self._prune(cursor)
         finally:
             self.busy = False
 
-    async def _prune(self, course: Course) -> None:
+    async def _prune(self, cursor: ArchiveCursor) -> None:
         self._pruned_at = trio.current_time()
         try:
-            removed = await self._in_thread(partial(self._pruner.prune, course.line))
+            removed = await self._in_thread(partial(self._pruner.prune, cursor.history_id))
             logger.info("archive pruned", extra={"objects": removed})
         except BucketError as error:  # pruning is retried after the next snapshot
             logger.warning("could not prune the archive", extra={"reason": str(error)})
