@@ -186,8 +186,10 @@ def split_origin(origin: str) -> tuple[str, int, bool]:
     return parts.hostname or "", parts.port or (443 if is_tls else 80), is_tls
 
 
-def tls_context(verify: ssl.SSLContext | bool) -> ssl.SSLContext:
+def tls_context(verify: ssl.SSLContext | bool | str) -> ssl.SSLContext:
     """Return the TLS context for the ``verify`` argument of a client."""
+    if isinstance(verify, str):  # the async client of 0.2.0 accepted the path of CA certificates
+        return ssl.create_default_context(capath=verify) if os.path.isdir(verify) else ssl.create_default_context(cafile=verify)
     if not isinstance(verify, bool):
         return verify
     context = ssl.create_default_context()

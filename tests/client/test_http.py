@@ -224,3 +224,15 @@ def test_certificates_are_verified(authority: trustme.CA, kind: str, is_known: b
         else:
             with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
                 ask() if kind == "blocking" else anyio.run(awaited, backend=kind)
+
+
+def test_verify_may_be_the_path_of_a_ca_file(authority):
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("localhost").configure_cert(context)
+
+    async def request(url, path):
+        async with AsyncClient(url, verify=path) as client:
+            return (await client.api("POST", "/", "END")).body
+
+    with Server(OK, tls=context) as server, authority.cert_pem.tempfile() as path:
+        assert anyio.run(request, f"https://localhost:{server.port}", path) == b"hi"
