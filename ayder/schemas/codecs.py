@@ -1,10 +1,7 @@
-"""Makes the codec that a request asks for: JSON, Avro, Protobuf, or a plug-in.
+"""Builds the codec that a request's ``decode`` field asks for: JSON, Avro, Protobuf or a plug-in.
 
-Owns: the names of codecs, and which fields of ``decode`` go together. Must not know: how any of them decodes.
-
-Any other name is looked up among the entry points of the group ``ayder.codecs``: a callable that takes a ``Decode`` and returns a
-``Codec``, or raises ``SchemaRefused``. A ``.proto`` text is compiled in a process, so making a codec may wait.
-Source: docs/streams.md (``decode``).
+Other type names are looked up in the entry point group ``ayder.codecs``. A plug-in is a callable that takes a ``Decode`` and
+returns a ``Codec`` or raises ``SchemaRefused``. Building is asynchronous because ``.proto`` text is compiled in a subprocess.
 """
 
 from __future__ import annotations
@@ -46,9 +43,9 @@ _worker: trio.lowlevel.RunVar[trio.CapacityLimiter] = trio.lowlevel.RunVar("ayde
 
 
 async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None, options: ReadOptions = ReadOptions()) -> Codec:
-    """The codec that ``decode`` asks for; ``schemas`` is the registry, if there is one.
+    """Build the codec for ``decode``, looking up named schemas in ``schemas`` if it is given.
 
-    Raises ``SpecRefused``, whose mistake has a path below ``path``; ``AyderError`` (storage_damaged).
+    Raises ``SpecRefused`` with an error located under ``path``, or ``AyderError`` (storage_damaged).
     """
     try:
         if decode.type in ("avro", "proto") and not options.released:
@@ -71,9 +68,9 @@ async def _codec_with_schema(decode: Decode, path: str, schemas: Schemas | None,
     if schemas is not None and (decode.schema is not None or _needs_schema_ids(decode)):
         return await _from_registry(decode, schemas, options)
     if schemas is None and decode.schema is not None:
-        raise SchemaRefused("a schema of the registry cannot be named here: give schema_text")
+        raise SchemaRefused("registered schemas are not available here; use schema_text")
     if decode.version is not None:
-        raise SchemaRefused("version goes with schema, the name of one in the registry")
+        raise SchemaRefused("version requires schema, the name of a registered schema")
     if decode.type == "avro":
         return await made_from(partial(_avro, decode, options), decode.schema_text, decode.writer_schema_text)
     return await _protobuf(decode, options) if decode.type == "proto" else _plug_in(decode, path)
@@ -86,14 +83,14 @@ def _with_plain_texts(decode: Decode) -> Decode:
 
 
 async def made_from(make: Callable[[], Made], *schema_texts: str | None) -> Made:
-    """Call ``make``, in a worker thread if its schemas are long: that may take tens of milliseconds. Raises what it raises."""
+    """Return ``make()``, calling it in a worker thread if the schemas are long, as that can take tens of milliseconds."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
     return await _in_worker(make)
 
 
 async def _in_worker(work: Callable[[], Made]) -> Made:
-    """Call ``work`` in a thread, one at a time: more would not be faster, and each competes with the event loop for the GIL."""
+    """Run ``work`` in a thread. Only one runs at a time, because more would only compete with the event loop for the GIL."""
     try:
         limiter = _worker.get()
     except LookupError:
@@ -102,7 +99,7 @@ async def _in_worker(work: Callable[[], Made]) -> Made:
 
 
 def _needs_schema_ids(decode: Decode) -> bool:
-    """Whether the schema ids in the values choose the writer's schema: the request does not name it."""
+    """Return whether the writer's schema comes from each value's schema id rather than from the request."""
     return decode.framing == "confluent" and decode.type in ("avro", "proto") and decode.writer_schema_text is None
 
 
@@ -110,7 +107,7 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
     if decode.schema is not None and decode.schema_text is not None:
         raise SchemaRefused("schema and schema_text cannot be given together")
     if decode.schema is None and decode.version is not None:
-        raise SchemaRefused("version goes with schema, the name of one in the registry")
+        raise SchemaRefused("version requires schema, the name of a registered schema")
     encoding = decode.encoding or "binary"
     if decode.schema is not None:
         found = schemas.find(decode.schema, decode.version)
@@ -118,7 +115,7 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
             raise SchemaRefused(f"the registry has no schema {decode.schema!r}" + _version(decode.version))
         kind = found.content.type
         if decode.type != kind:
-            raise SchemaRefused(f"{decode.schema!r} is {kind}, not {decode.type}")
+            raise SchemaRefused(f"schema {decode.schema!r} has type {kind}, not {decode.type}")
         text = found.content.text
         given = await made_from(partial(codec_of, found, decode, encoding, options), text, decode.writer_schema_text)
         if decode.framing == "none" or decode.writer_schema_text is not None:
@@ -139,10 +136,10 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
 def _by_writers_message(
     descriptor_set: bytes, text: str, decode: Decode, schemas: Schemas, options: ReadOptions, given: Codec
 ) -> Codec:
-    """A codec of framed Protobuf values that finds the name of their message in the schema they were written with.
+    """Return a codec for framed Protobuf values that looks up each value's message name in the writer's schema.
 
-    ``given`` decodes by the reader's schema alone: all values if the request names a message, else those whose id names no
-    Protobuf schema.
+    ``given`` decodes with the reader's schema alone. It is used for all values if the request names a message, and otherwise
+    for values whose id is not that of a registered Protobuf schema.
     """
     if decode.message is not None or options.released:
         return given
@@ -156,24 +153,23 @@ def _by_writers_message(
 
 
 def _version(version: int | None) -> str:
-    return "" if version is None else f" of version {version}"
+    return "" if version is None else f" with version {version}"
 
 
 class _FramedJson:
-    """Wraps the codec of JSON for values with a Confluent header. The schema that it names is a JSON Schema, and not needed."""
+    """Strips the Confluent header before decoding JSON. The JSON Schema that the header refers to is not needed."""
 
     def __init__(self, codec: Codec) -> None:
         self._decode = codec.decode
 
     def decode(self, value: bytes, /) -> object:
-        """See ``Codec``."""
         return self._decode(without_header(value))
 
 
 class _Bounded:
-    """Wraps a codec, and refuses values so large that decoding them would hold the event loop for too long.
+    """Wraps a codec to reject values so large that decoding them would block the event loop.
 
-    ``is_saved_json``: values are JSON, which is also read as editors and programs save it, like plain JSON.
+    With ``is_saved_json``, values are JSON, and the same quirks are tolerated as in plain JSON (see ``readable``).
     """
 
     def __init__(self, codec: Codec, *, is_saved_json: bool) -> None:
@@ -181,9 +177,8 @@ class _Bounded:
         self._is_saved_json = is_saved_json
 
     def decode(self, value: bytes, /) -> object:
-        """See ``Codec``."""
         if len(value) > MAX_VALUE_BYTES:
-            raise Undecodable(f"{len(value)} bytes; at most {MAX_VALUE_BYTES} are decoded")
+            raise Undecodable(f"the value has {len(value)} bytes, but at most {MAX_VALUE_BYTES} can be decoded")
         try:
             return self._decode(value)
         except Undecodable:
@@ -193,7 +188,7 @@ class _Bounded:
         return self._decode(text)
 
     def _readable(self, value: bytes) -> bytes:
-        """The value as every parser can read it; the same object if it is so already, or cannot be."""
+        """Return the value as strict JSON, or the same object if it needs no repair or cannot be repaired."""
         try:
             return readable(value, quoted=True) if self._is_saved_json else value
         except ValueError:
@@ -201,13 +196,13 @@ class _Bounded:
 
 
 class SlowCodec(_Bounded):
-    """A codec for which some values are too slow for the event loop: await ``prepare`` before ``decode`` for those.
+    """A codec for which some values are too slow to decode on the event loop. Await ``prepare`` before decoding those.
 
-    It belongs to one task, because codecs are not thread-safe.
+    An instance must be used by only one task, because codecs are not thread-safe.
     """
 
     def __init__(self, codec: Codec, *, is_saved_json: bool, header_decides: bool) -> None:
-        """``header_decides``: only building the codec of a schema id is slow, not decoding."""
+        """Set ``header_decides`` if only building the codec for a schema id is slow, and decoding itself is not."""
         super().__init__(codec, is_saved_json=is_saved_json)
         self._header_decides = header_decides
         self._quick_headers: set[bytes] = set()
@@ -217,7 +212,7 @@ class SlowCodec(_Bounded):
         """The decoded form of ``_prepared``, or the ``Undecodable`` that it raised."""
 
     def first_slow(self, values: Sequence[bytes]) -> int | None:
-        """The index of the first value that needs ``prepare``, if any."""
+        """Return the index of the first value that needs ``prepare``, or ``None``."""
         headers = {value[:HEADER_BYTES] for value in values} if self._header_decides else set()
         if headers and headers <= self._quick_headers:
             return None
@@ -234,7 +229,7 @@ class SlowCodec(_Bounded):
         codec = self._codec
         if isinstance(codec, CodecBySchemaId) and (found := codec.unbuilt(schema_id_of(value))) is not None:
             await made_from(partial(codec.build, found), found.content.text, codec.reader_text)
-        if self._is_slow(value):  # its codec exists now, so the thread does not read the registry
+        if self._is_slow(value):  # the codec has been built, so the thread will not read the registry
             try:
                 self._result = await _in_worker(partial(super().decode, value))
             except Undecodable as error:
@@ -242,7 +237,6 @@ class SlowCodec(_Bounded):
             self._prepared = value
 
     def decode(self, value: bytes, /) -> object:
-        """See ``Codec``."""
         if value is not self._prepared:
             return _Bounded.decode(self, value)
         result, self._prepared, self._result = self._result, None, None
@@ -253,21 +247,21 @@ class SlowCodec(_Bounded):
 
 def _avro(decode: Decode, options: ReadOptions) -> Codec:
     if decode.schema_text is None:
-        raise SchemaRefused("Avro needs schema_text")
+        raise SchemaRefused("Avro decoding requires schema or schema_text")
     return avro_codec(decode.schema_text, decode, decode.encoding or "binary", options)
 
 
 async def _protobuf(decode: Decode, options: ReadOptions) -> Codec:
     if decode.schema_text is None:
-        raise SchemaRefused("Protobuf needs schema_text")
-    demand_no_writer_schema(decode)  # before the text is compiled
+        raise SchemaRefused("Protobuf decoding requires schema or schema_text")
+    demand_no_writer_schema(decode)  # fail before compiling the schema
     descriptor_set = await compiled(decode.schema_text)
     make = partial(protobuf_codec, descriptor_set, decode, decode.encoding or "binary", decode.message, options)
     return await made_from(make, decode.schema_text)
 
 
 async def compiled(text: str) -> bytes:
-    """The serialized ``FileDescriptorSet`` of a ``.proto`` text. Raises ``SchemaRefused``."""
+    """Compile ``.proto`` text to a serialized ``FileDescriptorSet``, or raise ``SchemaRefused``."""
     try:
         compiler = _compiler.get()
     except LookupError:

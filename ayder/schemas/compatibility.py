@@ -1,12 +1,11 @@
-"""Decides whether data written with one schema can be read with another, for the compatibility rules of the registry.
+"""Schema compatibility checks: whether data written with one schema can be read with another.
 
-Owns: the rules of schema evolution of Avro and Protobuf. Must not know: where schemas are stored. Both schemas are valid
-(``avro/validation.py``, ``protobuf.py``). The result is a list of reasons against it, each with its path in the reader's schema.
+Both schemas must be valid. The result is a list of incompatibilities, each with its path in the reader's schema.
 
-Avro is checked by the rules of schema resolution, including that an enum's default replaces symbols that the reader does not
-know. Logical types must be the same, because resolution leaves the bytes as they are: other clients would take milliseconds for
-microseconds. Protobuf is checked by what is on the wire, which are field numbers and not names: a field may be renamed, but a
-number not reused. Source: Avro specification 1.12, "Schema Resolution"; Protocol Buffers, "Updating A Message Type".
+Avro follows the schema resolution rules, including enum defaults for unknown symbols. Logical types must be identical,
+because resolution does not change the bytes and other clients would, for example, read milliseconds as microseconds. Protobuf
+is compared by wire format, which uses field numbers: a field may be renamed, but its number may not be reused. See the Avro
+specification 1.12, "Schema Resolution", and Protocol Buffers, "Updating A Message Type".
 """
 
 from __future__ import annotations
@@ -31,18 +30,18 @@ from ayder.schemas.avro.unions import ReaderUnions
 __all__ = ["Compatibility", "avro_reasons", "protobuf_reasons"]
 
 Compatibility = Literal["none", "backward", "forward", "full"]
-"""``backward``: the new version reads what the one before wrote; ``forward``: the other way round; ``full``: both."""
+"""``backward``: the new version can read the previous version's data. ``forward``: the reverse. ``full``: both."""
 
 _MAX_REASONS: Final = 100
 
 
 def avro_reasons(reader: Any, writer: Any) -> list[str]:
-    """Why ``reader`` cannot read what ``writer`` wrote; empty if it can. Both as ``checked_schema`` returned them."""
+    """Return the reasons why ``reader`` cannot read data written with ``writer``. Both come from ``checked_schema``."""
     return _AvroComparison(definitions(reader), definitions(writer)).reasons(reader, writer, "$")
 
 
 class _AvroComparison:
-    """Walks a reader's and a writer's schema together, each pair of records once. It ends, as no type contains itself."""
+    """Walks a reader's and a writer's schema together, visiting each pair of records once. Types are never recursive."""
 
     def __init__(self, readers: Definitions, writers: Definitions) -> None:
         self._readers = readers
@@ -55,14 +54,18 @@ class _AvroComparison:
         reader, writer = resolved(reader, self._readers), resolved(writer, self._writers)
         if isinstance(writer, list):
             each = (reason for branch in writer for reason in self.reasons(reader, branch, path))
-            return [f"{reason} (a branch of what was written)" for reason in islice(each, _MAX_REASONS)]
+            return [f"{reason} (a branch of the writer's union)" for reason in islice(each, _MAX_REASONS)]
         if isinstance(reader, list):
             branch = self._unions.branch_for(reader, writer)
-            return [f"{path}: no branch reads {kind_of(writer)}"] if branch is None else self.reasons(branch, writer, path)
+            return (
+                [f"{path}: no branch of the union can read {kind_of(writer)}"]
+                if branch is None
+                else self.reasons(branch, writer, path)
+            )
         kind, written = kind_of(reader), kind_of(writer)
         own, source = logical_type(reader), logical_type(writer)
         if own != source or (kind != written and kind not in PROMOTIONS.get(written, ())):
-            return [f"{path}: {own or kind} does not read {source or written}"]
+            return [f"{path}: {own or kind} cannot read {source or written}"]
         if kind != written:
             return []
         match kind:
@@ -73,11 +76,11 @@ class _AvroComparison:
                 return self._records[pair]
             case "enum":
                 gone = None if "default" in reader else self._unknown_symbol(reader, writer)
-                unknown = [] if gone is None else [f"{path}: no symbol {gone!r}, and no default"]
+                unknown = [] if gone is None else [f"{path}: the enum has no symbol {gone!r} and no default"]
                 return self._same_name(reader, writer, path) + unknown
             case "fixed":
                 sizes = reader["size"], writer["size"]
-                wrong = [] if sizes[0] == sizes[1] else [f"{path}: fixed of {sizes[0]} bytes does not read {sizes[1]}"]
+                wrong = [] if sizes[0] == sizes[1] else [f"{path}: a fixed of {sizes[0]} bytes cannot read one of {sizes[1]}"]
                 return self._same_name(reader, writer, path) + wrong
             case "array":
                 return self.reasons(reader["items"], writer["items"], f"{path}.items")
@@ -94,7 +97,7 @@ class _AvroComparison:
     def _same_name(self, reader: Any, writer: Any, path: str) -> list[str]:
         if self._unions.reads_name(reader, writer):
             return []
-        return [f"{path}: {reader['name']} does not read {writer['name']}"]
+        return [f"{path}: {reader['name']} cannot read {writer['name']}"]
 
     def _record(self, reader: Any, writer: Any, path: str) -> Iterator[str]:
         yield from self._same_name(reader, writer, path)
@@ -124,19 +127,19 @@ _WIRE_TYPES: Final = {
 
 
 def protobuf_reasons(reader: bytes, writer: bytes, *, is_older: bool = False) -> list[str]:
-    """Why ``reader`` cannot read what ``writer`` wrote; empty if it can. Both are serialized ``FileDescriptorSet``.
+    """Return the reasons why ``reader`` cannot read data written with ``writer``. Each is a serialized ``FileDescriptorSet``.
 
-    ``is_older``: the reader's schema is the version before, which need not know the messages that are new.
+    Set ``is_older`` if the reader is the previous version, which is allowed to lack new messages.
     """
     readers, writers = _messages(reader), _messages(writer)
-    reasons = [] if is_older else [f"{name}: the message is gone" for name in writers if name not in readers]
+    reasons = [] if is_older else [f"{name}: the message was removed" for name in writers if name not in readers]
     for name in writers.keys() & readers.keys():
         reasons += _message_reasons(name, readers[name], writers[name])
     return sorted(reasons)
 
 
 def _messages(descriptor_set: bytes) -> dict[str, Any]:
-    """The message types of the schema itself, by full name, without those that the compiler makes for the entries of maps."""
+    """Return the schema's own message types by full name, excluding the entry types that protoc generates for maps."""
     own = descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file[-1]
     found: dict[str, Any] = {}
 
@@ -158,19 +161,19 @@ def _message_reasons(name: str, reader: Any, writer: Any) -> list[str]:
         source = written.get(field.number)
         path = f"{name}.{field.name}"
         if field.label == _Field.LABEL_REQUIRED and (source is None or source.label != _Field.LABEL_REQUIRED):
-            reasons.append(f"{path}: the field is required, and may be missing in what was written")
+            reasons.append(f"{path}: the field is required, but the writer's schema does not require it")
         if source is None:
             continue
         own, before = _wire_type(field, own_maps), _wire_type(source, maps_before)
         if own != before:
-            reasons.append(f"{path}: number {field.number} was {before}, and is {own}")
+            reasons.append(f"{path}: field number {field.number} is written as {before} but read as {own}")
         elif (field.label == _Field.LABEL_REPEATED) != (source.label == _Field.LABEL_REPEATED):
-            reasons.append(f"{path}: number {field.number} changed between one and many")
+            reasons.append(f"{path}: field number {field.number} changed between singular and repeated")
     return reasons
 
 
 def _map_types(name: str, message: Any) -> dict[str, str]:
-    """The encoding of each map of a message, by the type name of its entries."""
+    """Describe the encoding of each map field in a message, keyed by the name of its entry type."""
     return {
         f".{name}.{entry.name}": f"a map of {' to '.join(_wire_type(part, {}) for part in entry.field)}"
         for entry in message.nested_type
@@ -179,5 +182,5 @@ def _map_types(name: str, message: Any) -> dict[str, str]:
 
 
 def _wire_type(field: Any, maps: dict[str, str]) -> str:
-    """How the values of a field are encoded; for a field that holds messages, the name of their type."""
+    """Return a field's wire encoding or, for a message field, the name of its type."""
     return _WIRE_TYPES.get(field.type) or maps.get(field.type_name) or str(field.type_name)

@@ -1,10 +1,8 @@
-"""The Confluent wire format: the bytes before a payload that name the schema it was written with.
+"""Parses the Confluent wire format, a header that identifies the schema that a payload was written with.
 
-Owns: reading this header. Must not know: schema languages, registries.
-
-The header is a zero byte and the schema id as a big-endian number of four bytes. With Protobuf the message indexes follow: their
-count and each of them as a zigzag varint. They say which message of the schema the payload is: its place in the file, then in
-that message, and so on; none stand for the first message. Source: Confluent wire format.
+The header is a zero byte followed by the schema id as a four-byte big-endian integer. For Protobuf, the message indexes
+follow: a count and then each index, all as zigzag varints. They locate the payload's message type by its position in the
+file, then within that message, and so on. An empty list means the first message.
 """
 
 from __future__ import annotations
@@ -23,26 +21,26 @@ _MAX_VARINT_BITS: Final = 35
 
 
 def schema_id_of(value: bytes) -> int:
-    """The schema id of a framed value. Raises ``Undecodable``."""
+    """Return the schema id of a framed value, or raise ``Undecodable``."""
     if len(value) < _HEADER.size or value[0]:
-        raise Undecodable("no Confluent header: a zero byte and a schema id of four bytes")
+        raise Undecodable("no Confluent header: expected a zero byte and a four-byte schema id")
     number: int = _HEADER.unpack_from(value)[1]
     return number
 
 
 def without_header(value: bytes) -> bytes:
-    """The payload of a framed value. Raises ``Undecodable``."""
+    """Return a framed value's payload, or raise ``Undecodable``."""
     schema_id_of(value)
     return value[_HEADER.size :]
 
 
 def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
-    """The message indexes of a framed Protobuf value, at least one, and its payload. Raises ``Undecodable``."""
+    """Return a framed Protobuf value's message indexes (at least one) and its payload, or raise ``Undecodable``."""
     if len(value) <= _HEADER.size or value[0]:
-        raise Undecodable("no Confluent header: a zero byte, a schema id of four bytes, message indexes")
+        raise Undecodable("no Confluent header: expected a zero byte, a four-byte schema id and message indexes")
     count, position = _zigzag(value, _HEADER.size)
     if not 0 <= count <= _MAX_INDEXES:
-        raise Undecodable(f"{count} message indexes")
+        raise Undecodable(f"the Confluent header has {count} message indexes, but 0 to {_MAX_INDEXES} are allowed")
     indexes = []
     for _ in range(count):
         index, position = _zigzag(value, position)
@@ -51,7 +49,7 @@ def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
 
 
 def _zigzag(data: bytes, position: int) -> tuple[int, int]:
-    """A varint with its sign in the lowest bit, and the position after it."""
+    """Read a zigzag varint and return it with the position that follows it."""
     value = shift = 0
     while position < len(data) and shift < _MAX_VARINT_BITS:
         byte = data[position]
@@ -60,4 +58,4 @@ def _zigzag(data: bytes, position: int) -> tuple[int, int]:
         shift += 7
         if byte < 0x80:
             return (value >> 1) ^ -(value & 1), position
-    raise Undecodable("the message indexes of the Confluent header end early")
+    raise Undecodable("the message indexes in the Confluent header are truncated")

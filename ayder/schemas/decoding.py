@@ -1,9 +1,6 @@
-"""The interface of payload codecs, the field ``decode`` with which a request chooses one, and the codec of plain JSON.
+"""The codec interface, the ``decode`` request field that selects a codec, and the plain JSON codec (RFC 8259).
 
-Owns: these three. Must not know: schema languages (each has a codec of its own), how the codec of a request is made
-(``codecs.py``), queries. A codec is made once for a request and called once for a record.
-
-Source: docs/streams.md (``decode``), RFC 8259.
+A codec is built once per request (see ``codecs.py``) and called once per record.
 """
 
 from __future__ import annotations
@@ -26,7 +23,7 @@ __all__ = ["MAX_VALUE_BYTES", "STRICT", "Codec", "Decode", "Encoding", "Framing"
 INT64_MAX: Final = (1 << 63) - 1
 
 MAX_VALUE_BYTES: Final = 1 << 20
-"""A larger value would hold the event loop for too long while it is decoded."""
+"""Maximum size of a value to decode. Larger values would block the event loop for too long."""
 
 Encoding = Literal["json", "binary"]
 Framing = Literal["none", "confluent"]
@@ -36,9 +33,9 @@ class Codec(Protocol):
     """Decodes the values of one source. Synchronous; keeps no state between calls."""
 
     def decode(self, value: bytes, /) -> object:
-        """The value as JSON-like Python values: dict, list, str, int, ``Decimal``, float, bool, None.
+        """Decode a value to JSON-like Python values: dict, list, str, int, ``Decimal``, float, bool or None.
 
-        Raises ``Undecodable``, and nothing else, for bytes that do not have its format.
+        Malformed input must raise ``Undecodable`` and no other exception.
         """
         ...
 
@@ -52,22 +49,21 @@ class JsonCodec:
     """Decodes plain JSON. Integers stay integers of any size, other numbers become ``Decimal``."""
 
     def __init__(self, decode: Decode, options: ReadOptions | None = None) -> None:
-        """Raises ``SchemaRefused`` for fields that only other codecs use."""
+        """Raise ``SchemaRefused`` if ``decode`` sets fields that apply only to other codecs."""
         self._only_strict_json = options is not None and options.released
         if decode.encoding == "binary":
             raise SchemaRefused("JSON has no binary encoding")
         others = {"schema_text": decode.schema_text, "message": decode.message, "writer_schema_text": decode.writer_schema_text}
         for name, given in others.items():
             if given is not None:
-                raise SchemaRefused(f"plain JSON has no {name}")
+                raise SchemaRefused(f"{name} does not apply to plain JSON")
         if decode.apply_defaults or decode.field_aliases or decode.framing != "none":
-            raise SchemaRefused("plain JSON has no defaults, aliases or framing")
+            raise SchemaRefused("apply_defaults, field_aliases and framing do not apply to plain JSON")
 
     def decode(self, value: bytes, /) -> object:
-        """See ``Codec``."""
         if len(value) > ALWAYS_READ_BYTES:
             if len(value) > MAX_VALUE_BYTES:
-                raise Undecodable(f"{len(value)} bytes; at most {MAX_VALUE_BYTES} are decoded")
+                raise Undecodable(f"the value has {len(value)} bytes, but at most {MAX_VALUE_BYTES} can be decoded")
             demand_few_parts(value)
         if len(value) > MAX_JSON_DEPTH and nests_too_deeply(value):  # most values are shorter
             raise Undecodable(TOO_DEEP)
@@ -78,7 +74,7 @@ class JsonCodec:
         return found
 
     def _decode_saved(self, value: bytes, error: Exception) -> object:
-        """Decode what a strict parser refused, if it is JSON all the same: see ``readable``."""
+        """Retry a value that the strict parser rejected, after repairing common quirks with ``readable``."""
         try:
             text = value if self._only_strict_json else readable(value)
             if text is not value:
@@ -94,7 +90,7 @@ SchemaText = Annotated[str, Meta(max_length=65536)]
 
 
 class Decode(Struct, frozen=True, forbid_unknown_fields=True):
-    """How values are decoded. ``type`` names the codec, which decides about the other fields."""
+    """How to decode record values. ``type`` selects the codec, which determines the other fields that apply."""
 
     type: Annotated[str, Meta(min_length=1, max_length=64)] = "json"
     encoding: Encoding | None = None
@@ -109,24 +105,23 @@ class Decode(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_plain_json(self) -> bool:
-        """Whether each value is a JSON text as it stands."""
+        """Whether values are JSON without any framing."""
         return self.type == "json" and self.framing == "none"
 
 
 @attrs.frozen
 class ReadOptions:
-    """How the payloads of one source are read, beside what ``decode`` says."""
+    """Decoding options for one source that are derived from the rest of the request rather than from ``decode``."""
 
     unknown_fields: bool = True
-    """Whether a JSON payload may have fields that its schema lacks; they are left out."""
+    """Whether a JSON payload may have fields that its schema lacks. Such fields are dropped."""
     names: frozenset[str] = frozenset()
-    """Names that the request has for fields: one that a Protobuf field has in its schema is then its name in the result."""
+    """Field names used by the request. A Protobuf field whose ``.proto`` name is listed keeps that name in the result."""
     valued: frozenset[str] = frozenset()
-    """Names of fields whose value the request needs. Proto3 does not write a 0, an empty text or ``false``; these fields have it
-    all the same."""
+    """Names of fields whose value the request needs. They get their default (0, ``""`` or ``false``) when proto3 omits it."""
     released: bool = False
-    """Whether the rules of release 0.1.0 hold: continuous queries that were created with it keep them."""
+    """Whether to decode as release 0.1.0 did, for continuous queries that were created with that release."""
 
 
 STRICT: Final = ReadOptions(unknown_fields=False)
-"""For checking values: each has exactly the fields of its schema."""
+"""Options for validating values, which may not have fields that their schema lacks."""

@@ -1,8 +1,7 @@
-"""Checks Protobuf descriptors, and finds messages in them.
+"""Validates Protobuf descriptors and looks up messages in them by name or message index.
 
-Owns: which descriptor sets are accepted, which message a name or a message index stands for. Must not know: payloads, how a
-``.proto`` text is compiled (``protoc.py``). The last file of a set is the schema itself, those before it are what it imports.
-Source: Protocol Buffers, ``descriptor.proto``; Confluent wire format.
+The last file in a descriptor set is the schema itself, and the earlier files are its imports. See ``descriptor.proto`` in
+Protocol Buffers, and the Confluent wire format.
 """
 
 from __future__ import annotations
@@ -32,43 +31,43 @@ File = descriptor_pb2.FileDescriptorProto
 
 
 def files_of(descriptor_set: bytes) -> list[File]:
-    """The files of a serialized ``FileDescriptorSet``. Raises ``SchemaRefused``."""
+    """Parse and validate a serialized ``FileDescriptorSet`` and return its files. May raise ``SchemaRefused``."""
     try:
         files = list(descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file)
     except message.DecodeError as error:
-        raise SchemaRefused("no file descriptor set") from error
+        raise SchemaRefused("the compiled schema is not a valid file descriptor set") from error
     if not files:
-        raise SchemaRefused("an empty file descriptor set")
+        raise SchemaRefused("the file descriptor set is empty")
     own = files[-1]
     if _nodes(own.message_type) + len(own.enum_type) > MAX_NODES:
-        raise SchemaRefused(f"more than {MAX_NODES} types and fields")
+        raise SchemaRefused(f"the schema has more than {MAX_NODES} types and fields")
     for name in _names(_package_of(own), own):
         if name.startswith(WELL_KNOWN):
-            raise SchemaRefused(f"{name}: this package has the well-known types; a schema cannot add to it")
+            raise SchemaRefused(f"{name}: this package is reserved for the well-known types")
     return files
 
 
 def own_file_of(descriptor_set: bytes) -> File:
-    """The file of the schema itself, in a descriptor set that was accepted before."""
+    """Return the schema's own file from a descriptor set that has already been validated."""
     return descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file[-1]
 
 
 def pool_of(files: Sequence[File]) -> descriptor_pool.DescriptorPool:
-    """A pool with these files alone, so that two schemas may use the same names. Raises ``SchemaRefused``."""
+    """Return a separate pool for these files, so that two schemas can use the same names. May raise ``SchemaRefused``."""
     pool = descriptor_pool.DescriptorPool()
     try:
         for file in files:
             pool.Add(file)
         pool.FindFileByName(files[-1].name)
     except (TypeError, ValueError, KeyError) as error:
-        raise SchemaRefused(f"the descriptors do not fit together: {error}") from error
+        raise SchemaRefused(f"the descriptors are inconsistent: {error}") from error
     return pool
 
 
 def message_classes(file: descriptor.FileDescriptor) -> dict[str, type[message.Message]]:
-    """A class for each message type of a file and each imported type that it uses, by full name.
+    """Return a class for each message type that a file defines or uses from its imports, keyed by full name.
 
-    ``message_factory`` would recurse through the field types, which a long chain of references takes beyond the recursion limit.
+    ``message_factory`` recurses through field types, and would exceed the recursion limit on a long chain of references.
     """
     metaclass: Any = type(File)
     classes: dict[str, type[message.Message]] = {}
@@ -84,7 +83,7 @@ def message_classes(file: descriptor.FileDescriptor) -> dict[str, type[message.M
 
 
 def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Descriptor | None:
-    """The message with this name in a file: the full name, or that within its package."""
+    """Find a message in a file by its full name or its name within the package. Return ``None`` if there is none."""
     for full in (name, f"{file.package}.{name}" if file.package else name):
         try:
             found = file.pool.FindMessageTypeByName(full)
@@ -96,10 +95,10 @@ def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Des
 
 
 def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
-    """The package and the name within it of the message that message indexes stand for. Raises ``Undecodable``.
+    """Return the package and relative name of the message at these message indexes, or raise ``Undecodable``.
 
-    The message that the compiler makes for the entries of a map has a place too, but is nobody's value: where the indexes lead to
-    one, they were counted without them.
+    Generated map entry types have an index too, but are never a payload's type. If an index points at one, the producer must
+    have counted without them.
     """
     names: list[str] = []
     nested: Sequence[Any] = file.message_type
@@ -108,30 +107,30 @@ def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
             nested = [one for one in nested if not one.options.map_entry]
         if not 0 <= index < len(nested):
             within = f" in {'.'.join(names)}" if names else ""
-            raise Undecodable(f"no message has the indexes {list(indexes)}: there are {len(nested)}{within}")
+            raise Undecodable(f"no message has the indexes {list(indexes)}: there are {len(nested)} messages{within}")
         names.append(nested[index].name)
         nested = nested[index].nested_type
     return file.package, ".".join(names)
 
 
 def _symbols(scope: Any) -> int:
-    """How many symbols the enums of a file or a message have."""
+    """Count the enum symbols in a file or message."""
     nested = scope.message_type if isinstance(scope, File) else scope.nested_type
     return sum(len(one.value) for one in scope.enum_type) + sum(map(_symbols, nested))
 
 
 def size_of(file: File) -> int:
-    """How many types, fields and symbols there are in a file."""
+    """Count the types, fields and enum symbols in a file."""
     return _nodes(file.message_type) + len(file.enum_type) + _symbols(file)
 
 
 def message_levels(messages: Any) -> int:
-    """How many messages are defined one within another, at most."""
+    """Return the maximum nesting depth of message definitions."""
     return max((1 + message_levels(one.nested_type) for one in messages if not one.options.map_entry), default=0)
 
 
 def widest(messages: Any) -> int:
-    """The number of fields of the message that has most of them, with four for the message itself."""
+    """Return the field count of the widest message, plus four for the overhead of the message itself."""
     return max((max(4 + len(one.field), widest(one.nested_type)) for one in messages), default=4)
 
 
@@ -140,7 +139,7 @@ def _package_of(file: File) -> str:
 
 
 def _names(prefix: str, scope: Any) -> Iterator[str]:
-    """Full names of the messages and enums of a file or a message."""
+    """Yield the full names of the messages and enums in a file or message."""
     for one in scope.enum_type:
         yield prefix + one.name
     for one in scope.message_type if isinstance(scope, File) else scope.nested_type:
@@ -149,5 +148,5 @@ def _names(prefix: str, scope: Any) -> Iterator[str]:
 
 
 def _nodes(messages: Any) -> int:
-    """How many types, fields and enums there are in messages."""
+    """Count the types, fields and enums in these messages."""
     return sum(1 + len(one.field) + len(one.enum_type) + _nodes(one.nested_type) for one in messages)

@@ -1,7 +1,7 @@
-"""Errors of decoding and of request validation, and the limits that schemas and JSON payloads must keep.
+"""Decoding and request validation errors, and the limits on schemas and JSON payloads.
 
-Owns: what all schema languages share. Must not know: any schema language. A schema comes from a request and may be hostile: it is
-checked before a library gets it, and one that cannot be checked is refused. Guarantees: H-6 (docs/guarantees.md).
+Schemas come from requests and may be hostile. Each is validated before it reaches a library, and is rejected if it cannot be
+validated (guarantee H-6).
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ __all__ = [
 ]
 
 MAX_SCHEMA_BYTES: Final = 64 << 10
-"""Of one schema text in UTF-8."""
+"""Maximum size of a schema's text, in UTF-8 bytes."""
 MAX_DEPTH: Final = 16
-"""Levels of nested types."""
+"""Maximum nesting depth of types."""
 MAX_NODES: Final = 2_000
-"""Types, fields and symbols in one schema."""
+"""Maximum number of types, fields and symbols in one schema."""
 _MAX_JSON_PARTS: Final = 50_000
 ALWAYS_READ_BYTES: Final = 64 << 10
-"""A JSON value up to this size cannot hold too many parts."""
+"""JSON values up to this size are accepted without counting their parts."""
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
-"""All but those that are counted as parts."""
+"""All bytes except those that ``demand_few_parts`` counts."""
 _FRAME_BYTES: Final = 5
-"""Of Confluent's header: a zero byte, and an id that is below 2^24 for a long time."""
+"""Size of the Confluent header. Schema ids are almost always below 2^24, so it starts with two zero bytes."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
 
 
 class SchemaRefused(Exception):
-    """A schema cannot be used. ``path``: the JSON path of the reason in it; empty for the whole schema."""
+    """A schema is invalid or unsupported. ``path`` is the JSON path of the problem, or empty for the whole schema."""
 
     def __init__(self, reason: str, path: str = "") -> None:
         super().__init__(f"{path}: {reason}" if path else reason)
@@ -56,7 +56,7 @@ class SchemaRefused(Exception):
 
 
 class Undecodable(Exception):
-    """A payload does not match its schema. ``path``: the JSON path of the mismatch, if it is known."""
+    """A payload does not match its schema. ``path`` is the JSON path of the mismatch, if known."""
 
     def __init__(self, reason: str, path: str = "") -> None:
         super().__init__(f"{path}: {reason}" if path else reason)
@@ -65,20 +65,24 @@ class Undecodable(Exception):
 
 
 def binary_fault(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
-    """Why a library could not decode a binary payload. Its message may be a bare number. ``is_framed``: its header is off."""
+    """Explain why a library failed to decode a binary payload, since its own message may be just a number.
+
+    ``is_framed`` means that a Confluent header has already been removed.
+    """
     said = str(error)
     if payload.startswith(b"Obj\x01"):
-        return "it is an Avro file (.avro), which has many values: send each of them as a record"
-    reason = said if " " in said else f"the bytes are not of this schema ({type(error).__name__}{said and f': {said}'})"
+        return "the value is an Avro file (.avro) containing many values; produce each of them as a separate record"
+    reason = said if " " in said else f"the bytes do not match the schema ({type(error).__name__}{said and f': {said}'})"
     if payload.startswith(b"\0\0") and len(payload) > _FRAME_BYTES and not is_framed:
         return f"{reason}; {MAY_BE_FRAMED}"
     return f'{reason}; it looks like JSON, which needs "encoding": "json"' if payload.lstrip()[:1] == b"{" else reason
 
 
 def demand_few_parts(value: bytes) -> None:
-    """Raises ``Undecodable`` for JSON with so many small values that decoding it would hold the event loop for too long.
+    """Raise ``Undecodable`` for JSON with so many small values that decoding it would block the event loop.
 
-    Commas, opening brackets and decimal points are counted; those within texts are left out, unless there are very many texts.
+    Commas, opening brackets and decimal points are counted. Those inside strings are ignored unless there are very many
+    strings.
     """
     if len(value) <= ALWAYS_READ_BYTES or len(value.translate(None, _OTHER_BYTES)) <= _MAX_JSON_PARTS:
         return
@@ -86,13 +90,15 @@ def demand_few_parts(value: bytes) -> None:
         outside = value.replace(rb"\\", b"").replace(rb"\"", b"").split(b'"')[::2]
         if sum([len(piece.translate(None, _OTHER_BYTES)) for piece in outside]) <= _MAX_JSON_PARTS:
             return
-    raise Undecodable(f"more than {_MAX_JSON_PARTS} commas, brackets and decimal points, or texts: too many values")
+    raise Undecodable(
+        f"too many values: the JSON has more than {_MAX_JSON_PARTS} strings, or commas, brackets and decimal points"
+    )
 
 
 def json_of(text: str | bytes) -> Any:
-    """Decode JSON: a payload, which is ``bytes``, or a schema text. Raises ``Undecodable``.
+    """Decode a JSON payload (``bytes``) or schema (``str``), or raise ``Undecodable``.
 
-    Only a payload is refused for its depth and for too many values: a stored schema must stay readable.
+    The limits on depth and value count apply only to payloads, because stored schemas must remain readable.
     """
     if isinstance(text, bytes):
         demand_few_parts(text)
@@ -107,16 +113,16 @@ def json_of(text: str | bytes) -> Any:
 
 @attrs.frozen
 class Mistake:
-    """One mistake in a request. ``path`` is like ``source.partition`` or ``filter[2].op``; empty for the whole request."""
+    """One error in a request. ``path`` is, for example, ``filter[2].op``, or empty for the whole request."""
 
     path: str
     message: str
     missing: bool = False
-    """Whether a field is missing."""
+    """Whether the error is a missing required field."""
 
 
 class SpecRefused(Exception):
-    """A request cannot be carried out; has all its mistakes."""
+    """A request is invalid. ``mistakes`` lists all of its errors."""
 
     def __init__(self, mistakes: Iterable[Mistake]) -> None:
         self.mistakes = tuple(mistakes)

@@ -1,9 +1,8 @@
-"""Digests of schemas that are equal for texts which differ only in what means nothing: white space, comments, the order of keys.
+"""Schema digests that ignore insignificant differences: white space, comments and key order.
 
-Owns: what makes two schemas the same one. Must not know: where schemas are stored.
-
-In Avro the attribute ``doc`` is a comment, and a name may be split into name and namespace. Of Protobuf the compiled schema is
-compared, which has neither comments nor white space. Everything else tells schemas apart, also what only some clients read.
+In Avro, ``doc`` attributes count as comments, and a full name may be split into name and namespace. For Protobuf the compiled
+schema is hashed, which has no comments or white space. Every other difference is significant, even if only some clients use
+it.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ _encode: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 def normal_digest(content: SchemaContent) -> bytes:
-    """16 bytes that are equal for schemas that mean the same. The schema is valid."""
+    """Return a 16-byte digest that is the same for equivalent schemas. The schema must be valid."""
     if content.type == "avro":
         form = _encode(_without_doc(checked_schema(content.text)))
     else:
@@ -32,7 +31,7 @@ def normal_digest(content: SchemaContent) -> bytes:
 
 
 def _without_doc(schema: Any) -> Any:
-    """An Avro type without the comments of its definitions and fields. Defaults stay as they are."""
+    """Return an Avro type without the ``doc`` attributes of its definitions and fields. Defaults are unchanged."""
     if isinstance(schema, list):
         return [_without_doc(branch) for branch in schema]
     if not isinstance(schema, dict):

@@ -1,10 +1,7 @@
-"""Decodes Protobuf payloads, binary or canonical JSON, to plain values.
+"""Decodes binary or canonical JSON Protobuf payloads to plain (JSON-like) values.
 
-Owns: which message a payload is, fields that JSON payloads spell in another way. Must not know: how a ``.proto`` text is compiled
-(``protoc.py``), how a message looks as a plain value (``protobuf_values.py``), queries.
-
-A framed payload has message indexes, which count in the schema it was *written* with: they give the name of the message, and the
-reader's message of that name decodes it. Source: Protocol Buffers, "ProtoJSON Format"; Confluent wire format.
+The message indexes of a framed payload refer to the *writer's* schema. They give a message name, and the reader's message
+with that name decodes the payload. See Protocol Buffers, "ProtoJSON Format", and the Confluent wire format.
 """
 
 from __future__ import annotations
@@ -27,23 +24,23 @@ from ayder.schemas.protobuf_values import PlainMessages, Present
 __all__ = ["ProtobufCodec", "with_path"]
 
 _MAX_JSON_MESSAGES: Final = 101
-"""The outermost message and those within it, one in another: as many as the library reads of the binary encoding."""
+"""Maximum message nesting in JSON, including the top level. Matches the library's limit for the binary encoding."""
 _MAX_PARSED_BYTES: Final = 64 << 20
-"""Memory that the library may need for the messages of one payload."""
+"""Maximum memory that the library may allocate for one payload."""
 _FIELD_BYTES: Final = 8
 _MAX_INLINE_FIELDS: Final = 50_000
-"""Objects in a JSON payload times fields of the widest message: the library goes through all fields for each object."""
+"""Limit on (JSON objects) x (fields of the widest message) on the event loop. The library visits every field of each object."""
 _MAX_JSON_VALUES: Final = 5_000
 _SMALL_JSON_BYTES: Final = 10_000
-"""A JSON payload up to this size has not too many values."""
+"""JSON payloads up to this size are accepted without counting their values."""
 _REFUSALS: Final = (
     message.DecodeError, json_format.Error, RecursionError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError,
 )  # fmt: skip
-"""What the library raises for payloads; its errors have no common base."""
+"""Exceptions that the library raises for invalid payloads. They have no common base class."""
 _JSON_PATH: Final = re.compile(r' at "?([A-Za-z_]\w*(?:[.\[][\w\].\[]*[\w\]])?)"?\.*$')
-"""The path at the end of the library's message about a JSON payload."""
+"""Matches the path at the end of the library's JSON error messages."""
 _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
-"""The beginnings of that message: a field, and one in it, and so on."""
+"""Matches the prefixes of those messages, one for each level of nested fields."""
 
 
 class ProtobufCodec:
@@ -61,11 +58,12 @@ class ProtobufCodec:
         writer_descriptor_set: bytes | None = None,
         options: ReadOptions = STRICT,
     ) -> None:
-        """``descriptor_set`` is a serialized ``FileDescriptorSet``, dependencies first; the last file is the schema itself.
+        """Build a codec, or raise ``SchemaRefused``.
 
-        ``message_name``: full or short. It may be left out where the file has one message, and where payloads are framed: then
-        their message indexes choose, which count in ``writer_descriptor_set`` if that is given. ``field_aliases``: field (by
-        either of its names) → name in the result, or other spellings in JSON payloads. Raises ``SchemaRefused``.
+        ``descriptor_set`` is a serialized ``FileDescriptorSet`` whose last file is the schema itself. ``message_name`` is a
+        full or short name. It is optional if the file has one message, or if payloads are framed, in which case their message
+        indexes select the message (from ``writer_descriptor_set``, if given). ``field_aliases`` maps a field, by either of
+        its names, to its name in the result or to a list of alternative spellings in JSON payloads.
         """
         files = files_of(descriptor_set)
         pool = pool_of(files)
@@ -91,13 +89,13 @@ class ProtobufCodec:
         valued = {*options.valued, *(name for name, new_name in self._new_names.items() if new_name in options.valued)}
         self._plain = PlainMessages(pool, apply_defaults=apply_defaults, names=options.names, valued=valued)
         self._present_outermost: dict[str, Present] = {}
-        """By the full name of a message type; with ``field_aliases`` applied."""
+        """Top-level converters with ``field_aliases`` applied, keyed by full message name."""
         self._demand_fields(chosen)
         for kind in chosen:
             self._present_outermost[kind.full_name] = self._outermost(kind)
 
     def decode(self, payload: bytes) -> Any:
-        """The payload as plain values. Raises ``Undecodable``."""
+        """Decode a payload to plain values, or raise ``Undecodable``."""
         kind = self._class
         if self._framed:
             payload, kind = self._unframed(payload)
@@ -108,23 +106,26 @@ class ProtobufCodec:
                 self._parse_json(payload, value)
             else:
                 if len(payload) > self._max_payload_bytes:
-                    raise Undecodable(f"{len(payload)} bytes of messages this wide; at most {self._max_payload_bytes} are parsed")
+                    raise Undecodable(
+                        f"the value has {len(payload)} bytes, but at most {self._max_payload_bytes} can be parsed with "
+                        "messages that have this many fields"
+                    )
                 value.ParseFromString(payload)
             return self._present_outermost[value.DESCRIPTOR.full_name](value)
         except _REFUSALS as error:
             raise Undecodable(str(error) if self._json else binary_fault(payload, error, is_framed=self._framed)) from error
 
     def is_slow(self, payload: bytes) -> bool:
-        """Whether ``decode`` may take too long for the event loop."""
+        """Return whether decoding this payload may block the event loop for too long."""
         return self._json and payload.count(b"{") > self._max_inline_objects
 
     def _parse_json(self, payload: bytes, value: message.Message) -> None:
         if not payload.lstrip().startswith(b"{"):
-            raise Undecodable("a message is written as an object")
+            raise Undecodable("a Protobuf message must be a JSON object")
         if nests_too_deeply(payload):
             raise Undecodable(TOO_DEEP)
         if len(payload) > _SMALL_JSON_BYTES and _count_values(json_of(payload)) > _MAX_JSON_VALUES:
-            raise Undecodable(f"more than {_MAX_JSON_VALUES} values")
+            raise Undecodable(f"the payload has more than {_MAX_JSON_VALUES} values")
         if self._spellings:
             payload = json.dumps(self._respelled(json.loads(payload), value.DESCRIPTOR)).encode()
         json_format.Parse(
@@ -139,7 +140,7 @@ class ProtobufCodec:
         messages = self._file.message_types_by_name
         if name is None:
             if len(messages) != 1:
-                raise SchemaRefused(f"the schema has {len(messages)} messages: 'message' says which is meant", "message")
+                raise SchemaRefused(f"the schema has {len(messages)} messages; set 'message' to choose one", "message")
             return next(iter(messages.values()))
         found = message_called(self._file, name)
         if found is None:
@@ -147,7 +148,7 @@ class ProtobufCodec:
         return found
 
     def _unframed(self, payload: bytes) -> tuple[bytes, type[message.Message]]:
-        """The payload behind the header, and its message class: by the message indexes, unless the request named a message."""
+        """Strip the header and return the payload and its message class. A message named in the request overrides the indexes."""
         indexes, payload = split_message_indexes(payload)
         if not self._by_indexes:
             return payload, self._class
@@ -157,12 +158,12 @@ class ProtobufCodec:
         return payload, kind
 
     def _message_at(self, indexes: tuple[int, ...]) -> descriptor.Descriptor:
-        """The reader's message type for what these message indexes say that was written. Raises ``Undecodable``."""
+        """Return the reader's message type for the writer's message at these indexes, or raise ``Undecodable``."""
         package, name = message_name_at(self._writer_file, indexes)
         full_name = f"{package}.{name}" if package else name
         found = message_called(self._file, full_name) or message_called(self._file, name)
         if found is None:
-            raise Undecodable(f"it is a message {full_name!r}, which the schema does not have")
+            raise Undecodable(f"the value has message type {full_name!r}, which the schema does not define")
         if found.full_name not in self._present_outermost:
             try:
                 self._present_outermost[found.full_name] = self._outermost(found)
@@ -172,7 +173,7 @@ class ProtobufCodec:
 
     # -- field_aliases --------------------------------------------------------------------------------------------
     def _demand_fields(self, kinds: list[descriptor.Descriptor]) -> None:
-        """Raises ``SchemaRefused`` for an alias of a field that none of these message types has, and for one that is a field."""
+        """Raise ``SchemaRefused`` if an alias refers to an unknown field or is itself the name of another field."""
         known = {name for kind in kinds for name in _by_name(kind)}
         for name in self._new_names:
             if name not in known:
@@ -182,10 +183,13 @@ class ProtobufCodec:
             for name, spellings in self._spellings.items():
                 for spelling in spellings:
                     if name in by_name and by_name.get(spelling, by_name[name]) != by_name[name]:
-                        raise SchemaRefused(f"{spelling!r} is a field of its own, not {name!r}", "field_aliases")
+                        raise SchemaRefused(
+                            f"{spelling!r} cannot be an alias of {name!r}, because it is the name of another field",
+                            "field_aliases",
+                        )
 
     def _respelled(self, found: dict[str, Any], kind: Any) -> dict[str, Any]:
-        """A JSON payload in which fields with another spelling have their own name. Their own name goes before the others."""
+        """Rename aliased fields in a JSON payload to their real names. A field present under its real name takes precedence."""
         for name, spellings in self._spellings.items():
             field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
             if field is None or field.name in found or field.json_name in found:
@@ -211,12 +215,12 @@ class ProtobufCodec:
 
 
 def _by_name(kind: descriptor.Descriptor) -> dict[str, str]:
-    """The JSON name of each field by either of its names."""
+    """Map both names of each field (``.proto`` and JSON) to its JSON name."""
     return {name: field.json_name for field in kind.fields for name in (field.name, field.json_name)}
 
 
 def _count_values(value: Any) -> int:
-    """How many values there are within a JSON value, at whatever depth."""
+    """Count the values nested in a JSON value, at any depth."""
     count, containers = 0, [value]
     while containers:
         container = containers.pop()
@@ -227,7 +231,7 @@ def _count_values(value: Any) -> int:
 
 
 def with_path(error: Undecodable) -> Undecodable:
-    """The error with the path that the library's message about a JSON payload names, if it names one."""
+    """Return the error with the path extracted from the library's JSON error message, if that contains one."""
     if error.path or not error.reason:
         return error
     text = error.reason.splitlines()[0]

@@ -1,12 +1,10 @@
-"""Turns Protobuf messages into plain values.
+"""Converts Protobuf messages to plain values, and limits the number of values per payload.
 
-Owns: how Protobuf types look as plain values, and how many values one payload may have. Must not know: bytes, framing, queries.
-
-Messages look as in canonical JSON (names in lowerCamelCase, enums by name, bytes as Base64, ``Timestamp`` as RFC 3339), with one
-difference: 64-bit integers stay integers, so that they compare and join with those of other formats. A field that a request calls
-by its name in the schema has that name. Fields that are not set are left out. Proto3 scalars, lists and maps are not written if
-they hold their default: ``apply_defaults`` adds them all, and a request those scalars whose value it needs.
-Source: Protocol Buffers, "ProtoJSON Format", "Field Presence".
+The output follows canonical JSON (lowerCamelCase names, enums by name, Base64 bytes, RFC 3339 timestamps), except that 64-bit
+integers stay integers so that they compare and join with other formats. A field that the request refers to by its ``.proto``
+name keeps that name. Unset fields are omitted. Proto3 does not encode scalars, lists and maps that hold their default:
+``apply_defaults`` restores all of them, and otherwise only the scalars that the request needs are restored. See Protocol
+Buffers, "ProtoJSON Format" and "Field Presence".
 """
 
 from __future__ import annotations
@@ -25,13 +23,13 @@ from ayder.schemas.single_precision import shortest_decimal
 __all__ = ["PlainMessages", "Present"]
 
 Present = Callable[[Any], Any]
-"""Library value → plain value."""
+"""Converts a value from the Protobuf library to a plain value."""
 _MAX_VALUES: Final = 20_000
-"""Messages, items and defaults of one payload: more would hold the event loop for too long."""
+"""Maximum number of messages, items and defaults per payload, so that decoding does not block the event loop."""
 _SCALARS_PER_VALUE: Final = 8
-"""So many numbers or texts of a list count as one value: they take as long as one message."""
+"""This many scalars in a list count as one value, because they take as long to convert as one message."""
 _JSON_BYTES_PER_VALUE: Final = 8
-"""So many bytes of a ``Struct`` or ``Any``, which the library converts, count as one value."""
+"""This many bytes of a ``Struct`` or ``Any``, which the library converts, count as one value."""
 _AS_JSON: Final = frozenset(
     f"{WELL_KNOWN}{name}" for name in ("Timestamp", "Duration", "FieldMask", "Struct", "Value", "ListValue", "Any")
 )
@@ -42,7 +40,7 @@ _Field = descriptor.FieldDescriptor
 
 
 class PlainMessages:
-    """Makes plain values of the messages of one schema."""
+    """Converts the messages of one schema to plain values."""
 
     def __init__(
         self,
@@ -52,26 +50,26 @@ class PlainMessages:
         names: Collection[str],
         valued: Collection[str] = (),
     ) -> None:
-        """``names`` and ``valued``: see ``ReadOptions``."""
+        """``names`` and ``valued`` have the same meaning as in ``ReadOptions``."""
         self._pool = pool
         self._apply_defaults = apply_defaults
         self._names = frozenset(names)
         self._valued = frozenset(valued)
         self._values = 0
-        """Values of the present payload, as ``_MAX_VALUES`` counts them."""
+        """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
         self._present: dict[str, Present] = {}
-        """By the full name of a message type."""
+        """Converters by full message name."""
         self._unfinished: list[Callable[[], None]] = []
-        """Each adds the fields to a function in ``_present``. A work list, because references may form chains of any length."""
+        """Callbacks that add the fields to declared converters. A work list avoids recursing down long chains of references."""
         self._enums: dict[str, Present] = {}
         self._json_names: dict[str, set[str]] = {}
 
     def begin_payload(self) -> None:
-        """Count the values of the next payload from 0."""
+        """Reset the value count for the next payload."""
         self._values = 0
 
     def names_of(self, field: descriptor.FieldDescriptor) -> list[str]:
-        """The names of a field in a plain message: mostly one; two if the request calls it by either."""
+        """Return a field's output names. There are two only if the request uses both its ``.proto`` and its JSON name."""
         kind = field.containing_type
         assert kind is not None
         if field.name not in self._names:
@@ -83,14 +81,14 @@ class PlainMessages:
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
     def of_type(self, kind: descriptor.Descriptor) -> Present:
-        """The function for messages of this type; made once for each type, so that types may contain themselves."""
+        """Return the converter for a message type. Each is built only once, which allows recursive types."""
         present = self._declare(kind)
         while self._unfinished:
             self._unfinished.pop()()
         return present
 
     def _declare(self, kind: descriptor.Descriptor) -> Present:
-        """The function for messages of this type, which must not be called until ``_unfinished`` is empty."""
+        """Return the converter for a message type. It must not be called until ``_unfinished`` is empty."""
         name = kind.full_name
         if name in self._present:
             return self._present[name]
@@ -130,7 +128,7 @@ class PlainMessages:
         return present
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
-        """Whether the request needs the value of a scalar, also where it is the default."""
+        """Return whether the request needs this scalar field even when it holds its default."""
         return not field.is_repeated and not self._valued.isdisjoint((field.name, field.json_name))
 
     def _scalars(self, values: Any) -> list[Any]:
@@ -142,13 +140,13 @@ class PlainMessages:
         return json_format.MessageToDict(value, descriptor_pool=self._pool)
 
     def _count(self, more: int) -> None:
-        """Count values. Raises ``Undecodable``: two bytes may be a message with all its defaults."""
+        """Count values and raise ``Undecodable`` at the limit. Two bytes can expand to a message with all its defaults."""
         self._values += more
         if self._values > _MAX_VALUES:
-            raise Undecodable(f"more than {_MAX_VALUES} messages, items and defaults")
+            raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
 
     def _field(self, field: descriptor.FieldDescriptor) -> Present | None:
-        """The function for the values of a field; ``None``: they are plain."""
+        """Return the converter for a field, or ``None`` if its values are already plain."""
         kind = field.message_type
         if kind is not None and kind.GetOptions().map_entry:
             key, value = kind.fields_by_name["key"], self._field(kind.fields_by_name["value"])
@@ -184,7 +182,7 @@ class PlainMessages:
 
 
 def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
-    """The function for a field that holds neither a message nor an enum; ``None``: its value is plain."""
+    """Return the converter for a scalar field, or ``None`` if its values are already plain."""
     if field.type == _Field.TYPE_BYTES:
         return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == _Field.CPPTYPE_FLOAT:
@@ -193,7 +191,7 @@ def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
 
 
 def _floating(value: float) -> float | str:
-    """The number; as a text if it is infinite or NaN, which JSON cannot write."""
+    """Return the number, or a string for infinities and NaN, which JSON cannot represent."""
     if math.isfinite(value):
         return value
     return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
@@ -204,7 +202,7 @@ def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
 
 
 def _default(field: descriptor.FieldDescriptor, present: Present | None) -> Any:
-    """The value of a field without presence that was not set; a constructor where each message needs an object of its own."""
+    """Return the default of an unset field without presence, or a constructor if the default is a mutable container."""
     if field.is_repeated:
         return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
     return field.default_value if present is None else present(field.default_value)

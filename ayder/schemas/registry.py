@@ -1,16 +1,12 @@
-"""The schema registry: registers, finds and deletes schemas, which are stored in the replicated key-value store.
+"""The schema registry, which is stored in the replicated KV store (ADR 0025).
 
-Owns: these operations, the keys under which the registry is stored, a cache of it. Must not know: HTTP, how a put is applied,
-schema languages beyond the question whether one schema reads what another wrote.
+All data is in a namespace that clients cannot access: one key for the directory (``subjects.py``) and one for the content of
+each version. A change first writes the new content under an unused key and, once that is applied, replaces the directory with
+a compare-and-set. Every directory on any node, snapshot or backup therefore refers only to contents that exist. If the
+directory changed in the meantime, the change is validated again and retried.
 
-Everything is in a namespace that clients cannot name: the directory (``subjects.py``) under one key, the content of each version
-under a key of its own. A change writes the content of the new version under an unused key and, when that is applied, replaces the
-directory by compare-and-set: so every directory finds its contents, on each node, in each snapshot and backup. If the directory
-has changed meanwhile, the change is checked again and repeated.
-
-Invariants: a registered version never changes; an id is given once; after an ``AyderError`` other than commit_timeout nothing was
-registered. A content without an entry in the directory, left by a process that died between the two writes, is never read.
-Source: ADR 0025.
+Invariants: a registered version never changes; ids are never reused; after any ``AyderError`` other than commit_timeout,
+nothing was registered. Content orphaned by a crash between the two writes is never read.
 """
 
 from __future__ import annotations
@@ -44,24 +40,24 @@ from ayder.schemas.subjects import Directory, Registered, SchemaContent, Version
 __all__ = ["SCHEMAS", "Registration", "SchemaRegistry", "Verdict", "schemas_named"]
 
 SCHEMAS: Final = "_schemas"
-"""A namespace that clients cannot name: their names do not begin with an underscore."""
+"""The registry's KV namespace. Clients cannot access it, because their namespaces cannot start with an underscore."""
 _PREFIX: Final = namespace_prefix(SCHEMAS)
 _DIRECTORY: Final = _PREFIX + b"directory"
 _CONTENT: Final = _PREFIX + b"content/"
 _CACHED_CONTENTS: Final = 256
 _CACHED_DIGESTS: Final = 100_000
 _MAX_ATTEMPTS: Final = 32
-"""Of one change, while others replace the directory."""
+"""Maximum number of attempts at one change while other changes replace the directory concurrently."""
 _MAX_REASONS: Final = 50
 _MAX_NAMED_USERS: Final = 100
-"""Topics, and continuous queries, that the error for a schema in use lists."""
+"""Maximum number of topics, and of continuous queries, listed in a schema_in_use error."""
 _decode_spec: Final = msgspec.json.Decoder().decode
 DEFAULT_COMPATIBILITY: Final[Compatibility] = "backward"
 
 
 @attrs.frozen
 class Registration:
-    """The result of registering a schema: its version, and whether that is new."""
+    """The result of registering a schema: its version, and whether that version was newly created."""
 
     registered: Registered
     created: bool
@@ -69,21 +65,21 @@ class Registration:
 
 @attrs.frozen
 class Verdict:
-    """Whether a schema could become the next version."""
+    """The result of checking whether a schema can become the next version."""
 
     reasons: tuple[str, ...]
-    """Why it could not; empty if it could."""
+    """The incompatibilities. Empty if the schema is compatible."""
     compatibility: Compatibility
     latest_version: int | None
     version: int | None
-    """The version that this schema has already, if it is registered."""
+    """The schema's existing version, if it is already registered."""
 
 
 class SchemaRegistry:
-    """The registry on one node. Reads show the state applied here: call ``broker.read_barrier()`` first for the current one."""
+    """One node's view of the registry. Reads use locally applied state; call ``broker.read_barrier()`` first for fresh data."""
 
     def __init__(self, broker: Broker, kv: KvApi, *, new_token: Callable[[], bytes]) -> None:
-        """``new_token`` gives unique bytes, for the keys of contents."""
+        """``new_token`` returns unique bytes, which are used as content keys."""
         self._broker = broker
         self._kv = kv
         self._new_token = new_token
@@ -92,15 +88,15 @@ class SchemaRegistry:
         self._store_revision = -1
         """Revision of the key-value store when the directory was last read."""
         self.version = 0
-        """Version of the directory's key: it changes with every change of the registry. 0: nothing was ever registered."""
+        """KV version of the directory key, which changes with every registry change. 0 if nothing was ever registered."""
         self._by_id: dict[int, tuple[str, VersionFacts]] = {}
         self._contents: OrderedDict[bytes, SchemaContent] = OrderedDict()
         self._normal_digests: dict[bytes, bytes] = {}
-        """Of stored versions, by the key of their content."""
+        """Cached ``normal_digest`` of stored versions, by content key."""
 
     # -- reading --------------------------------------------------------------------------------------------------
     def directory(self) -> Directory:
-        """The directory as applied on this node. Raises ``AyderError`` (storage_damaged)."""
+        """Return the directory as applied on this node. Raises ``AyderError`` (storage_damaged)."""
         store = self._kv.store
         if store.revision != self._store_revision:
             entry = self._get(_DIRECTORY)
@@ -113,7 +109,7 @@ class SchemaRegistry:
         return self._directory
 
     def find(self, name: str, version: int | None = None) -> Registered | None:
-        """A version of a schema, or the latest; ``None`` if there is none. Raises ``AyderError`` (storage_damaged)."""
+        """Return the given or latest version of a schema, or ``None``. Raises ``AyderError`` (storage_damaged)."""
         subject = self.directory().subjects.get(name)
         if subject is None:
             return None
@@ -121,7 +117,7 @@ class SchemaRegistry:
         return None if facts is None else self._registered(name, facts)
 
     def with_id(self, number: int) -> Registered | None:
-        """The version with this id; ``None`` if there is none. Raises ``AyderError`` (storage_damaged)."""
+        """Return the version with this id, or ``None``. Raises ``AyderError`` (storage_damaged)."""
         self.directory()
         found = self._by_id.get(number)
         return None if found is None else self._registered(*found)
@@ -145,7 +141,9 @@ class SchemaRegistry:
         try:
             entry = self._kv.store.get(key)
         except KvDamaged as damage:
-            raise AyderError(ErrorCode.KEYS_DAMAGED, f"the disk has damaged keys, they are restored: {damage}") from damage
+            raise AyderError(
+                ErrorCode.KEYS_DAMAGED, f"the KV store is damaged on disk and is being restored: {damage}"
+            ) from damage
         return None if entry is None else (entry.version, entry.value)
 
     # -- checking -------------------------------------------------------------------------------------------------
@@ -161,9 +159,9 @@ class SchemaRegistry:
         return content
 
     async def judge(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Verdict:
-        """Whether ``content`` could be the next version. The verdict holds for the directory at the time of the return.
+        """Check whether ``content`` can be the next version. The result is valid for the directory at the time of return.
 
-        Raises ``AyderError``: storage_damaged; overloaded; invalid_schema for one that is beyond the limits for new schemas.
+        Raises ``AyderError``: storage_damaged, overloaded, or invalid_schema if it exceeds the limits for new schemas.
         """
         for _ in range(_MAX_ATTEMPTS):
             before = self.directory().subjects.get(name)
@@ -187,7 +185,7 @@ class SchemaRegistry:
         return Verdict(tuple(reasons[:_MAX_REASONS]), rule, subject.latest.version, None)
 
     async def _version_with(self, name: str, content: SchemaContent) -> VersionFacts | None:
-        """The version that this schema is: the one with the same text, else the newest that means the same."""
+        """Return the existing version with identical text, or else the newest equivalent version, or ``None``."""
         digest = await _digest_of(content)
         while True:
             subject = self.directory().subjects.get(name)
@@ -208,10 +206,11 @@ class SchemaRegistry:
 
     # -- changing -------------------------------------------------------------------------------------------------
     async def register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration:
-        """Make the schema a version of ``name``, unless it is one already.
+        """Register a schema as a new version of ``name``, unless it is already one of its versions.
 
-        ``compatibility``: the rule of the name from now on; ``None``: unchanged, for a new name backward.
-        Raises ``AyderError``: schema_incompatible with ``reasons``, kv_full, overloaded, no_quorum, …; commit_timeout: unknown.
+        ``compatibility`` becomes the subject's rule. ``None`` keeps the current rule, or selects ``backward`` for a new
+        subject. Raises ``AyderError``, such as schema_incompatible (with ``reasons``), kv_full, overloaded or no_quorum.
+        After commit_timeout the outcome is unknown.
         """
         async with self._change_lock:
             for _ in range(_MAX_ATTEMPTS):
@@ -222,20 +221,21 @@ class SchemaRegistry:
         raise _contended()
 
     async def _read_barrier(self) -> None:
-        """Wait until the state of this node is that of the cluster. Raises ``AyderError``: not_leader, no_quorum."""
+        """Wait until this node has applied all committed changes. Raises ``AyderError``: not_leader, no_quorum."""
         if not self._broker.driver.ready:
             raise self._broker.not_ready()
         if not self._broker.driver.alone:
             await self._broker.read_barrier()
 
     async def _try_register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration | None:
-        """Register the schema; ``None`` if the directory was changed meanwhile."""
+        """Attempt the registration once. Return ``None`` if the directory changed concurrently."""
         verdict = await self.judge(name, content, compatibility)
         before, version = self.directory(), self.version
         if verdict.reasons:
             raise AyderError(
                 ErrorCode.SCHEMA_INCOMPATIBLE,
-                f"{name!r} is kept {verdict.compatibility} compatible: {verdict.reasons[0]}",
+                f"the schema was not registered because {name!r} requires {verdict.compatibility} compatibility: "
+                f"{verdict.reasons[0]}",
                 reasons=verdict.reasons,
                 compatibility=verdict.compatibility,
                 latest_version=verdict.latest_version,
@@ -256,7 +256,10 @@ class SchemaRegistry:
         return Registration(Registered(name, facts.version, facts.id, content), created=True)
 
     async def delete(self, name: str) -> list[int]:
-        """Delete a name; returns the versions it had. Raises ``AyderError``: schema_not_found, schema_in_use, as ``register``."""
+        """Delete a subject and return its version numbers.
+
+        Raises ``AyderError``: schema_not_found, schema_in_use, or the write errors of ``register``.
+        """
         async with self._change_lock:
             for _ in range(_MAX_ATTEMPTS):
                 await self._read_barrier()
@@ -272,7 +275,7 @@ class SchemaRegistry:
         raise _contended()
 
     def _demand_unused(self, name: str) -> None:
-        """Raises ``AyderError`` (schema_in_use) if a topic or a continuous query uses the schema."""
+        """Raise ``AyderError`` (schema_in_use) if a topic or a continuous query uses the schema."""
         state = self._broker.state
         by_name = state.catalogue.by_name
         topics = sorted(topic.name for topic in by_name.values() if topic.schema is not None and topic.schema.name == name)
@@ -286,13 +289,13 @@ class SchemaRegistry:
             )
 
     async def _replace(self, after: Directory, version: int, content: tuple[bytes, bytes] | None = None) -> bool:
-        """Store ``content`` (key and value), then replace the directory. False if its version is no longer ``version``."""
+        """Store ``content``, a key and value, and then replace the directory. Return false if it is no longer at ``version``."""
         data = after.encode()
         limit = self._broker.config.kv.max_value_bytes
         largest = max(len(data), 0 if content is None else len(content[1]))
         if largest > limit:
             raise AyderError(
-                ErrorCode.KV_FULL, f"the registry would need a value of {largest} bytes: kv.max_value_bytes is {limit}"
+                ErrorCode.KV_FULL, f"the registry needs to store a value of {largest} bytes, but kv.max_value_bytes is {limit}"
             )
         self._kv.check_room()
         if content is not None:
@@ -313,7 +316,7 @@ class SchemaRegistry:
         await waiter.result()
 
     def _delete_content(self, key: bytes) -> None:
-        """Propose to delete a content that is not in the directory, without waiting. If it fails, the content stays unread."""
+        """Propose deleting content that the directory does not refer to, without waiting. A failure only leaves an orphan."""
         try:
             self._broker.submit(KV_DELETE, encode_delete(_CONTENT + key, ANY_VERSION), None)
         except AyderError:
@@ -330,17 +333,17 @@ async def _digest_of(content: SchemaContent) -> bytes:
 
 
 def _demand_registrable(content: SchemaContent) -> None:
-    """Raises ``AyderError`` (invalid_schema) for a Protobuf schema beyond the limits for new versions.
+    """Raise ``AyderError`` (invalid_schema) if a Protobuf schema exceeds the limits for new versions.
 
-    Versions that were registered before may be beyond them, and go on working. Only nested definitions count as levels.
+    Existing versions may exceed them and keep working. Only nested definitions count towards the depth.
     """
     if content.type != "proto":
         return
     file, reason = own_file_of(content.compiled), ""
     if (levels := message_levels(file.message_type)) > MAX_DEPTH:
-        reason = f"its messages are nested {levels} deep; there may be {MAX_DEPTH} levels"
+        reason = f"messages are nested {levels} deep, but the limit is {MAX_DEPTH} levels"
     elif size_of(file) > MAX_NODES:
-        reason = f"more than {MAX_NODES} types, fields and symbols"
+        reason = f"the schema has more than {MAX_NODES} types, fields and symbols"
     if reason:
         raise AyderError(ErrorCode.INVALID_SCHEMA, f"$: {reason}", path="$", reason=reason)
 
@@ -350,10 +353,10 @@ def _some(names: list[str]) -> str:
 
 
 def _contended() -> AyderError:
-    return AyderError(ErrorCode.OVERLOADED, "the registry is being changed by too many at once", retry_after=1)
+    return AyderError(ErrorCode.OVERLOADED, "too many concurrent changes to the schema registry; retry later", retry_after=1)
 
 
 def schemas_named(body: Any) -> set[str]:
-    """The registered schemas that a continuous query uses. Its definition is decoded JSON, as it may be of another release."""
+    """Return the registered schemas that a continuous query uses. ``body`` is untyped, as another release may have written it."""
     decodes = [body[side].get("decode") for side in ("source", "left", "right") if isinstance(body.get(side), dict)]
     return {one["schema"] for one in decodes if isinstance(one, dict) and isinstance(one.get("schema"), str)}

@@ -1,10 +1,8 @@
-"""Codecs of registered schemas, by name or by the schema id in each value; and whether a schema may follow another.
+"""Codecs for registered schemas, selected by name or by each value's schema id, and compatibility between versions.
 
-Owns: which schema decodes a value. Must not know: how the registry is stored.
-
-A value in Confluent framing has the id of the schema it was written with. Avro resolves that schema against the reader's.
-Protobuf decodes with the reader's, because its fields are numbered, but needs the writer's to know which message a value is. A
-value whose id the registry does not know is decoded with the reader's schema alone: the id may come from another registry.
+A Confluent-framed value carries the id of its writer's schema. Avro resolves that schema against the reader's. Protobuf
+decodes with the reader's schema, because fields are numbered, but needs the writer's to identify the message. A value with an
+unknown id is decoded with the reader's schema alone, because the id may come from another registry.
 """
 
 from __future__ import annotations
@@ -27,27 +25,27 @@ __all__ = [
 ]  # fmt: skip
 
 _MAX_SCHEMA_IDS: Final = 64
-"""Of the values of one source: each needs a codec."""
+"""Maximum number of distinct schema ids per source. Each one needs its own codec."""
 
 
 class Schemas(Protocol):
     """Finds registered schemas. Synchronous; raises ``AyderError`` (storage_damaged)."""
 
     def find(self, name: str, version: int | None) -> Registered | None:
-        """A version of a schema, or the latest; ``None`` if there is none."""
+        """Return the given or latest version of a schema, or ``None`` if it does not exist."""
         ...
 
     def with_id(self, number: int) -> Registered | None:
-        """The version with this id; ``None`` if there is none."""
+        """Return the version with this id, or ``None`` if it does not exist."""
         ...
 
 
 def codec_of(
     found: Registered, decode: Decode, encoding: Encoding, options: ReadOptions = STRICT, *, writer: bytes | None = None
 ) -> Codec:
-    """The codec of a registered version, with the options in ``decode``. ``writer``: see ``protobuf_codec``.
+    """Build the codec for a registered version, using the options in ``decode``, or raise ``SchemaRefused``.
 
-    Raises ``SchemaRefused``.
+    ``writer`` is passed to ``protobuf_codec``.
     """
     content = found.content
     if content.type == "avro":
@@ -59,13 +57,15 @@ def codec_of(
 def avro_codec(
     schema_text: str, decode: Decode, encoding: Encoding, options: ReadOptions = STRICT, *, writer_text: str | None = None
 ) -> Codec:
-    """A codec of this reader's schema, with the options in ``decode``. ``writer_text`` goes before that in ``decode``.
+    """Build an Avro codec for a reader's schema, using the options in ``decode``, or raise ``SchemaRefused``.
 
-    Raises ``SchemaRefused``.
+    ``writer_text`` overrides ``decode.writer_schema_text``.
     """
     aliases = decode.field_aliases
     if decode.message is not None or any(isinstance(given, str) for given in aliases.values()):
-        raise SchemaRefused("message is for Protobuf, and field_aliases of an Avro schema are lists of other spellings")
+        raise SchemaRefused(
+            "with Avro, message must not be set, and each entry of field_aliases must be a list of alternative names"
+        )
     return AvroCodec(
         schema_text,
         encoding=encoding,
@@ -86,9 +86,9 @@ def protobuf_codec(
     *,
     writer: bytes | None = None,
 ) -> Codec:
-    """A codec of this compiled schema, with the options in ``decode``. ``writer``: the compiled schema of framed values.
+    """Build a Protobuf codec for a compiled schema, using the options in ``decode``, or raise ``SchemaRefused``.
 
-    Raises ``SchemaRefused``.
+    ``writer`` is the compiled schema that framed values were written with.
     """
     demand_no_writer_schema(decode)
     return ProtobufCodec(
@@ -104,9 +104,9 @@ def protobuf_codec(
 
 
 def demand_no_writer_schema(decode: Decode) -> None:
-    """Raises ``SchemaRefused`` if a writer's schema is given, which only Avro resolves."""
+    """Raise ``SchemaRefused`` if ``decode`` has a writer's schema, which only Avro supports."""
     if decode.writer_schema_text is not None:
-        raise SchemaRefused("writer_schema_text is for Avro")
+        raise SchemaRefused("writer_schema_text applies only to Avro")
 
 
 def written_with(
@@ -117,44 +117,43 @@ def written_with(
     kind: str,
     options: ReadOptions = STRICT,
 ) -> Codec:
-    """The codec of values that were written with ``writer``, for the Avro schema ``reader_text`` (``None``: the same schema).
+    """Build the codec for values written with ``writer``, or raise ``SchemaRefused``.
 
-    Raises ``SchemaRefused``.
+    ``reader_text`` is the reader's Avro schema, or ``None`` to read with the writer's.
     """
     if writer.content.type != kind:
-        raise SchemaRefused(f"schema {writer.id} is {writer.content.type}, not {kind}")
+        raise SchemaRefused(f"schema {writer.id} has type {writer.content.type}, not {kind}")
     if kind != "avro" or reader_text is None:
         return codec_of(writer, decode, encoding, options)
     return avro_codec(reader_text, decode, encoding, options, writer_text=writer.content.text)
 
 
 def is_slow(codec: Codec | None, value: bytes) -> bool:
-    """Whether decoding this value may take too long for the event loop. The work of most codecs is bounded by its size."""
+    """Return whether decoding this value may block the event loop. For most codecs, the value's size bounds the work."""
     return isinstance(codec, (ProtobufCodec, CodecBySchemaId)) and codec.is_slow(value)
 
 
 class CodecBySchemaId:
-    """Decodes each value with the codec of the schema id it has."""
+    """Decodes each framed value with the codec for its schema id."""
 
     def __init__(
         self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None, reader_text: str | None = None
     ) -> None:
-        """``unknown``: decodes values whose id is not registered. ``reader_text``: the other schema that ``make`` reads."""
+        """``unknown`` decodes values with unregistered ids. ``reader_text`` is the reader's schema that ``make`` parses."""
         self._schemas = schemas
         self._make = make
         self._unknown = unknown
         self.reader_text = reader_text
         self._codecs: dict[int, Codec] = {}
         self._refusals: dict[int, str] = {}
-        """Why a registered schema has no codec. Finding that out takes as long as building one."""
+        """Cached build errors by schema id, because a failed build takes as long as a successful one."""
 
     def decode(self, value: bytes, /) -> object:
-        """See ``Codec``."""
         number = schema_id_of(value)
         return (self._codecs.get(number) or self._new(number)).decode(value)
 
     def is_slow(self, value: bytes) -> bool:
-        """Whether the codec of this value has yet to be built, or is slow for it."""
+        """Return whether this value's codec has not been built yet, or is slow for this value."""
         try:
             number = schema_id_of(value)
         except Undecodable:
@@ -162,7 +161,7 @@ class CodecBySchemaId:
         return self.unbuilt(number) is not None or is_slow(self._codecs.get(number), value)
 
     def unbuilt(self, number: int) -> Registered | None:
-        """The schema with this id, if its codec has yet to be built. An id that is not registered gets ``unknown`` here."""
+        """Return the schema with this id if its codec has not been built yet. Assign ``unknown`` to an unregistered id."""
         if number in self._codecs or number in self._refusals or len(self._codecs) >= _MAX_SCHEMA_IDS:
             return None
         found = self._schemas.with_id(number)
@@ -171,7 +170,7 @@ class CodecBySchemaId:
         return found
 
     def build(self, found: Registered) -> None:
-        """Build the codec of an ``unbuilt`` schema. It does not read the registry, so it may run in a thread."""
+        """Build the codec for a schema returned by ``unbuilt``. This does not read the registry, so it can run in a thread."""
         try:
             self._codecs[found.id] = self._make(found)
         except SchemaRefused as refused:
@@ -179,7 +178,7 @@ class CodecBySchemaId:
 
     def _new(self, number: int) -> Codec:
         if len(self._codecs) >= _MAX_SCHEMA_IDS:
-            raise Undecodable(f"more than {_MAX_SCHEMA_IDS} schema ids")
+            raise Undecodable(f"the source uses more than {_MAX_SCHEMA_IDS} schema ids")
         if (found := self.unbuilt(number)) is not None:
             self.build(found)
         if number not in self._codecs:
@@ -188,21 +187,21 @@ class CodecBySchemaId:
 
 
 def reasons_between(new: SchemaContent, old: SchemaContent, rule: Compatibility) -> list[str]:
-    """Why ``new`` may not follow ``old`` under a compatibility rule; empty if it may. Both are valid schemas."""
+    """Return the reasons why ``new`` cannot follow ``old`` under a compatibility rule. Both schemas must be valid."""
     if rule == "none":
         return []
     if new.type != old.type:
-        return [f"$: {old.type} cannot become {new.type}"]
+        return [f"$: the schema type cannot change from {old.type} to {new.type}"]
     backward = [] if rule == "forward" else _read_reasons(new, old)
     forward = [] if rule == "backward" else _read_reasons(old, new, is_older=True)
     if rule != "full":
         return backward + forward
-    new_version, version_before = " (read by the new version)", " (read by the version before)"
+    new_version, version_before = " (read by the new version)", " (read by the previous version)"
     return [f"{reason}{new_version}" for reason in backward] + [f"{reason}{version_before}" for reason in forward]
 
 
 def _read_reasons(reader: SchemaContent, writer: SchemaContent, *, is_older: bool = False) -> list[str]:
-    """Why ``reader`` cannot read what ``writer`` wrote. ``is_older``: the reader's is the version before."""
+    """Return the reasons why ``reader`` cannot read ``writer``'s data. ``is_older`` marks the reader as the previous version."""
     if reader.type == "avro":
         return avro_reasons(checked_schema(reader.text), checked_schema(writer.text))
     return protobuf_reasons(reader.compiled, writer.compiled, is_older=is_older)

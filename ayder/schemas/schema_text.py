@@ -1,8 +1,4 @@
-"""Reads schema texts as editors, shells and older clients send them.
-
-Owns: byte-order marks, texts that were encoded as JSON once more, the depth of JSON in schemas. Must not know: schema languages
-beyond how their texts begin.
-"""
+"""Normalises schema text from editors, shells and older clients: strips byte-order marks and undoes extra JSON encoding."""
 
 from __future__ import annotations
 
@@ -20,15 +16,15 @@ __all__ = ["plain_schema_text"]
 _MARK_AS_LATIN_1: Final = "\u00ef\u00bb\u00bf"
 """The byte-order mark of a UTF-8 file that was read as Latin-1."""
 _REPLACEMENT: Final = "\ufffd"
-"""What programs put where the bytes of a file are not UTF-8."""
+"""The character that programs substitute for bytes that are not valid UTF-8."""
 _MOST_ENCODINGS: Final = 3
 _ESCAPED: Final = re.compile(r'\s*(?:\\[nrt]|\s)*(?:[{\[](?:\\[nrt]|\s)*|syntax\s*=\s*)\\"')
-"""How an Avro or a Protobuf text begins that was escaped for a JSON string and has lost the quotes around it."""
+"""Matches the start of an Avro or Protobuf schema that was escaped as a JSON string and then lost its quotes."""
 _decode_string: Final = msgspec.json.Decoder(str).decode
 
 
 def plain_schema_text(text: str, kind: str) -> str:
-    """The schema in ``text``; ``kind`` is ``avro`` or ``proto``. Raises ``SchemaRefused`` with the cause and the place."""
+    """Return the normalised text of an ``avro`` or ``proto`` schema, or raise ``SchemaRefused`` with the cause and position."""
     if not text.isascii() or "\0" in text:
         text = _without_mark(text)
     for _ in range(_MOST_ENCODINGS):
@@ -43,7 +39,7 @@ def plain_schema_text(text: str, kind: str) -> str:
 
 def _without_mark(text: str) -> str:
     if text.startswith(_MARK_AS_LATIN_1):
-        raise SchemaRefused("it begins with a byte-order mark that was read as Latin-1: read the file as UTF-8")
+        raise SchemaRefused("the schema starts with a byte-order mark that was read as Latin-1; read the file as UTF-8")
     try:
         text = decode_text(text.encode("utf-8", "surrogatepass"))
     except ValueError as error:
@@ -51,12 +47,12 @@ def _without_mark(text: str) -> str:
     before, found, _ = text.partition(_REPLACEMENT)
     if found:
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
-        raise SchemaRefused(f"line {line}, character {column} was lost, because the file is not UTF-8: save it as UTF-8")
+        raise SchemaRefused(f"line {line}, character {column} was lost because the file is not UTF-8; save it as UTF-8")
     return text
 
 
 def _decoded_once(text: str, kind: str) -> str | None:
-    """The text within a JSON string; ``None`` if ``text`` is none, or is an Avro schema itself, like ``"int"``."""
+    """Undo one level of JSON string encoding. Return ``None`` if there is none, or for an Avro schema such as ``"int"``."""
     if _ESCAPED.match(text):
         text = f'"{text}"'
     elif not text.lstrip().startswith('"'):

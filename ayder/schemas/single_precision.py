@@ -1,7 +1,4 @@
-"""Numbers of single precision, the ``float`` of Avro and Protobuf: rounding to them, and the decimals that people read in them.
-
-Must not know: schemas, payloads.
-"""
+"""Rounding and formatting of single-precision numbers, the ``float`` type of Avro and Protobuf."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ _PRECISION_BITS: Final = 24
 
 
 def shortest_decimal(value: float) -> float:
-    """The shortest decimal that stands for the same ``float`` of four bytes: 0.1, not 0.10000000149011612."""
+    """Return the shortest decimal that rounds to the same single-precision value: 0.1, not 0.10000000149011612."""
     single = _single(value)
     if not math.isfinite(single):
         return value
@@ -28,7 +25,7 @@ def shortest_decimal(value: float) -> float:
 
 
 def _single(value: float) -> float:
-    """The number in four bytes; infinite beyond the largest one."""
+    """Round to single precision, returning infinity on overflow."""
     try:
         found: float = _SINGLE.unpack(_SINGLE.pack(value))[0]
     except OverflowError:
@@ -37,9 +34,9 @@ def _single(value: float) -> float:
 
 
 def nearest_single(number: int) -> float:
-    """The value of a ``float``, which has four bytes, that is nearest to an integer; of two the one whose last bit is 0.
+    """Round an integer to the nearest single-precision value, with ties to even.
 
-    Rounded in one step: ``float()`` rounds to eight bytes, and rounding that again may end one further off.
+    Going through ``float()`` would round twice, first to double precision, and could be off by one unit in the last place.
     """
     excess_bits = number.bit_length() - _PRECISION_BITS
     if excess_bits <= 0:

@@ -1,11 +1,9 @@
-"""The directory of the schema registry: all names with their versions, ids and compatibility rules, as one immutable value.
+"""The schema registry's directory: an immutable value that lists every subject with its versions, ids and compatibility rule.
 
-Owns: how registering and deleting change it, its encoding. Must not know: where it is stored, schema languages (the caller checks
-compatibility). It has no schema texts, only the keys under which they are stored; so it is small, and replacing it with one
-compare-and-set changes the whole registry atomically.
+The directory holds only the keys of schema texts. That keeps it small, and lets one compare-and-set change the whole registry
+atomically. Callers are responsible for checking compatibility.
 
-Invariants: an id is given to one version of one name, and never again; a version number is not given again while the name exists;
-both only grow.
+Invariants: ids are never reused, version numbers are not reused while their subject exists, and both only increase.
 """
 
 from __future__ import annotations
@@ -28,13 +26,13 @@ class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
     """``avro`` or ``proto``."""
     text: str
     message: str | None
-    """The message that values are, if a Protobuf text has several."""
+    """The message type of the values, if a Protobuf schema defines several."""
     compiled: bytes = b""
-    """The ``FileDescriptorSet`` of a Protobuf text."""
+    """The serialized ``FileDescriptorSet`` of a Protobuf schema."""
 
     @property
     def digest(self) -> bytes:
-        """16 bytes that are equal for equal schemas."""
+        """A 16-byte digest of the schema's type, exact text and message name."""
         return hashlib.blake2b(msgspec.msgpack.encode((self.type, self.text, self.message)), digest_size=16).digest()
 
 
@@ -49,7 +47,7 @@ class Registered:
 
 
 class VersionFacts(msgspec.Struct, array_like=True, frozen=True):
-    """One version in the directory. ``key``: where its schema is stored."""
+    """The directory entry for one version. ``key`` identifies its stored content."""
 
     version: int
     id: int
@@ -58,7 +56,7 @@ class VersionFacts(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Subject(msgspec.Struct, array_like=True, frozen=True):
-    """A name with its versions, oldest first; there is at least one."""
+    """A named schema with its versions, oldest first. There is always at least one version."""
 
     compatibility: Compatibility
     versions: tuple[VersionFacts, ...]
@@ -69,11 +67,11 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
         return self.versions[-1]
 
     def with_digest(self, digest: bytes) -> VersionFacts | None:
-        """The newest version with this schema."""
+        """Return the newest version with this digest, or ``None``."""
         return next((one for one in reversed(self.versions) if one.digest == digest), None)
 
     def numbered(self, version: int) -> VersionFacts | None:
-        """The version with this number."""
+        """Return the version with this number, or ``None``."""
         return next((one for one in self.versions if one.version == version), None)
 
 
@@ -91,28 +89,28 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, facts))})
 
     def with_compatibility(self, name: str, compatibility: Compatibility) -> Directory:
-        """Change the rule for the next versions of an existing name."""
+        """Change the compatibility rule of an existing subject."""
         return Directory(self.next_id, {**self.subjects, name: Subject(compatibility, self.subjects[name].versions)})
 
     def without(self, name: str) -> Directory:
-        """Remove a name. Its ids are not given again."""
+        """Remove a subject. Its ids are not reused."""
         return Directory(self.next_id, {each: subject for each, subject in self.subjects.items() if each != name})
 
     def by_id(self) -> Iterator[tuple[int, tuple[str, VersionFacts]]]:
-        """All ids, each with the name and version that has it."""
+        """Yield ``(id, (subject name, version entry))`` for every version."""
         for name, subject in self.subjects.items():
             for facts in subject.versions:
                 yield facts.id, (name, facts)
 
     def encode(self) -> bytes:
-        """Encode it; the order of names is that in which they were added."""
+        """Encode the directory, keeping subjects in insertion order."""
         return bytes((_FORMAT,)) + _encoder.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Directory:
-        """Decode it. Raises ``ValueError`` for the format of another release."""
+        """Decode a directory, or raise ``ValueError`` if its format is not supported."""
         if data[:1] != bytes((_FORMAT,)):
-            raise ValueError(f"the schema registry has format {data[:1]!r}, which this release does not read")
+            raise ValueError(f"the schema registry has format {data[:1]!r}, which this release cannot read")
         return _directory(memoryview(data)[1:])
 
 

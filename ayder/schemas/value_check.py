@@ -1,12 +1,9 @@
-"""Checks the values of produce calls against the schema of their topic.
+"""Validates produced values against their topic's schema. Topics without a schema are not validated.
 
-Owns: the codecs of the schemas in use, how long a check may hold the event loop. Must not know: HTTP, how values get into the
-log. Topics without a schema are not checked.
+A JSON value may omit fields that have a default, so that producers can keep using the previous version. Versions and schema
+ids are looked up in the state applied on this node, which is the leader.
 
-A JSON value may lack fields that have a default, so that producers may still use the version before. Which versions and schema
-ids exist is the state applied on this node, which is the leader.
-
-Invariants: if one value of a call does not match, none is taken; a check yields the event loop after each slice.
+Invariants: if one value in a request is invalid, none is accepted; validation yields to the event loop after each time slice.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ class _Checker:
     build: Callable[[], Codec]
     codec: Codec | None = None
     workers_codec: Codec | None = None
-    """A codec counts while it decodes, so threads do not share one."""
+    """A separate codec for the worker thread, because codecs update counters while decoding."""
 
     def is_cheap(self, value: bytes) -> bool:
         return len(value) <= SMALL_BYTES and not is_slow(self.codec, value)
@@ -66,26 +63,26 @@ class _Checker:
 
 
 class SchemaCheck:
-    """Checks values; one object for a node."""
+    """Validates values against topic schemas. Each node has one instance."""
 
     def __init__(self, registry: SchemaRegistry) -> None:
         self._registry = registry
         self._checkers: OrderedDict[tuple[int, str, str], _Checker] = OrderedDict()
-        """By schema id, encoding and framing. A version never changes, so these outlast changes of the registry."""
+        """Checkers by schema id, encoding and framing. Versions are immutable, so these survive registry changes."""
         self._chosen: dict[tuple[TopicSchema, int | None], _Checker] = {}
-        """By topic schema and the schema id in a framed value, as of ``_registry_version``."""
+        """Checkers by topic schema and framed schema id, valid for ``_registry_version``."""
         self._registry_version = -1
         self._slice_lock = trio.Lock()
         self._worker_lock = trio.Lock()
         self.mismatches = 0
-        """Calls refused because of a value, since the process started."""
+        """Number of requests rejected for an invalid value since the process started."""
 
     def demand_usable(self, schema: TopicSchema) -> None:
-        """Raises ``AyderError`` (schema_not_found)."""
+        """Raise ``AyderError`` (schema_not_found) unless the topic's schema is registered."""
         self._checker(schema, None)
 
     def is_quick(self, schema: TopicSchema, value: bytes) -> bool:
-        """Whether ``check`` is fast enough for the event loop. If it is not, use ``check_all``."""
+        """Return whether ``check`` is fast enough for the event loop. If not, use ``check_all``."""
         try:
             checker = self._checker_for(schema, value)
         except (Undecodable, AyderError):
@@ -100,7 +97,7 @@ class SchemaCheck:
             raise self._mismatch(schema, 0, error) from None
 
     async def check_all(self, schema: TopicSchema, values: Sequence[bytes]) -> None:
-        """Check the values of a call, in slices. Raises what ``check`` raises, for the first value that does not match."""
+        """Check a request's values in time slices. Raise the same errors as ``check``, for the first invalid value."""
         unframed = self._checker(schema, None)
         number = 0
         try:
@@ -124,7 +121,7 @@ class SchemaCheck:
 
     async def _check_slowly(self, checker: _Checker, value: bytes) -> None:
         if len(value) > MAX_VALUE_BYTES:
-            raise Undecodable(f"{len(value)} bytes; with a schema a value has at most {MAX_VALUE_BYTES}")
+            raise Undecodable(f"the value has {len(value)} bytes, but topics with a schema accept at most {MAX_VALUE_BYTES}")
         async with self._worker_lock:
             if checker.codec is None and len(value) <= SMALL_BYTES:
                 checker.codec = await made_from(checker.build, checker.registered.content.text)
@@ -134,7 +131,7 @@ class SchemaCheck:
         checker.check(value)
 
     def _checker_for(self, schema: TopicSchema, value: bytes) -> _Checker:
-        """Raises ``Undecodable`` for a framed value without the id of a version that the topic accepts."""
+        """Return the checker for a value. Raise ``Undecodable`` if it is framed with an id that the topic does not accept."""
         checker = self._checker(schema, None)
         return self._checker(schema, schema_id_of(value)) if schema.framing == "confluent" else checker
 
@@ -156,7 +153,7 @@ class SchemaCheck:
     def _named_version(self, schema: TopicSchema) -> Registered:
         found = self._registry.find(schema.name, schema.version or None)
         if found is None:
-            which = f" of version {schema.version}" if schema.version else ""
+            which = f" with version {schema.version}" if schema.version else ""
             raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}{which}", schema=schema.name)
         return found
 
@@ -167,7 +164,7 @@ class SchemaCheck:
         if found.name != schema.name:
             raise Undecodable(f"schema {number} is a version of {found.name!r}, not of {schema.name!r}")
         if schema.version not in (0, found.version):
-            raise Undecodable(f"schema {number}: it is version {found.version}, and {schema.version} is asked for")
+            raise Undecodable(f"schema {number} is version {found.version}, but the topic requires version {schema.version}")
         return found
 
     def _mismatch(

@@ -1,6 +1,7 @@
-"""Sentences in an answer about what it left out or may have misread: how much, the first place, what to do.
+"""Warnings in query and join responses about records that were skipped or possibly misread.
 
-Owns: their words, and when they are due. Must not know: how records are read. ``stats`` has the numbers for programs.
+Each warning says how many records are affected, where the first one is, and what to do. Programs should use ``stats``
+instead.
 """
 
 from __future__ import annotations
@@ -31,11 +32,11 @@ _COMPARED_KEYS: Final = 10_000
 
 
 def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) -> list[str]:
-    """What a user should know about the answer to a query. ``has_more``: whether there are records that it did not read."""
+    """Return the warnings for a finished query. ``has_more`` is true if the source has unread records."""
     found = [*_about_source("source", run.decoder), *_about_null(request.conditions)]
     is_grouped = bool(request.aggregate.group_by or request.aggregate.measures or request.window)
     if has_more and is_grouped and request.source.limit is None and run.stopped_by is None:
-        found.append(_about_limit("source", run.scanned, "are in these groups"))
+        found.append(_about_limit("source", run.scanned, "were aggregated"))
     if run.first_object is not None:
         found += _about_times_in_filter(request.conditions, run.first_object)
         if not run.matched:
@@ -50,12 +51,12 @@ def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) 
             measures = ", ".join(
                 sorted({one.op for one in request.aggregate.measures if one.field == field and one.op in TAKE_NUMBERS})
             )
-            found.append(f"aggregate.measures: {measures} left out {_records(omitted)}: {_instead(omitted, '12.50')}")
+            found.append(f"aggregate.measures: {measures} skipped {_records(omitted)}: {_instead(omitted, '12.50')}")
     return found
 
 
 def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[bool, bool]) -> list[str]:
-    """What a user should know about the answer to a join. ``has_more``: by side, as above."""
+    """Return the warnings for a finished join. ``has_more`` says, for each side, whether it has unread records."""
     found: list[str] = []
     window = request.window
     sides = (
@@ -65,9 +66,9 @@ def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[boo
     for name, side, time_field, time_unit in sides:
         found += _about_source(name, run.decoders[side])
         if has_more[side] and (request.left, request.right)[side].limit is None and run.stopped_by is None:
-            found.append(_about_limit(name, run.scanned[side], "could find a partner"))
+            found.append(_about_limit(name, run.scanned[side], "were joined"))
         if run.keyless[side].count:
-            found.append(f"on.{name}_key: no key in {_records(run.keyless[side])}: {_reason(run.keyless[side])}")
+            found.append(f"on.{name}_key: no join key in {_records(run.keyless[side])}: {_reason(run.keyless[side])}")
         if time_field is not None:
             path, unit_name = f"window.{name}_time_field", f"{name}_time_unit"
             found += _about_times(path, time_field, time_unit, unit_name, run.in_early_1970[side], run.timeless[side])
@@ -75,7 +76,7 @@ def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[boo
 
 
 def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> list[str]:
-    """What a user should know before a continuous query begins."""
+    """Return the warnings from a trial run of a continuous query."""
     window = spec.window
     if not run.in_early_1970 or window is None:
         return []
@@ -90,7 +91,7 @@ def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> l
 
 
 def _records(omitted: Omissions) -> str:
-    """How many records were left out, and where the first one is."""
+    """Describe how many records were skipped and where the first one is."""
     first = omitted.known[0]
     count = "1 record" if omitted.count == 1 else f"{omitted.count} records"
     return f"{count}, first at offset {first['offset']} of partition {first['partition']}"
@@ -102,14 +103,16 @@ def _reason(omitted: Omissions) -> str:
 
 
 def _instead(omitted: Omissions, written: str) -> str:
-    """The reason, and how a text would have to be written."""
+    """Return the reason for skipping. If the value was a string, also suggest the accepted format."""
     reason = _reason(omitted)
-    return f"{reason}; it is read if it is written as {written}" if " is the text " in reason else reason
+    return f"{reason}; use a format such as {written}" if " is the string " in reason else reason
 
 
 def _about_limit(source: str, records: int, what: str) -> str:
-    """The limit was not chosen by who asks, so he may take the answer for that of all records."""
-    return f"{source}.limit: only the first {records} records {what}, and there are more. It may be up to {MAX_RECORDS}"
+    """Warn that the default limit was reached, because the caller may assume that the result covers all records."""
+    return (
+        f"{source}.limit: only the first {records} records {what}, and there are more. The limit can be raised to {MAX_RECORDS}"
+    )
 
 
 def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
@@ -119,15 +122,23 @@ def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
     if not decoder.is_json:
         return
     if delimiter_of(decoder.samples) is not None:
-        yield f"{name}: these look like lines of a CSV file. produce-ndjson?format=csv stores an object for each"
+        yield (
+            f"{name}: these records look like CSV lines. Produce them with produce-ndjson?format=csv to store each line as "
+            "an object"
+        )
     elif decoder.samples[0].lstrip().startswith(b"["):
-        yield f"{name}: produce-ndjson with Content-Type: application/json stores a record for each element of an array"
+        yield (
+            f"{name}: the record is a JSON array. Produce it with produce-ndjson and Content-Type: application/json to "
+            "store each element as a record"
+        )
     elif "trailing characters" in _reason(decoder.omitted):
-        yield f"{name}: a record is one JSON value, and another follows. produce-ndjson stores a record for each line"
+        yield (
+            f"{name}: the record holds more than one JSON value. Produce it with produce-ndjson to store each line as a record"
+        )
 
 
 def _comparisons(conditions: Iterable[Condition]) -> Iterator[Condition]:
-    """The conditions that have a field, however deep they are."""
+    """Yield every condition that tests a field, including nested ones."""
     for one in conditions:
         if one.field is not None:
             yield one
@@ -140,7 +151,7 @@ def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, An
             time_ms = moment_of(getter(one.field)(record), None)
             if time_ms is not None and time_ms in EARLY_1970:
                 yield (
-                    f"filter: {one.field!r} is in early 1970 as milliseconds, at least in the first record. "
+                    f"filter: read as milliseconds, {one.field!r} is in early 1970, at least in the first record. "
                     + _unit_of("it", "time_unit", "the condition")
                 )
 
@@ -148,11 +159,14 @@ def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, An
 def _about_null(conditions: Iterable[Condition]) -> Iterator[str]:
     for one in _comparisons(conditions):
         if one.op in ("eq", "ne") and one.value is None:
-            yield f'filter: null equals nothing. "op":"missing" finds records in which {one.field!r} is null or not there'
+            yield (
+                f'filter: comparisons with null never match. Use "op":"missing" to find records in which {one.field!r} is '
+                "null or absent"
+            )
 
 
 def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> Iterator[str]:
-    """Where nothing matched: the fields that the first record does not have, or has with another type than their value."""
+    """Explain an empty result by naming the filtered fields that the first record lacks or holds with another type."""
     names = ", ".join([name[:_MAX_NAME_CHARACTERS] for name in islice(record, _MAX_NAMES)])
     for condition in conditions:
         if condition.field is None:
@@ -161,60 +175,62 @@ def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> It
             array = _array_above(condition.field, record)
             if array:
                 path = f"{array}.*{condition.field[len(array) :]}"
-                yield f"filter: no record matched. {array!r} is an array: contains looks into all of it with {path!r}"
+                yield (
+                    f"filter: no record matched. {array!r} is an array; to search all its elements, use contains with {path!r}"
+                )
             else:
-                yield f"filter: no record matched, and the first one has no field {condition.field!r}. It has {names}"
+                yield f"filter: no record matched, and the first one has no field {condition.field!r}. Its fields are {names}"
         elif (reason := _other_type(condition, getter(condition.field)(record))) is not None:
-            yield f"filter: no record matched. In the first one {condition.field!r} {reason}"
+            yield f"filter: no record matched. In the first record, {condition.field!r} {reason}"
 
 
 def _other_type(condition: Condition, held: Any) -> str | None:
-    """Why a value that is there can never match; ``None`` if another one of its type may."""
+    """Explain why no value of this type can match the condition, or return ``None`` if one can."""
     compared, value = comparable(held), condition.value
     if compared is None:
         return None
     if condition.op in ("contains", "prefix"):
-        return None if isinstance(held, str) else f"{shown(held)}, and {condition.op} looks into texts"
+        return None if isinstance(held, str) else f"{shown(held)}, but {condition.op} needs a string"
     wanted = comparable(value) if condition.op in ("eq", "gt", "ge", "lt", "le") else None
     if wanted is None or isinstance(compared, str) is isinstance(wanted, str):
         return None
     are_times = moment_of(held, None) is not None and moment_of(value, None) is not None
-    said = f"{shown(held)}, and the value {shown(value)}: a number and a text are never equal, and neither is less"
-    return f"{said}; since and before compare times" if are_times else said
+    said = f"{shown(held)}, but the filter value {shown(value)}; numbers and strings cannot be compared"
+    return f"{said}; use since or before to compare times" if are_times else said
 
 
 def _array_above(path: str, record: dict[str, Any]) -> str:
-    """The beginning of a path that is an array in this record; empty if there is none."""
+    """Return the shortest prefix of ``path`` that is an array in this record, or an empty string."""
     parts = path.split(".")
     beginnings = (".".join(parts[:count]) for count in range(1, len(parts)))
     return next((one for one in beginnings if isinstance(getter(one)(record), list)), "")
 
 
 def _about_pairs(request: JoinRequest, run: JoinMachine) -> Iterator[str]:
-    """Why there is no pair, although both sides have records."""
+    """Explain why a join found no pairs although both sides have records."""
     left, right = run.join.sides
     if run.join.pairs or not left or not right:
         return
     if set(islice(left.keys, _COMPARED_KEYS)) & set(islice(right.keys, _COMPARED_KEYS)):
         yield (
-            "window.size_ms: no pair, although keys are equal: the times of these records are more than "
+            "window.size_ms: no records were joined: some keys are equal, but their times are more than "
             f"{request.window.size_ms} ms apart"
         )
         return
     for one, other in zip(run.join.key_parts(LEFT, 0), run.join.key_parts(RIGHT, 0), strict=True):
         if isinstance(one, str) is not isinstance(other, str):
-            keys = f"the first key on the left {shown(one)}, on the right it {shown(other)}"
-            yield f"on: no pair: {keys}, and a number never equals a text"
+            keys = f"the first left key {shown(one)} but the first right key {shown(other)}"
+            yield f"on: no records were joined: {keys}, and a number never equals a string"
 
 
 def _unit_of(field: str, unit_name: str, place: str) -> str:
-    """What to add where numbers are no milliseconds."""
-    return f'Add "{unit_name}":"s" to {place} if {field} holds seconds, or "ymd" if it holds days such as 20260301'
+    """Suggest the time unit to set when a field does not hold milliseconds."""
+    return f'Add "{unit_name}":"s" to {place} if {field} holds seconds, or "ymd" if it holds dates such as 20260301'
 
 
 def _about_seconds(path: str, field: str | None, unit: TimeUnit | None, unit_name: str, count: int) -> Iterator[str]:
     if count and field is not None and unit is None:
-        yield f"{path}: {count} times are in early 1970 as milliseconds. {_unit_of(repr(field), unit_name, 'window')}"
+        yield f"{path}: read as milliseconds, {count} times are in early 1970. {_unit_of(repr(field), unit_name, 'window')}"
 
 
 def _about_times(
@@ -222,4 +238,4 @@ def _about_times(
 ) -> Iterator[str]:
     yield from _about_seconds(path, field, unit, unit_name, in_early_1970)
     if timeless.count:
-        yield f"{path}: no time in {_records(timeless)}: {_instead(timeless, '2026-12-01T08:00:00Z')}"
+        yield f"{path}: no valid time in {_records(timeless)}: {_instead(timeless, '2026-12-01T08:00:00Z')}"

@@ -1,16 +1,14 @@
-"""Aggregate functions: an accumulator for each measure of each group of records.
+"""Aggregate functions. Each group of records has one accumulator per measure.
 
-Owns: what ``count sum avg min max first last distinct p50 p95 p99`` mean. Must not know: groups, windows, where values come from.
+Results are exact. Sums keep integers and decimals separate and are not rounded below 100 significant digits; averages have
+20. ``min`` and ``max`` compare values as filters do, and order numbers before strings. ``first`` and ``last`` order by event
+time, then by arrival. Percentiles use the nearest-rank method. ``null``, missing fields and unusable values are ignored. With
+no values the result is ``null``, or 0 for ``count`` and ``distinct``.
 
-All results are exact. Sums keep integers and decimals apart and have no rounding below 100 significant digits; an average has 20.
-``min`` and ``max`` compare as filters do, numbers before texts. ``first`` and ``last`` go by event time, then by arrival. A
-percentile is the smallest value that at least that share of the values does not exceed (nearest rank). ``null``, missing fields
-and values that a measure cannot use do not count; without any value the result is ``null``, of ``count`` and ``distinct`` 0.
-
-Invariants: ``add`` returns how many bytes the accumulator grew by, so that the caller can bound the memory of many; ``merge``
-gives what adding all values to one accumulator would have given; ``load`` of what ``dump`` gave makes a fresh one equal. There
-may be a hundred thousand accumulators, and the garbage collector must not visit them: each of its passes would hold the event
-loop for as long as that takes. So they are structs with ``gc=False``, and refer to no objects that could refer back.
+``add`` reports the accumulator's growth so that the caller can bound memory. ``merge`` is equivalent to adding all values to
+one accumulator, and ``load`` restores exactly what ``dump`` saved. A query can have 100,000 accumulators, and garbage
+collector passes over them would block the event loop, so they are structs with ``gc=False`` and must never be part of a
+cycle.
 """
 
 from __future__ import annotations
@@ -31,55 +29,55 @@ from ayder.streams.spec import Measure
 __all__ = ["TAKE_NUMBERS", "Accumulator", "Distinct", "Percentile", "accumulator", "held_bytes", "maker", "number_of"]
 
 TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99"})
-"""Measures that leave out all other values."""
+"""Measures that skip non-numeric values."""
 
 _EXACT: Final = Context(prec=100, Emax=999_999, Emin=-999_999, traps=[])
 _AVERAGE: Final = Context(prec=20, Emax=999_999, Emin=-999_999, traps=[])
 _CHUNK_NUMBERS: Final = 512
-"""Numbers that a percentile sorts at once."""
+"""Maximum number of values that a percentile sorts at once."""
 _CHUNKS_FREED_AT_ONCE: Final = 20
 _TABLES: Final = 16
 _MAX_ENTRIES_OF_ONE_TABLE: Final = 4096
 _MAX_INTEGER_SUM: Final = 10**4000
-"""A larger sum becomes a ``Decimal``: Python writes no integer of more than 4,300 digits."""
+"""Larger sums are converted to ``Decimal``, because Python refuses to format integers of more than 4,300 digits."""
 _NUMBER_BYTES: Final = 48
 _ENTRY_BYTES: Final = 100
 _SIZED: Final = (str, int, Decimal)
-"""Types whose values can be of any length."""
+"""Types whose values have no size limit."""
 _SHORT_VALUE_BYTES: Final = 48
 
 
 class Accumulator(Protocol):
-    """One measure of one group."""
+    """The running state of one measure for one group."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        """Add a value, or ``MISSING``. Returns the bytes it grew by; negative where a shorter value replaced another."""
+        """Add a value, which may be ``MISSING``. Return the growth in bytes, which is negative if memory was freed."""
         ...
 
     def merge(self, other: Any) -> None:
-        """Add everything that was added to another accumulator of the same kind, which must not be used any more."""
+        """Absorb another accumulator of the same type, which must not be used afterwards."""
         ...
 
     def result(self) -> Any:
-        """The result as a JSON value."""
+        """Return the result as a JSON value."""
         ...
 
     def dump(self) -> Any:
-        """Its state, in types that ``state_codec`` encodes."""
+        """Return the state, using only types that ``state_codec`` can encode."""
         ...
 
     def load(self, state: Any) -> None:
-        """Take over a state that ``dump`` gave. Only for a fresh accumulator."""
+        """Restore a state returned by ``dump``. The accumulator must be empty."""
         ...
 
 
 def accumulator(measure: Measure) -> Accumulator:
-    """A fresh accumulator."""
+    """Return an empty accumulator for a measure."""
     return maker(measure)()
 
 
 def maker(measure: Measure) -> Callable[[], Accumulator]:
-    """The constructor of a measure's accumulators; looked up once, as very many groups may need one."""
+    """Return the accumulator constructor for a measure, so that it is looked up once instead of once per group."""
     match measure.op:
         case "count":
             return _Count if measure.field is None else _CountValues
@@ -100,12 +98,12 @@ def maker(measure: Measure) -> Callable[[], Accumulator]:
 
 
 def held_bytes(value: Any) -> int:
-    """Memory that a long text or number takes beyond that of a short value."""
+    """Return the extra memory, in bytes, that a long string or number uses compared with a short value."""
     return max(getsizeof(value) - _SHORT_VALUE_BYTES, 0) if isinstance(value, _SIZED) else 0
 
 
 def number_of(value: Any) -> int | Decimal | None:
-    """The number that sums and percentiles take from a value; ``None`` for one that they leave out."""
+    """Return a value as a number for sums and percentiles, or ``None`` if it is not numeric."""
     if type(value) is int:
         return value
     if type(value) is bool:
@@ -115,7 +113,7 @@ def number_of(value: Any) -> int | Decimal | None:
 
 
 class _Count(Struct, gc=False):
-    """``count`` without a field: records."""
+    """Counts records (``count`` without a field)."""
 
     count: int = 0
 
@@ -137,7 +135,7 @@ class _Count(Struct, gc=False):
 
 
 class _CountValues(_Count, gc=False):
-    """``count`` of a field: values that are present and not null."""
+    """Counts the values of a field that are present and not null."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         if value is not MISSING and value is not None:
@@ -146,7 +144,7 @@ class _CountValues(_Count, gc=False):
 
 
 class _Sum(Struct, gc=False):
-    """``sum``; integers and decimals apart."""
+    """Computes ``sum``, adding integers and decimals separately."""
 
     count: int = 0
     integers: int = 0
@@ -187,7 +185,7 @@ class _Sum(Struct, gc=False):
 
 
 class _Average(_Sum, gc=False):
-    """``avg``."""
+    """Computes ``avg``."""
 
     def result(self) -> int | Decimal | None:
         total = _Sum.result(self)
@@ -195,16 +193,16 @@ class _Average(_Sum, gc=False):
 
 
 def _finite(number: Decimal) -> Decimal | None:
-    """The number, or ``None`` for an infinity, which some codecs decode and JSON cannot write."""
+    """Return the number, or ``None`` if it is infinite. Some codecs decode infinities, which JSON cannot represent."""
     return number if number.is_finite() else None
 
 
 class _Extreme(Struct, gc=False):
-    """``min`` or ``max``: the extreme number and the extreme text."""
+    """Base class for ``min`` and ``max``. Tracks the extreme number and the extreme string separately."""
 
     number: Any = None
     shown: Any = None
-    """The number as it came: it may have been a text such as ``"7"``."""
+    """The original form of ``number``, which may be a string such as ``"7"``."""
     text: str | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
@@ -250,7 +248,7 @@ class _Extreme(Struct, gc=False):
 
 
 class _Minimum(_Extreme, gc=False):
-    """``min``: a number goes before any text."""
+    """Computes ``min``. Numbers sort before strings."""
 
     @staticmethod
     def _goes_before(one: Any, other: Any) -> bool:
@@ -261,7 +259,7 @@ class _Minimum(_Extreme, gc=False):
 
 
 class _Maximum(_Extreme, gc=False):
-    """``max``: a text goes behind any number."""
+    """Computes ``max``. Strings sort after numbers."""
 
     @staticmethod
     def _goes_before(one: Any, other: Any) -> bool:
@@ -272,7 +270,7 @@ class _Maximum(_Extreme, gc=False):
 
 
 class _FirstOrLast(Struct, gc=False):
-    """``first`` or ``last``: the value with the lowest or highest event time; of equal times the arrival decides."""
+    """Keeps the value with the lowest (``first``) or highest (``last``) event time. Arrival order breaks ties."""
 
     is_last: bool
     has_value: bool = False
@@ -312,17 +310,17 @@ class _FirstOrLast(Struct, gc=False):
 
 
 class Distinct(Struct, gc=False):
-    """``distinct``: a set of the values.
+    """Counts distinct values.
 
-    The set is a dictionary, which the garbage collector does not visit while its keys are scalars. A large one is spread over
-    several, because a dictionary that grows copies all its entries at once.
+    The values are dict keys, because the garbage collector skips dicts that hold only scalars. A large set is split over
+    several dicts, because resizing a dict copies all its entries at once.
     """
 
     tables: list[dict[Any, None]] | None = None
     count: int = 0
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # each NaN would be another one
+        if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # NaNs are all distinct
             return 0
         key = (value,) if type(value) is bool else Decimal(repr(value)) if type(value) is float else value
         return self._take(key)
@@ -358,7 +356,7 @@ class Distinct(Struct, gc=False):
         return self.count
 
     def forget(self) -> Iterator[None]:
-        """Free its memory, a little in each step."""
+        """Free the values incrementally, yielding where the caller may pause."""
         while self.tables:
             self.tables.pop()
             yield
@@ -372,7 +370,7 @@ def _spread(table: dict[Any, None]) -> list[dict[Any, None]]:
 
 
 Numbers: TypeAlias = "array[int] | list[Any]"
-"""An array while all of them are integers of 64 bits: it is smaller, and the garbage collector does not visit it."""
+"""Uses an array while all numbers are 64-bit integers: it is smaller, and the garbage collector skips it."""
 
 
 def _joined(numbers: Numbers, more: Numbers) -> Numbers:
@@ -383,11 +381,11 @@ def _joined(numbers: Numbers, more: Numbers) -> Numbers:
 
 
 class Percentile(Struct, gc=False):
-    """``p50``, ``p95`` or ``p99``: keeps every number, in sorted chunks, as sorting all at the end takes too long."""
+    """Computes ``p50``, ``p95`` or ``p99``. Numbers are kept in sorted chunks, because one final sort would block too long."""
 
     percent: int
     unsorted: Numbers | None = None
-    """Fewer than a chunk holds."""
+    """Recent numbers that do not fill a chunk yet."""
     chunks: list[Numbers] | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
@@ -406,7 +404,7 @@ class Percentile(Struct, gc=False):
         return _NUMBER_BYTES + (0 if isinstance(unsorted, array) else held_bytes(number))
 
     def _sort(self, unsorted: Numbers) -> None:
-        """Make a sorted chunk of these numbers."""
+        """Sort these numbers and store them as a new chunk."""
         ordered = sorted(unsorted)
         chunk = array("q", ordered) if isinstance(unsorted, array) else ordered
         if self.chunks is None:
@@ -423,7 +421,7 @@ class Percentile(Struct, gc=False):
                 self._sort(unsorted)
 
     def forget(self) -> Iterator[None]:
-        """Free its memory, a little in each step."""
+        """Free the values incrementally, yielding where the caller may pause."""
         self.unsorted = None
         while self.chunks:
             del self.chunks[-_CHUNKS_FREED_AT_ONCE:]
@@ -453,7 +451,7 @@ def _finite_or(number: Any) -> Any:
 
 
 def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:
-    """The value with ``rank`` values before it among all sorted chunks: quickselect, with a bisection of each chunk a round."""
+    """Return the value at index ``rank`` across all sorted chunks, using quickselect with one bisection per chunk and round."""
     low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
     while True:
         middles = sorted(
@@ -473,7 +471,7 @@ def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:
 
 
 def _weighted_median(middles: list[tuple[Any, int]]) -> Any:
-    """Of values with weights, sorted."""
+    """Return the weighted median of sorted ``(value, weight)`` pairs."""
     half = sum(weight for _, weight in middles) // 2
     for value, weight in middles:
         half -= weight

@@ -1,6 +1,6 @@
-"""Days, weeks and months of a time zone: where they begin and end, also where the clocks are changed.
+"""Boundaries of calendar days, weeks and months in a time zone.
 
-Must not know: windows, records. Weeks begin on Monday. A day has 23 or 25 hours when the clocks are changed.
+Weeks begin on Monday. A day has 23 or 25 hours when daylight saving time starts or ends.
 """
 
 from __future__ import annotations
@@ -16,24 +16,24 @@ PERIODS: Final = ("day", "week", "month")
 
 _DAY_MS: Final = 86_400_000
 _MOST_MS: Final = 250_000_000_000_000
-"""Beyond this, near the years 1 and 9999, periods are days of 24 hours."""
+"""Outside ``_MIN_TIME_MS`` to ``_MAX_TIME_MS`` (roughly the years 1 to 9999), every period is a 24-hour day."""
 _LEAST_MS: Final = -62_000_000_000_000
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 
 
 def zone_named(name: str | None) -> datetime.tzinfo:
-    """The time zone with this name, as ``Europe/Berlin``; UTC without one. Raises ``ValueError``."""
+    """Return the named time zone, such as ``Europe/Berlin``, or UTC for ``None``. Raise ``ValueError`` if it is unknown."""
     if name is None:
         return datetime.UTC
     try:
         return ZoneInfo(name)
     except (KeyError, ValueError, OSError):
-        raise ValueError(f"{name!r} is no time zone that this node knows: write it as Europe/Berlin") from None
+        raise ValueError(f"unknown time zone {name!r}; use an IANA name such as Europe/Berlin") from None
 
 
 class Periods:
-    """Finds the period of a time. It remembers the last one, because most records follow their neighbours."""
+    """Finds the calendar period that contains a time. Caches the last result, which consecutive records usually share."""
 
     __slots__ = ("_last", "_period", "_zone")
 
@@ -43,7 +43,7 @@ class Periods:
         self._last = (0, 0)
 
     def around(self, time_ms: int) -> tuple[int, int]:
-        """Begin and end of the period that contains this time."""
+        """Return the start and end of the period that contains ``time_ms``."""
         first, end = self._last
         if not first <= time_ms < end:
             self._last = first, end = self._find(time_ms)

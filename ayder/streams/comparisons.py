@@ -1,7 +1,4 @@
-"""The form in which values are compared: exact numbers, and texts.
-
-Must not know: fields, conditions. Source: docs/streams.md.
-"""
+"""Normalises values to exact numbers or strings for comparison."""
 
 from __future__ import annotations
 
@@ -19,7 +16,7 @@ _NUMBER_STARTS: Final = frozenset("-0123456789")
 
 
 def comparable(value: Any) -> Comparable | None:
-    """The value in the form in which it is compared: a number or a text; ``None`` for one that matches no comparison."""
+    """Return a value as an exact number or a string, or ``None`` if it cannot match any comparison."""
     kind = type(value)
     if kind is int:
         return value  # type: ignore[no-any-return]
@@ -37,7 +34,7 @@ def comparable(value: Any) -> Comparable | None:
 def _number(text: str) -> Comparable:
     if len(text) > _MAX_NUMBER_CHARACTERS:
         return text
-    if text[0] in "123456789" and text.isdecimal() and text.isascii():  # the common case, without the regular expression
+    if text[0] in "123456789" and text.isdecimal() and text.isascii():  # fast path that avoids the regex
         return int(text)
     found = _NUMBER.fullmatch(text)
     if found is None:

@@ -1,7 +1,7 @@
-"""Takes a record apart by one of its arrays: an object for each element, so that the items of an order can be grouped.
+"""Unnests an array field for ``aggregate.each``, so that, for example, the items of an order can be grouped.
 
-Must not know: what is grouped. An object is the record with the element in the place of the array. So ``items.sku`` is the field
-of one item, and ``customer`` is still there.
+Each element yields a copy of the record with the element in place of the array. ``items.sku`` then refers to one item, and
+other fields such as ``customer`` remain available.
 """
 
 from __future__ import annotations
@@ -17,19 +17,20 @@ from ayder.streams.spec import Aggregate, Window
 __all__ = ["MAX_ELEMENTS", "elements_of"]
 
 MAX_ELEMENTS: Final = 1000
-"""Of one record, which cannot be split: more would hold the event loop for too long."""
+"""Maximum number of elements per record. A record is processed without pausing, so more would block the event loop."""
 _MOST_WORK: Final = 10_000
-"""Of one record, in values that are added to groups."""
+"""Maximum work per record, measured in values added to groups."""
 _GROUP_WORK: Final = 5
-"""What it takes to open a group, in such values."""
+"""Cost of opening a group, in the unit of ``_MAX_WORK``."""
 
 
 def elements_of(
     aggregate: Aggregate, window: Window | None, rules: Rules
 ) -> Callable[[dict[str, Any]], Iterator[dict[str, Any]]] | None:
-    """A function that gives the objects of a record: none without the field, one if it is no array. ``None`` without ``each``.
+    """Return a function that unnests a record, or ``None`` if the query has no ``each``.
 
-    It raises ``Undecodable`` for more than ``MAX_ELEMENTS``; there may be fewer where each of them takes long.
+    The function yields nothing if the field is missing or null, and one object if it is not an array. It raises
+    ``Undecodable`` for more than ``MAX_ELEMENTS`` elements. The limit is lower for queries with many windows or measures.
     """
     path = aggregate.each
     if path is None:
@@ -42,14 +43,14 @@ def elements_of(
         value = get(found)
         array = value if isinstance(value, list) else [] if value is MISSING or value is None else [value]
         if len(array) > most:
-            raise Undecodable(f"{path!r} has {len(array)} elements, and aggregate.each takes at most {most} here")
+            raise Undecodable(f"{path!r} has {len(array)} elements, but aggregate.each allows at most {most} in this query")
         return (_with(found, parts, element) for element in array)
 
     return find
 
 
 def _with(found: dict[str, Any], parts: tuple[str, ...], element: Any) -> dict[str, Any]:
-    """A copy of the object with another value at the path."""
+    """Return a copy of the object with the value at the path replaced by ``element``."""
     first, rest = parts[0], parts[1:]
     inner = found.get(first)
     if rest and isinstance(inner, dict):

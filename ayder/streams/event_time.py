@@ -1,11 +1,8 @@
-"""Event time: the time of a record, the windows it falls into, the watermark, and when a window is closed.
+"""Event time: extracting it from records, assigning windows, tracking the watermark and closing windows.
 
-Owns: these four rules. Must not know: what is computed in a window.
-
-Windows are half-open, ``start <= time < end``, and aligned to the epoch, or to the calendar of a time zone. The watermark is the
-highest event time seen less the allowed lateness, and never goes back. A window is closed once the watermark has reached its end:
-it takes nothing more.
-Source: Akidau et al., "The Dataflow Model", section 2.2; docs/streams.md.
+Windows are half-open (``start <= time < end``) and aligned to the epoch or to a time zone's calendar. The watermark is the
+highest event time seen minus the allowed lateness, and never decreases. A window closes, and accepts no more records, once
+the watermark reaches its end. See Akidau et al., "The Dataflow Model", section 2.2.
 """
 
 from __future__ import annotations
@@ -22,13 +19,16 @@ from ayder.streams.spec import TimeUnit, Window
 __all__ = ["EARLY_1970", "Assigner", "TimeOf", "Watermark", "assigner", "is_closed", "time_of"]
 
 TimeOf = Callable[[Any, int], int | None]
-"""Object and timestamp of its record → event time, milliseconds since 1970; ``None`` where the field holds no time."""
+"""Maps a decoded record and its timestamp to its event time in Unix milliseconds, or ``None`` if it has no valid time."""
 Assigner = Callable[[int], tuple[tuple[int, int], ...]]
-"""Event time → start and end of the windows that contain it, ascending."""
+"""Maps an event time to the ``(start, end)`` of each window that contains it, in ascending order."""
 
 
 def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWEST, time_zone: str | None = None) -> TimeOf:
-    """The event time: of the record, or in a field, as ``moments.py`` reads it. ``time_zone`` is that of texts without one."""
+    """Return a function that reads event time from ``field``, or from the record timestamp if ``field`` is ``None``.
+
+    ``time_zone`` applies to strings that do not specify one.
+    """
     if field is None:
         return lambda _found, timestamp_ms: timestamp_ms
     get = getter(field, rules)
@@ -37,7 +37,7 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
 
 
 def assigner(window: Window) -> Assigner:
-    """Assigns times to the windows of any definition but that of sessions."""
+    """Return the window assigner for a tumbling, hopping or calendar window."""
     if window.type in ("day", "week", "month"):
         around = Periods(window.type, window.time_zone).around
         return lambda time_ms: (around(time_ms),)
@@ -53,7 +53,7 @@ def assigner(window: Window) -> Assigner:
 
 
 class Watermark:
-    """How far event time has come. ``value`` is ``None`` until a time was observed."""
+    """Tracks the progress of event time. ``value`` is ``None`` until a time has been observed."""
 
     __slots__ = ("_lateness_ms", "value")
 
@@ -62,12 +62,12 @@ class Watermark:
         self.value: int | None = None
 
     def observe(self, time_ms: int) -> None:
-        """Advance it to this event time, less the lateness, unless it is further already."""
+        """Advance the watermark to this event time minus the allowed lateness, unless it is already later."""
         reached = time_ms - self._lateness_ms
         if self.value is None or reached > self.value:
             self.value = reached
 
 
 def is_closed(end_ms: int, watermark_ms: int | None) -> bool:
-    """Whether a window with this end takes nothing more. Every decision about that is made here."""
+    """Return whether a window that ends at ``end_ms`` is closed. All window types use this one rule."""
     return watermark_ms is not None and end_ms <= watermark_ms

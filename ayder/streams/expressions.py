@@ -1,11 +1,9 @@
-"""Compiles field paths, filter conditions and projections into functions that are called for every record.
+"""Compiles field paths, filter conditions and projections into functions that run for every record.
 
-Owns: which value a path names, how values compare, which objects pass a filter. Must not know: where objects come from.
-
-Numbers are exact: integers and decimals of any size compare by value, a text that is written as a JSON number counts as that
-number (``"10"`` equals ``10`` and ``10.0``, ``"007"`` is text). ``true`` and ``false`` compare as the texts of their names. Texts
-compare by code point. ``null``, arrays, objects, NaN and missing fields match no comparison, ``ne`` included.
-Source: docs/streams.md.
+Numbers are exact: integers and decimals of any size compare by value. A string in JSON number syntax counts as that number
+(``"10"`` equals ``10`` and ``10.0``, but ``"007"`` is a string). ``true`` and ``false`` compare as the strings of their
+names, and strings compare by code point. ``null``, arrays, objects, NaN and missing fields match no comparison, not even
+``ne``.
 """
 
 from __future__ import annotations
@@ -37,27 +35,27 @@ class _Missing:
 
 
 MISSING: Final = _Missing()
-"""The value of a field that is not there; not the same as ``null``."""
+"""Sentinel for an absent field, as distinct from ``null``."""
 
 _LONG_ARRAY_ITEMS: Final = 1000
 _MAX_SEARCHED_CHARACTERS: Final = 4 << 20
-"""Of one object, over all ``contains`` of a filter."""
+"""Maximum number of characters that all ``contains`` conditions of a filter may search in one record."""
 _MAX_PARTS_WITH_DOTS: Final = 16
-"""A longer path names nested fields only."""
+"""Paths with more segments than this match nested fields only, not names that contain dots."""
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
 _DOTS: Final = re.compile(r"(?<!\\)\.")
 
 
 def segments(path: str) -> tuple[str, ...]:
-    """The names in a path: ``a.b`` has two, ``a\\.b`` one."""
+    r"""Split a path into field names. ``a.b`` has two names, and ``a\.b`` has one."""
     return tuple(part.replace("\\.", ".") for part in _DOTS.split(path))
 
 
 def getter(path: str, rules: Rules = NEWEST) -> Getter:
-    """A function that gives the value at a path of an object, or ``MISSING``. A number in the path is an index into an array.
+    """Return a function that reads the value at ``path`` from an object, or returns ``MISSING``.
 
-    ``a.*.b`` gives an array: the ``b`` of each element of ``a`` that has one.
-    Where there is no such nested field, one counts whose own name has dots: ``a.b`` finds ``{"a": {"b": 1}}`` and ``{"a.b": 1}``.
+    A numeric segment is an array index, and ``a.*.b`` collects the ``b`` of each element of ``a`` that has one. If there is
+    no such nested field, names that contain dots are tried: ``a.b`` matches both ``{"a": {"b": 1}}`` and ``{"a.b": 1}``.
     """
     return _getter(segments(path), rules)
 
@@ -91,7 +89,7 @@ def _getter(parts: Sequence[str], rules: Rules) -> Getter:
 
 
 def _getter_of_each(parts: Sequence[str], star: int, rules: Rules) -> Getter:
-    """A getter for a path that leads through all elements of an array."""
+    """Return a getter for a path with a ``*`` wildcard at index ``star``."""
     get_array, rest = _getter(parts[:star], rules), parts[star + 1 :]
     get = _getter(rest, rules) if rest else None
     is_nested = "*" in rest
@@ -109,7 +107,7 @@ def _getter_of_each(parts: Sequence[str], star: int, rules: Rules) -> Getter:
 
 
 def _dotted_getter(parts: Sequence[str]) -> Getter:
-    """Takes, at every level, the longest name that is there: one pass, whatever a record holds."""
+    """Return a getter that takes the longest matching dotted name at each level, so that it never backtracks."""
     count = len(parts)
     names = [[(".".join(parts[first:last]), last) for last in range(count, first, -1)] for first in range(count)]
 
@@ -131,11 +129,10 @@ def _dotted_getter(parts: Sequence[str]) -> Getter:
 
 
 def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone: str | None = None) -> Predicate | None:
-    """A function that tells whether an object satisfies all conditions; ``None`` when there are none.
+    """Return a function that tests an object against all conditions, or ``None`` if there are no conditions.
 
-    ``time_zone`` is that of times that name none.
-
-    It raises ``Undecodable`` where several ``contains`` would search long texts, as that would hold the event loop for too long.
+    ``time_zone`` applies to times that do not specify one. The function raises ``Undecodable`` if several ``contains``
+    conditions would search so much text that they would block the event loop.
     """
     search = _Search(rules, zone_named(time_zone))
     compiled = [_compile(condition, search) for condition in conditions]
@@ -197,7 +194,7 @@ def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Pred
     if constant is None:
         return lambda _found: False
     if isinstance(constant, str) and constant not in ("true", "false") and wanted:
-        return lambda found: get(found) == constant  # a text that is no number and no boolean equals only itself
+        return lambda found: get(found) == constant  # a non-numeric, non-boolean string equals only itself
 
     def test(found: Any) -> bool:
         value = comparable(get(found))
@@ -207,7 +204,7 @@ def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Pred
 
 
 def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzinfo, *, wanted: bool) -> Predicate:
-    """Whether a time is not before that of ``value``, or is before it. What is no time is neither."""
+    """Return the predicate for ``since`` (``wanted`` is true) or ``before``. A field that is not a time matches neither."""
     border_ms = moment_of(value, unit, zone=zone)
     assert border_ms is not None, value
 
@@ -238,9 +235,9 @@ def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
 
 
 class _Search:
-    """What the conditions of one filter share.
+    """State shared by the conditions of one filter.
 
-    The zone of their times; of ``contains`` a bound on the characters they search, and the items of the last long array.
+    Holds the time zone and, for ``contains``, the number of characters searched and the cached items of the last long array.
     """
 
     __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "zone")
@@ -249,24 +246,24 @@ class _Search:
         self.rules: Rules = rules
         self.zone = zone
         self.conditions = 0
-        """Number of ``contains``."""
+        """Number of ``contains`` conditions in the filter."""
         self.searched_characters = 0
-        """In the present object."""
+        """Characters searched in the current record."""
         self._long_array: list[Any] = []
         self._long_array_items: frozenset[Comparable | None] = frozenset()
 
     def count(self, characters: int) -> None:
-        """Count the characters of a text that is searched. Raises ``Undecodable``."""
+        """Count searched characters, and raise ``Undecodable`` if the limit is exceeded."""
         self.searched_characters += characters
         if self.searched_characters > _MAX_SEARCHED_CHARACTERS and self.conditions > 1:
-            raise Undecodable(f"its texts are too long for {self.conditions} 'contains'")
+            raise Undecodable(f"the record's strings are too long to search with {self.conditions} 'contains' conditions")
 
     def items_of(self, array: list[Any]) -> Collection[Comparable | None]:
-        """The items in the form in which they are compared; ``None`` for those that match nothing."""
+        """Return an array's items in comparable form, with ``None`` for items that cannot match."""
         if len(array) < _LONG_ARRAY_ITEMS:
             return [comparable(each) for each in array]
         if array is not self._long_array:
-            only_integers = set(map(type, array)) == {int}  # the common case, without a call for each item
+            only_integers = set(map(type, array)) == {int}  # fast path that avoids a call per item
             self._long_array, self._long_array_items = array, frozenset(array if only_integers else map(comparable, array))
         return self._long_array_items
 
@@ -292,6 +289,6 @@ def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
 
 
 def projection(paths: list[str], rules: Rules = NEWEST) -> Getter:
-    """A function that makes an object of the fields at these paths, with their ``field_names``; missing ones are left out."""
+    """Return a function that selects these paths into a new object, keyed by ``field_names``. Missing fields are omitted."""
     fields = [(name, getter(path, rules)) for name, path in zip(field_names(paths, rules), paths, strict=True)]
     return lambda found: {name: value for name, get in fields if (value := get(found)) is not MISSING}

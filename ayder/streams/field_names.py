@@ -1,7 +1,7 @@
-"""The names of fields in results: of projected fields, of group keys and of measures.
+"""Output names for projected fields, group keys and measures.
 
-Must not know: values. A field is named as in its record: the backslash that makes a dot part of a name is left out, unless two
-fields of one result would then have the same name.
+A field keeps the name that it has in the record. Backslashes that escape dots are removed, unless that would give two output
+fields the same name.
 """
 
 from __future__ import annotations
@@ -15,12 +15,12 @@ __all__ = ["field_names", "measure_names"]
 
 
 def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
-    """The names under which a result shows the fields at these paths."""
+    """Return the output names of the fields at these paths."""
     return _distinct(paths, [_plain(path) for path in paths], rules)
 
 
 def measure_names(measures: Sequence[Measure], rules: Rules = NEWEST) -> list[str]:
-    """The names of the results of measures: ``as``, otherwise ``op_field``."""
+    """Return the output name of each measure: its ``as`` value, or ``<op>_<field>`` by default."""
     given = [measure.name for measure in measures]
     return _distinct(given, [_plain(name) if one.as_ is None else name for one, name in zip(measures, given, strict=True)], rules)
 

@@ -1,7 +1,4 @@
-"""The keys by which records are grouped and joined.
-
-Owns: which values are equal as keys. Must not know: groups, pairs.
-"""
+"""Hashable keys for grouping and joining records."""
 
 from __future__ import annotations
 
@@ -15,11 +12,11 @@ from ayder.streams.rules import Rules
 __all__ = ["Key", "group_key", "group_keys", "key_of_values"]
 
 Key = Any
-"""A text, a number, ``(bool,)`` or ``None``; of several fields a tuple of these, which the garbage collector has to visit."""
+"""A string, a number, ``(bool,)`` or ``None``. Only composite keys are tuples of these, to spare the garbage collector."""
 
 
 def group_key(value: Any) -> Any:
-    """A value that is equal to another one exactly when the two belong to one group."""
+    """Return a hashable key for a value. Two keys are equal exactly when their values belong to the same group."""
     kind = type(value)
     if kind is str or kind is int or kind is Decimal:
         return value
@@ -31,7 +28,7 @@ def group_key(value: Any) -> Any:
 
 
 def group_keys(paths: Sequence[str], rules: Rules) -> Callable[[Any], tuple[Key, tuple[Any, ...]]]:
-    """Object → key, and the values of the key fields."""
+    """Return a function that maps a record to its group key and the values of its key fields."""
     getters = [getter(path, rules) for path in paths]
     if not getters:
         return lambda _found: (None, ())
@@ -52,5 +49,5 @@ def group_keys(paths: Sequence[str], rules: Rules) -> Callable[[Any], tuple[Key,
 
 
 def key_of_values(values: Sequence[Any]) -> Key:
-    """The key that ``group_keys`` gave for these values."""
+    """Return the key that ``group_keys`` produces for these field values."""
     return tuple(map(group_key, values)) if len(values) > 1 else group_key(values[0]) if values else None

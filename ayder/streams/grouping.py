@@ -1,14 +1,11 @@
-"""Groups records by key fields and by window, with the accumulators of each group.
+"""Groups records by key fields and window, and maintains each group's accumulators.
 
-Owns: which groups a record belongs to, the open groups, the merging of sessions. Must not know: filters, codecs, how groups
-become an answer.
+Add records with ``feed``. ``advance_watermark`` returns the groups whose windows have closed, and ``finish`` returns the
+rest. Keys are typed: ``1``, ``"1"`` and ``true`` are three groups, while ``1`` and ``1.0`` are one. ``null``, missing fields,
+arrays and objects all fall into the group ``null``.
 
-``feed`` an object; ``advance_watermark`` gives the groups whose windows have closed, ``finish`` all others. Key values are
-typed: ``1``, ``"1"`` and ``true`` are three groups, ``1`` and ``1.0`` are one; ``null``, missing fields, arrays and objects are
-the group ``null``.
-
-Invariants: ``memory_bytes`` is an upper estimate of what is held; a group that was given out is never opened again; groups come
-in the order in which their first record came, those of closed windows by the end of the window.
+Invariants: ``memory_bytes`` is an upper estimate; a group that has been returned is never reopened; closed groups are ordered
+by window end, and other groups by the arrival of their first record.
 """
 
 from __future__ import annotations
@@ -38,38 +35,37 @@ _GROUP_BYTES: Final = 400
 _ACCUMULATOR_BYTES: Final = 120
 _FREED_AT_ONCE: Final = 500
 _SHOW_VALUES: Final = frozenset({"min", "max", "first", "last"})
-"""Measures whose result is a value of a record, and so may be long."""
+"""Measures whose result is a value from a record, and can therefore be long."""
 _NUMBERS: Final = (int, Decimal)
 _KEEP_VALUES: Final = frozenset({"distinct", "p50", "p95", "p99"})
 """Measures whose accumulators hold many values."""
 
 
 class Group(Struct, eq=False, gc=False):
-    """One group of one window. ``start_ms`` and ``end_ms`` are ``None`` where there are no windows.
+    """One group in one window. ``start_ms`` and ``end_ms`` are ``None`` if the query has no window.
 
-    The garbage collector does not visit it (``gc=False``), as there may be a hundred thousand: it refers to nothing that refers
-    back.
+    There can be 100,000 groups, so the garbage collector skips them (``gc=False``). A group must never be part of a cycle.
     """
 
     values: tuple[Any, ...]
-    """What the grouping fields held in its first record."""
+    """Values of the grouping fields in the group's first record."""
     accumulators: tuple[Accumulator, ...]
     start_ms: int | None = None
     end_ms: int | None = None
     last_ms: int = 0
-    """Of a session, the highest event time."""
+    """Highest event time in the group. Used only by session windows."""
     count: int = 0
     number: int = 0
-    """Unique within its ``Grouping``, over time too."""
+    """Identifier that is unique within a ``Grouping`` and never reused."""
 
     def dump(self) -> Any:
-        """Its state, for ``Grouping.restore``."""
+        """Return the group's state for ``Grouping.restore``."""
         accumulated = tuple([one.dump() for one in self.accumulators])
         return (self.values, self.start_ms, self.end_ms, self.last_ms, self.count, accumulated)
 
 
 def let_go(group: Group) -> Iterator[None]:
-    """Free the large accumulators of a group, a little in each step."""
+    """Free a group's large accumulators incrementally, yielding where the caller may pause."""
     for one in group.accumulators:
         if isinstance(one, Distinct | Percentile):
             yield from one.forget()
@@ -78,13 +74,13 @@ def let_go(group: Group) -> Iterator[None]:
 
 @attrs.frozen(slots=True, eq=False)
 class _Input:
-    """A field that is measured; for ``count`` of records there is none."""
+    """A field that one or more measures read. ``count`` without a field has a dummy input."""
 
     get: Getter
     indexes: list[int]
-    """Of the measures that take it."""
+    """Indexes of the measures that read the field."""
     numeric: str | None
-    """The field, if one of the measures uses numbers only."""
+    """The field's path if any of those measures needs numbers, otherwise ``None``."""
 
 
 def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
@@ -99,27 +95,27 @@ def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
 
 
 def _no_field(_found: Any) -> None:
-    """The getter of ``count`` without a field."""
+    """Serve as the getter for ``count`` without a field."""
 
 
 class Grouping:
-    """The open groups of a query, in one table or in one for each window."""
+    """The open groups of a query, stored in one table per window."""
 
     def __init__(
         self, aggregate: Aggregate, window: Window | None, rules: Rules = NEWEST, *, track_changes: bool = False
     ) -> None:
-        """``track_changes``: fill ``changed`` and ``absorbed``, which the caller empties."""
+        """With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear."""
         self._measures: list[Measure] = list(aggregate.measures)
         self._makers = [maker(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
         self.on_no_number: Callable[[str, Any], None] | None = None
-        """Called with field and value for an object that sums of the field leave out, because it has no number there."""
+        """Called with the field and its value when a numeric measure skips a non-numeric value."""
         self._arrivals = 0
-        """Number of objects taken."""
+        """Number of records added."""
         self.memory_bytes = 0
         self.shown_bytes = 0
-        """Bytes that long texts and numbers take in an answer, estimated; of all groups, open or given out."""
+        """Estimated size of the long strings and numbers in the response, over both open and closed groups."""
         self._showing = {index for index, measure in enumerate(self._measures) if measure.op in _SHOW_VALUES}
         self.groups = 0
         """Number of open groups."""
@@ -127,7 +123,7 @@ class Grouping:
         """Number of groups ever opened."""
         self.tracks_changes = track_changes
         self.changed: dict[int, Group] = {}
-        """Groups that took an object, by number."""
+        """Groups that received a record, by number."""
         self.absorbed: list[int] = []
         """Numbers of sessions that were merged into another one."""
         self._windows: _Unwindowed | _Aligned | _Sessions
@@ -140,7 +136,7 @@ class Grouping:
             self._windows = _Aligned(self, window)
 
     def feed(self, found: Any, time_ms: int, watermark_ms: int | None) -> bool:
-        """Add an object to its groups. False if all its windows are closed at this watermark: it is late."""
+        """Add a record to its groups. Return false if it is late, meaning that all its windows are closed at this watermark."""
         key, values = self._keys(found)
         groups = self._windows.groups_for(key, values, time_ms, watermark_ms)
         if not groups:
@@ -174,18 +170,18 @@ class Grouping:
         return True
 
     def advance_watermark(self, watermark_ms: int, *, at_most: int | None = None) -> list[Group]:
-        """Remove the groups of windows that are closed at this watermark, and return them by the end of their window.
+        """Remove and return the groups whose windows are closed at this watermark, ordered by window end.
 
-        ``at_most``: about so many groups; call it again until there are none. What is late does not depend on it.
+        ``at_most`` is a soft limit on the number of groups; call again until none are returned. It does not affect lateness.
         """
         return self._windows.close(watermark_ms, at_most)
 
     def finish(self) -> Iterator[Group]:
-        """All open groups."""
+        """Return an iterator over all open groups."""
         return self._windows.open_groups()
 
     def forget(self) -> Iterator[None]:
-        """Free all open groups, some in each step: freeing a hundred thousand objects at once would hold the event loop."""
+        """Free all open groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         if any(measure.op in _KEEP_VALUES for measure in self._measures):
             for group in self._windows.open_groups():
                 yield from let_go(group)
@@ -196,27 +192,27 @@ class Grouping:
                 yield
 
     def open_group(self, values: tuple[Any, ...], start_ms: int | None, end_ms: int | None) -> Group:
-        """A new group, counted; the caller puts it into a table."""
+        """Create a group and account for its memory. The caller stores it in a table."""
         self.groups += 1
         self.memory_bytes += _GROUP_BYTES + len(self._measures) * _ACCUMULATOR_BYTES
         long_bytes = sum(map(held_bytes, values))
         self.memory_bytes += long_bytes
-        self.shown_bytes += 2 * long_bytes  # in the field ``key`` and in the field ``group``
+        self.shown_bytes += 2 * long_bytes  # shown in both ``key`` and ``group``
         shown = tuple(None if group_key(value) is None else value for value in values)
         self._created += 1
         return Group(shown, tuple([make() for make in self._makers]), start_ms, end_ms, 0, 0, self._created)
 
     @property
     def counts(self) -> tuple[int, int]:
-        """How many groups were ever opened, and how many objects taken: new numbers and arrivals begin behind them."""
+        """The number of groups ever opened and of records added. New group and arrival numbers continue from these."""
         return self._created, self._arrivals
 
     def restore_counts(self, counts: tuple[int, int]) -> None:
-        """Continue counting from here, after all groups were restored."""
+        """Restore ``counts``. Call this after all groups have been restored."""
         self._created, self._arrivals = counts
 
     def restore(self, number: int, state: Any) -> Group:
-        """Open a group under the number it had, from the state that ``Group.dump`` gave."""
+        """Recreate a group with its original number from the state returned by ``Group.dump``."""
         values, start_ms, end_ms, last_ms, count, accumulated = state
         group = self.open_group(values, start_ms, end_ms)
         group.number = number
@@ -228,13 +224,13 @@ class Grouping:
 
 
 def _weak(grouping: Grouping) -> Grouping:
-    """A reference cycle would keep the groups of an ended query until a full garbage collection, which ignores their size."""
+    """Return a weak proxy. A cycle would keep a finished query's groups alive until the next full garbage collection."""
     proxy: Grouping = weakref.proxy(grouping)
     return proxy
 
 
 class _Unwindowed:
-    """No windows: each key has one group, which is never closed."""
+    """Group storage for queries without a window. Each key has one group, which never closes."""
 
     def __init__(self, grouping: Grouping) -> None:
         self._grouping = _weak(grouping)
@@ -260,7 +256,7 @@ class _Unwindowed:
 
 
 class _Aligned:
-    """Windows that do not depend on the records: a table of groups for each."""
+    """Group storage for tumbling, hopping and calendar windows, with one table per window."""
 
     def __init__(self, grouping: Grouping, window: Window) -> None:
         self._grouping = _weak(grouping)
@@ -268,12 +264,12 @@ class _Aligned:
         self._assign = assigner(window)
         self._is_tumbling = window.type == "tumbling"
         self._tables: dict[int, dict[Key, Group]] = {}
-        """By the start of the window."""
+        """Group tables by window start."""
         self._windows: list[tuple[int, int]] = []
-        """A heap of their starts and ends."""
+        """Heap of ``(start, end)`` for the windows in ``_tables``."""
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> Sequence[Group]:
-        if self._is_tumbling:  # the common case, an open group, without the loop
+        if self._is_tumbling:  # fast path for a group that is already open
             start_ms = time_ms - time_ms % self._size_ms
             table = self._tables.get(start_ms)
             group = None if table is None else table.get(key)
@@ -317,20 +313,23 @@ class _Aligned:
 
 
 class _Sessions:
-    """Session windows: a session takes a record less than the gap after its last or before its first one; it may merge two.
+    """Group storage for session windows. A record within the gap of a session extends it, and may merge two sessions.
 
-    A closed session stays in its place until it is given out, and takes nothing more, so that its content does not depend on when
-    that happens. ``_due`` has for every key a time that is not later than the end of its first session: only keys whose time has
-    come are looked at.
+    A closed session stays in place until it is returned but accepts no more records, so its content does not depend on when
+    that happens. For each key, ``_due`` holds a time no later than the end of its first session, so only due keys are
+    examined.
     """
 
     def __init__(self, grouping: Grouping, gap_ms: int) -> None:
         self._grouping = _weak(grouping)
         self._gap_ms = gap_ms
         self._by_key: dict[Key, Group | list[Group]] = {}
-        """Sessions by start; they never overlap. A single one is not in a list, which the garbage collector would visit."""
+        """Each key's sessions, sorted by start and never overlapping.
+
+        A single session is stored bare to spare the garbage collector.
+        """
         self._due: list[tuple[int, int, Key]] = []
-        """A heap of times and keys; of a key only the time in ``_due_at`` counts."""
+        """Heap of due times and keys. An entry is stale unless its time matches ``_due_at``."""
         self._due_at: dict[Key, int] = {}
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:
@@ -367,7 +366,7 @@ class _Sessions:
             heapq.heappush(self._due, (end_ms, sessions[0].number, key))
 
     def _extended(self, sessions: list[Group], time_ms: int) -> Group:
-        """The first of these sessions, with the others merged into it and extended to this time."""
+        """Merge these sessions into the first one, extend it to include ``time_ms``, and return it."""
         session, *others = sessions
         for other in others:
             self._absorb(session, other)
@@ -415,7 +414,7 @@ class _Sessions:
 
 
 def _closed_count(sessions: list[Group], watermark_ms: int) -> int:
-    """How many sessions of a key are closed: always the first ones, as they do not overlap."""
+    """Return how many of a key's sessions are closed. Sessions do not overlap, so these are always the first ones."""
     return bisect_left(sessions, True, key=lambda session: not is_closed(_end(session), watermark_ms))
 
 

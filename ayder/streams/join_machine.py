@@ -1,15 +1,11 @@
-"""The machine behind ``POST /broker/join``: it is fed with the records of both sides and gives rows, and where to read on.
+"""The operator for ``POST /broker/join``. It consumes both sides and produces rows and continuation offsets.
 
-Owns: decoding and projection of both sides, the order of rows, where an answer ends and from where the next request continues.
-Must not know: where records come from, how pairs are found (``windowed_join.py``).
+Rows follow the arrival order of the driving side, which is the left side except in a right join. The rows of one event follow
+the arrival order of its partners. In a full join, the other side's unmatched events come last.
 
-Rows come by the events of the driving side (the left one; of a right join the right one) in the order of arrival, those of one
-event in the order in which its partners came; in a full join the other side's events without a partner come last. Every row
-belongs to one driving event, so a truncated answer can be continued exactly: from the first event whose rows were not all sent,
-skipping the number of its rows that were, and on the other side from the first partner that is still needed. A full join has
-rows without a driving event: it continues from where it began, and skips the rows that were sent.
-
-Source: docs/streams.md (``next_offsets``).
+Every row belongs to one driving event, so a truncated response can be continued exactly: the driving side resumes at the
+first event with unsent rows and skips the rows already sent, and the other side resumes at the first partner still needed. A
+full join has rows without a driving event, so it restarts from the original offsets and skips all rows already sent.
 """
 
 from __future__ import annotations
@@ -32,13 +28,13 @@ __all__ = ["JoinMachine", "SidePartition"]
 
 MAX_PAIRS: Final = 2_000_000
 _EVENTS_AT_ONCE: Final = 64
-"""Events without a row that are passed over in one step."""
+"""Number of unmatched events to skip between chances to pause."""
 SidePartition = tuple[int, int]
-"""A side and a partition of it."""
+"""A ``(side, partition number)`` pair."""
 
 
 class JoinMachine:
-    """``feed`` it all records, then run ``emit`` and ``find_next`` to their end."""
+    """Runs one join request. Call ``feed`` with all records, then exhaust ``emit`` and ``find_next``."""
 
     def __init__(self, request: JoinRequest, left: Codec, right: Codec) -> None:
         self.stopped_by: str | None = None
@@ -49,9 +45,9 @@ class JoinMachine:
         self.timeless = [Omissions(explain=request.explain) for _ in range(2)]
         """Records without an event time, by side."""
         self.in_early_1970 = [0, 0]
-        """Event times that may be seconds, read as milliseconds, by side."""
+        """Number of event times that fell in early 1970, and so were probably not milliseconds, by side."""
         self.alone = [0, 0]
-        """Rows of events without a partner, by side."""
+        """Number of rows for unmatched events, by side."""
         self.next_offsets: dict[SidePartition, int] = {}
         self.next_skip_rows = 0
         kind = request.join.type
@@ -75,14 +71,13 @@ class JoinMachine:
         self._outer = kind != "inner"
         self._full = kind == "full"
         self._last_key_fields = (-1, b"")
-        """Number and encoded fields of the last row's key: the rows of an event follow each other."""
+        """Key number and encoded key fields of the last row, cached because an event's rows are consecutive."""
         self.is_cut = False
-        """Whether rows were found that are not in the answer."""
+        """Whether some rows did not fit in the response."""
         self._cut_event: int | None = None
         """The driving event whose rows did not all fit."""
 
     def feed(self, batch: Batch) -> int:
-        """See ``Machine``."""
         side, join, is_over = batch.source, self.join, batch.is_over
         key_of, event_time, project = self._keys[side], self._times[side], self._projections[side]
         decoder = self.decoders[side]
@@ -120,13 +115,13 @@ class JoinMachine:
         return taken
 
     def _miss(self, omitted: Omissions, paths: Sequence[str], batch: Batch, index: int, found: dict[str, Any]) -> None:
-        """Count a record that cannot be joined for what the first useless one of these fields holds."""
+        """Count a record that cannot be joined, giving the first unusable field in ``paths`` as the reason."""
         values = [(path, getter(path)(found)) for path in paths]
         path, value = next((each for each in values if group_key(each[1]) is None), values[0])
         omitted.add_value(batch.partition, batch.first_offset + index, path, value)
 
     def _settle(self, is_over: Callable[[], bool]) -> bool:
-        """Pair the newest event with its partners. False if the time slice ended before it had them all."""
+        """Pair the newest event with its partners. Return false if the time slice ended first."""
         while self.join.unpaired is not None:
             self.join.settle()
             if is_over():
@@ -135,7 +130,7 @@ class JoinMachine:
 
     # -- rows -----------------------------------------------------------------------------------------------------
     def emit(self) -> Iterator[None]:
-        """Fill ``rows`` as far as the bounds of the answer allow. Yields where the caller may pause."""
+        """Fill ``rows`` up to the response limits, yielding where the caller may pause."""
         while self.join.unpaired is not None:
             self.join.settle()
             yield
@@ -152,7 +147,7 @@ class JoinMachine:
             yield
 
     def _add(self, left: int | None, right: int | None) -> bool:
-        """Add a row. False if there is no room for it."""
+        """Add a row, or return false if the response is full."""
         row = self._row(left, right)
         if self._is_full(row):
             return False
@@ -162,7 +157,7 @@ class JoinMachine:
         return True
 
     def _all_rows(self) -> Iterator[tuple[int | None, int | None, int] | None]:
-        """Left event, right event, and which row of its driving event this is; ``None`` where the caller may pause."""
+        """Yield ``(left event, right event, row index within the driving event)``, or ``None`` where the caller may pause."""
         join = self.join
         by_right = join.driver == RIGHT
         partners_of = join.sides[join.driver].partners
@@ -207,9 +202,9 @@ class JoinMachine:
             self._last_key_fields = (key, join_key_fields(self.join.key_parts(side, event)))
         return self._last_key_fields[1]
 
-    # -- where to read on -----------------------------------------------------------------------------------------
+    # -- continuation ---------------------------------------------------------------------------------------------
     def find_next(self, starts: Mapping[SidePartition, int], ends: Mapping[SidePartition, int]) -> Iterator[None]:
-        """Set ``next_offsets``: ``ends``, if all rows fitted. Yields where the caller may pause."""
+        """Compute ``next_offsets``, which equals ``ends`` if all rows fitted. Yields where the caller may pause."""
         self.next_offsets = dict(starts if self.is_cut and self._full else ends)
         if self._cut_event is None or self._full:
             return
@@ -226,6 +221,6 @@ class JoinMachine:
             yield
 
     def _read_again(self, partition: SidePartition, offset: int) -> None:
-        """Have the next request read from this offset, or from a lower one."""
+        """Make the next request start at or before this offset."""
         if offset < self.next_offsets[partition]:
             self.next_offsets[partition] = offset

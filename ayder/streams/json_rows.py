@@ -1,7 +1,4 @@
-"""Rows as JSON: those of groups and of joins, the keys that people read in them, and the pieces in which an answer is sent.
-
-Owns: the fields of a row. Must not know: how rows are found, where they go.
-"""
+"""JSON encoding of group rows, join rows and their human-readable keys."""
 
 from __future__ import annotations
 
@@ -29,15 +26,15 @@ __all__ = [
 
 _PIECE_BYTES: Final = 64 << 10
 _MAX_PLAIN_DIGITS: Final = 40
-"""A number with more of them before or behind the point has an exponent in a key."""
+"""Numbers with more digits than this before or after the decimal point keep their exponent in a key."""
 
 encode = msgspec.json.Encoder(decimal_format="number").encode
 JoinedRecord = tuple[int, bytes]
-"""What the row of a join shows of one side: event time, and the projected record as JSON."""
+"""One side of a join row: the event time and the projected record as JSON."""
 
 
 def encode_or_null(value: Any) -> bytes:
-    """A value as JSON; null where JSON cannot hold it, for example because it is nested too deeply."""
+    """Encode a value as JSON, or as ``null`` if that is impossible, for example because it is nested too deeply."""
     try:
         return encode(value)
     except (RecursionError, TypeError, ValueError, OverflowError):
@@ -45,12 +42,12 @@ def encode_or_null(value: Any) -> bytes:
 
 
 def text_of(value: Any) -> str:
-    """A value inside a key that people read: texts as they are, all else as JSON."""
+    """Format a value for a human-readable key. Strings are unchanged, and other values are encoded as JSON."""
     return value if isinstance(value, str) else encode(value).decode()
 
 
 def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
-    """A value inside the key under which a row is stored. Numbers that are equal have one text there: ``7.0`` that of ``7``."""
+    """Format a value for a stored row key. Equal numbers, such as ``7.0`` and ``7``, give the same text."""
     number = Decimal(repr(value)) if type(value) is float else value
     if rules == FIRST or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:
         return text_of(value)
@@ -59,12 +56,12 @@ def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
 
 
 def group_key_parts(paths: Sequence[str], group: Group) -> list[str]:
-    """The key of a group for people, ``field=value|field=value``, without the bars."""
+    """Return the ``field=value`` parts of a group's human-readable key."""
     return [f"{path}={text_of(value)}" for path, value in zip(paths, group.values, strict=True)]
 
 
 def group_row(paths: Sequence[str], names: Sequence[str], group: Group, measured: Sequence[Any] | None = None) -> bytes:
-    """The row of a group. ``names``: of its measures; ``measured``: their results, where they are known already."""
+    """Encode a group's row. ``names`` are the measure names, and ``measured`` holds their results if already computed."""
     results = [one.result() for one in group.accumulators] if measured is None else measured
     values = dict(zip(paths, group.values, strict=True))
     row: dict[str, Any] = {"key": "|".join(group_key_parts(paths, group)), "group": values, "count": group.count}
@@ -75,15 +72,15 @@ def group_row(paths: Sequence[str], names: Sequence[str], group: Group, measured
 
 
 def join_key_fields(parts: Sequence[Any]) -> bytes:
-    """The fields ``key`` and ``key_parts`` of a join's row, without braces."""
-    if len(parts) == 1 and isinstance(parts[0], str):  # the common case: one value, encoded once
+    """Encode the ``key`` and ``key_parts`` fields of a join row, without the enclosing braces."""
+    if len(parts) == 1 and isinstance(parts[0], str):  # fast path: encode a single string only once
         text = encode(parts[0])
         return b'"key":%b,"key_parts":[%b]' % (text, text)
     return b'"key":%b,"key_parts":%b' % (encode("|".join(map(text_of, parts))), encode(parts))
 
 
 def join_row(key_fields: bytes, left: JoinedRecord | None, right: JoinedRecord | None, missing: bytes) -> bytes:
-    """The row of a pair, or of an event without a partner; ``missing`` stands for the absent record."""
+    """Encode the row for a pair or an unmatched event. ``missing`` is the JSON to use for the absent side."""
     if left is None:
         assert right is not None
         return b'{%b,"left_ts_ms":null,"right_ts_ms":%d,"left":%b,"right":%b}' % (key_fields, right[0], missing, right[1])
@@ -93,7 +90,7 @@ def join_row(key_fields: bytes, left: JoinedRecord | None, right: JoinedRecord |
 
 
 class Pieces:
-    """Items of a JSON array, joined into pieces of about 64 KiB while they come."""
+    """Collects the items of a JSON array and joins them into chunks of about 64 KiB as they arrive."""
 
     def __init__(self) -> None:
         self.count = 0
@@ -103,7 +100,6 @@ class Pieces:
         self._unjoined_bytes = 0
 
     def add(self, item: bytes) -> None:
-        """Append an item."""
         self.count += 1
         self.size_bytes += len(item) + 1
         self._unjoined.append(item)
@@ -117,6 +113,6 @@ class Pieces:
             self._unjoined, self._unjoined_bytes = [], 0
 
     def all(self) -> list[bytes]:
-        """The pieces, with the commas between the items and without the brackets."""
+        """Return the chunks, including the commas between items but not the enclosing brackets."""
         self._join()
         return self._pieces

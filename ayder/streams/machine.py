@@ -1,10 +1,8 @@
-"""The interface of queries and joins: objects that are fed with batches of records and stop at their bounds.
+"""The interface of query and join operators ("machines"), which consume batches of records up to their limits.
 
-Owns: what a batch is, what the scheduler expects of a machine, how a machine decodes a source. Must not know: what is computed,
-where records come from.
-
-A machine stops *before* the record that would break a bound: its answer is exactly that for the records it has taken, and reading
-goes on with the first one it has not. ``stopped_by`` names the bound. A machine that has stopped takes nothing more.
+An operator stops *before* the record that would exceed a limit. Its result covers exactly the records that it consumed, and
+the next request continues with the first one that it did not. ``stopped_by`` names the limit. A stopped operator consumes no
+more.
 """
 
 from __future__ import annotations
@@ -20,16 +18,15 @@ from ayder.streams.omissions import MAX_EXPLAINED, Omissions
 __all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "Batch", "Machine", "SourceDecoder"]
 
 MEMORY_BYTES: Final = 64 << 20
-"""What one machine may hold, about."""
+"""Approximate memory limit of one operator, in bytes."""
 
 
 class _ErasedValue(bytes):
-    """A type of its own, because all empty ``bytes`` are one object."""
+    """A subclass that gives ``ERASED`` its own identity, because all empty ``bytes`` are the same object."""
 
 
 ERASED: Final = _ErasedValue()
-"""Stands in a batch for the value of an erased record. Machines pass over it: it is no record for them, and some codecs would
-decode its empty value."""
+"""Placeholder for an erased record's value. Operators must skip it, because some codecs can decode an empty value."""
 _SAMPLES: Final = 3
 _SAMPLE_BYTES: Final = 4096
 
@@ -43,40 +40,40 @@ class Batch:
     first_offset: int
     values: list[bytes]
     times: list[int]
-    """Timestamps, milliseconds since 1970."""
+    """Record timestamps, in Unix milliseconds."""
     is_over: Callable[[], bool] = bool
-    """Whether the time slice has ended; the machine asks after each record. By default it never ends."""
+    """Returns whether the time slice has ended, and is called after each record. By default it never ends."""
     keys: list[bytes] | None = None
-    """The keys of the records, where the machine wants them."""
+    """Record keys, or ``None`` if they were not requested."""
 
 
 class Machine(Protocol):
-    """Computes over batches. Synchronous."""
+    """A synchronous operator that consumes batches."""
 
     stopped_by: str | None
 
     def feed(self, batch: Batch) -> int:
-        """Take records; returns how many. Fewer than all: it has stopped, or ``is_over`` said so."""
+        """Consume records until the operator stops or the time slice ends, and return how many."""
         ...
 
 
 class SourceDecoder:
-    """The codec of one source, and the records that are no objects."""
+    """A source's codec, with a tally of the records that did not decode to an object."""
 
     def __init__(self, codec: Codec, *, is_json: bool, explain: bool) -> None:
         self.codec = codec
         self.is_json = is_json
         self.omitted = Omissions(explain=explain)
         self.samples: list[bytes] = []
-        """The beginnings of the first ones."""
+        """Prefixes of the first few undecodable values."""
 
     @property
     def undecodable(self) -> int:
-        """Number of records that are no objects."""
+        """Number of records that did not decode to an object."""
         return self.omitted.count
 
     def refuse(self, batch: Batch, index: int, reason: str) -> None:
-        """Count a record of the batch that is no object."""
+        """Count a record that did not decode to an object."""
         self.omitted.add(batch.partition, batch.first_offset + index, reason)
         if len(self.samples) < _SAMPLES:
             self.samples.append(batch.values[index][:_SAMPLE_BYTES])

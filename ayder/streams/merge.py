@@ -1,12 +1,9 @@
-"""K-way merge: the records of several partitions as one sequence of batches, in the order of their log times.
+"""K-way merge of several partitions into one sequence of batches, ordered by log time.
 
-Owns: cursors into partitions, what is read ahead of them, the order of batches. Must not know: the content of records.
+Merging by log time makes the order of records across partitions, and across the two sides of a join, deterministic.
 
-Merging by log time makes the order of records of several partitions, and of the two sides of a join, the same in every run.
-
-Invariants: a cursor's records come in offset order; reading stops at the end offset that the cursor was made with, or when the
-source's budget is used up; ``next_offset`` of a cursor never passes a record that was not consumed.
-Source: docs/streams.md; guarantees C-1, C-2 (docs/guarantees.md).
+Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or when the source's budget
+is exhausted; a cursor's ``next_offset`` never passes an unconsumed record. These support guarantees C-1 and C-2.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ __all__ = ["Budget", "Chunk", "Cursor", "Merge", "RecordSource"]
 _BATCH_RECORDS: Final = 128
 _BATCH_BYTES: Final = 64 << 10
 _READ_RECORDS: Final = 1000
-"""Records read ahead, over all partitions."""
+"""Number of records to read ahead, shared among all partitions."""
 _MIN_READ_RECORDS: Final = 16
 _READ_BYTES: Final = 256 << 10
 _MIN_READ_BYTES: Final = 16 << 10
@@ -38,33 +35,33 @@ class Chunk:
     first_offset: int
     values: list[bytes]
     times: list[int]
-    """Timestamps, milliseconds since 1970."""
+    """Record timestamps, in Unix milliseconds."""
     arrivals: Sequence[int]
     """Log times, ascending."""
     next_offset: int
-    """Where to read on: behind the last record, or further where retention deleted some."""
+    """Offset of the next read. It follows the last record, or is higher if retention deleted records."""
     keys: list[bytes] | None = None
-    """Keys of the records, where they are wanted."""
+    """Record keys, or ``None`` if they were not requested."""
 
 
 class RecordSource(Protocol):
     """One partition to read from."""
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
-        """Records from ``offset`` on: at least one if there is any below the cursor's end offset."""
+        """Read records starting at ``offset``. Return at least one if any exists below the cursor's end offset."""
         ...
 
 
 @attrs.define(slots=True, eq=False)
 class Budget:
-    """How many records may still be read from a source; its partitions share it."""
+    """The number of records that may still be read from a source, shared by its partitions."""
 
     records: int
 
 
 @attrs.define(slots=True, eq=False)
 class Cursor:
-    """A position in a partition, and the chunk that was read ahead of it."""
+    """A position in a partition, with the chunk that has been read ahead."""
 
     source: int
     partition: int
@@ -76,27 +73,27 @@ class Cursor:
     chunk_index: int = 0
     """Index in the chunk of the next record."""
     batch_records: int = 1
-    """Records of the chunk that together have about ``_BATCH_BYTES``."""
+    """Number of this chunk's records that add up to about ``_BATCH_BYTES``."""
 
     @property
     def has_more(self) -> bool:
-        """Whether there are records below its end offset that were not consumed."""
+        """Whether unconsumed records remain below the end offset."""
         return self.next_offset < self.end_offset
 
 
 class Merge:
-    """Merges cursors: await ``fill`` while ``needs_data``, ``take`` a batch, then tell ``consumed`` how much of it was used."""
+    """Merges cursors. Await ``fill`` while ``needs_data`` is true, ``take`` a batch, then report its use with ``consumed``."""
 
     def __init__(self, cursors: Iterable[Cursor]) -> None:
         self.cursors = list(cursors)
         self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
-        """Log time of the next record and number, of each cursor that has a chunk."""
+        """Heap of ``(next record's log time, cursor index)`` for each cursor that has a chunk."""
         partitions = max(len(self._without_chunk), 1)
         self._read_records = max(_READ_RECORDS // partitions, _MIN_READ_RECORDS)
         self._read_bytes = max(2 * _READ_BYTES // (partitions + 1), _MIN_READ_BYTES)
         self._taken_from = 0
-        """Number of the cursor of the last batch."""
+        """Index of the cursor that supplied the last batch."""
 
     @property
     def needs_data(self) -> bool:
@@ -104,7 +101,7 @@ class Merge:
         return bool(self._without_chunk)
 
     async def fill(self) -> None:
-        """Read a chunk for every cursor that has none. Raises what ``RecordSource.read`` raises."""
+        """Read a chunk for every cursor that has none. Errors from ``RecordSource.read`` propagate."""
         for number in self._without_chunk:
             cursor = self.cursors[number]
             wanted = min(self._read_records, cursor.end_offset - cursor.next_offset, cursor.budget.records)
@@ -120,7 +117,7 @@ class Merge:
         self._without_chunk.clear()
 
     def take(self, is_over: Callable[[], bool] = bool) -> Batch | None:
-        """The next records; ``None`` at the end of all. ``needs_data`` must be false; ``consumed`` must follow."""
+        """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next."""
         assert not self._without_chunk
         while self._heap:
             _, number = heapq.heappop(self._heap)
@@ -131,7 +128,7 @@ class Merge:
             assert chunk is not None
             last = min(len(chunk.values), first + min(_BATCH_RECORDS, cursor.budget.records, cursor.batch_records))
             if self._heap:
-                arrival, other = self._heap[0]  # of equal times the lower cursor goes first
+                arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
                 until = arrival if number < other else arrival - 1
                 last = max(first + 1, min(last, bisect_right(chunk.arrivals, until, first, last)))
             self._taken_from = number
@@ -141,7 +138,7 @@ class Merge:
         return None
 
     def consumed(self, count: int) -> None:
-        """So many records of the last batch were used; the others come again."""
+        """Advance past the first ``count`` records of the last batch. The rest will be returned again."""
         cursor = self.cursors[self._taken_from]
         chunk = cursor.chunk
         assert chunk is not None

@@ -1,10 +1,8 @@
-"""Values that are times: numbers since 1970, and texts as RFC 3339, databases and spreadsheets have them.
+"""Parses timestamps: Unix times, and strings in RFC 3339, database and spreadsheet formats.
 
-Owns: which unit a number has, which zone a text without one. Must not know: records, windows.
-
-A number is a time in milliseconds since 1970, unless a unit is given. One that would lie beyond the year 9999 is taken for
-microseconds, or nanoseconds, and 20260301101500 for the first of March: no calendar has those, and many programs write them.
-Seconds, and days such as 20260301, cannot be told from milliseconds of early 1970; ``EARLY_1970`` is where they would lie.
+A number without a unit is Unix milliseconds. If that would be after the year 9999, it is read as microseconds or nanoseconds,
+and a number such as 20260301101500 is read as a date and time, because many programs write these forms. Seconds, and dates
+such as 20260301, cannot be distinguished from milliseconds in early 1970; ``EARLY_1970`` is the range that they fall into.
 """
 
 from __future__ import annotations
@@ -22,26 +20,26 @@ from ayder.streams.rules import FIRST, NEWEST, Rules
 __all__ = ["EARLY_1970", "TimeUnit", "moment_of"]
 
 TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
-"""Of numbers that are times: since 1970, or with the digits of year, month and day, and perhaps hours, minutes and seconds."""
+"""Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
 
 _MAX_TIME_MS: Final = INT64_MAX >> 1
-"""So that a time plus the size of a window stays within 64 bits."""
+"""Ensures that a time plus a window size fits in 64 bits."""
 _YEAR_10000_MS: Final = 253_402_300_800_000
 EARLY_1970: Final = range(1900_01_01, 10**10)
-"""Milliseconds that may be days of this and the last century with their digits, or times up to 2286 as seconds."""
+"""Millisecond values that may really be YYYYMMDD dates from 1900 on, or Unix seconds up to the year 2286."""
 _FIRST_WITH_SECONDS: Final = 1900_01_01_00_00_00
 _LAST_WITH_SECONDS: Final = 2100_12_31_23_59_59
-"""As milliseconds they lie around the year 2600."""
+"""End of the range read as YYYYMMDDhhmmss. As milliseconds, these values would lie around the year 2600."""
 _MAX_CHARACTERS: Final = 64
 _UTC: Final = re.compile(r"(?: ?[+-]00:?00)? (?:UTC|GMT)\Z")
-"""The zone as BigQuery, Ruby and Go write it."""
+"""The UTC suffix written by BigQuery, Ruby and Go."""
 _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?", re.ASCII)
-"""``1.3.2026 9:15`` and ``2026/3/1``, as spreadsheets write them."""
+"""Spreadsheet dates such as ``1.3.2026 9:15`` and ``2026/3/1``."""
 _EXACT: Final = Context(prec=100, traps=[])
 
 
 def moment_of(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
-    """Milliseconds since 1970, ``None`` for a value that is no time. A text that names no zone is in ``zone``."""
+    """Return a value as Unix milliseconds, or ``None`` if it is not a time. ``zone`` applies if the value has no zone."""
     if unit is None and rules == FIRST:
         unit = "ms"
     if type(value) is not int:
@@ -61,7 +59,7 @@ def moment_of(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: da
 
 
 def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
-    """A number since 1970 as milliseconds, rounded down."""
+    """Convert a Unix time to milliseconds, rounding down."""
     if unit == "s":
         number = number * 1000 if isinstance(number, int) else number.scaleb(3, _EXACT)
     whole = number if isinstance(number, int) else int(number.to_integral_value(ROUND_FLOOR))
@@ -71,7 +69,7 @@ def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
 
 
 def _time_of_digits(number: int, zone: datetime.tzinfo) -> int | None:
-    """The time of 20260301 or 20260301101500."""
+    """Parse a number such as 20260301 or 20260301101500."""
     text = str(number)
     if len(text) not in (8, 12, 14):
         return None
@@ -91,7 +89,7 @@ def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
 
 
 def _time_in_sheet(date: re.Match[str], zone: datetime.tzinfo) -> int | None:
-    """The time of a ``_DATE``. With slashes and the year behind, nobody knows which number is the month: that is no time."""
+    """Parse a ``_DATE`` match. Return ``None`` for forms such as ``1/3/2026``, where day and month are ambiguous."""
     first, sign, month, last, time = date.groups("00:00")
     if len(first) < 4 and sign != ".":
         return None

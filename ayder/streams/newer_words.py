@@ -1,7 +1,4 @@
-"""Finds what a continuous query says that release 0.1.0 does not know, so that a member that runs it could not go on.
-
-Owns: the list of those words. Must not know: which members there are.
-"""
+"""Detects query features that release 0.1.0 lacks, and that would stop a continuous query on a node still running it."""
 
 from __future__ import annotations
 
@@ -14,11 +11,11 @@ _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_u
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 _FRAMED_JSON: Final = ("json", "confluent")
 _ANY_TEXT: Final = frozenset({"decode", "value"})
-"""Fields in which these words mean something else."""
+"""Fields whose contents are user data rather than query keywords."""
 
 
 def newer_words(definition: Any) -> Iterator[str]:
-    """The words, perhaps several times."""
+    """Yield the keywords and wildcard paths in a specification that release 0.1.0 does not support, possibly repeated."""
     if isinstance(definition, dict):
         for name, value in definition.items():
             if name in _FIELDS and value is not None:

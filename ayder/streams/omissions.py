@@ -1,7 +1,4 @@
-"""What takes no part in an answer: counted by cause, with the first records, so that the answer can say what it left out.
-
-Owns: how many records are remembered, the words for values that cannot be used. Must not know: why anything is left out.
-"""
+"""Counts the records that a query skipped, and keeps the first few as examples for the response."""
 
 from __future__ import annotations
 
@@ -17,7 +14,7 @@ _MAX_SHOWN_CHARACTERS: Final = 40
 
 
 class Omissions:
-    """The records that were left out for one cause. The first is remembered, with ``explain`` the first ``MAX_EXPLAINED``."""
+    """The records skipped for one cause. Keeps the first one, or the first ``MAX_EXPLAINED`` if ``explain`` is set."""
 
     __slots__ = ("_most", "count", "known")
 
@@ -25,26 +22,26 @@ class Omissions:
         self._most = MAX_EXPLAINED if explain else 1
         self.count = 0
         self.known: list[dict[str, Any]] = []
-        """Partition, offset and reason."""
+        """Partition, offset and reason of each example."""
 
     def add(self, partition: int, offset: int, reason: str) -> None:
-        """Count a record."""
+        """Count a skipped record."""
         self.count += 1
         if len(self.known) < self._most:
             self.known.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})
 
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
-        """Count a record because of what one of its fields holds."""
+        """Count a record that was skipped because of the value of ``field``."""
         self.add(partition, offset, f"{field!r} {shown(value)}" if len(self.known) < self._most else "")
 
 
 def shown(value: Any) -> str:
-    """What a field holds, for people: ``is missing``, ``is the text "12,50"``."""
+    """Describe a field's value for a message, for example ``is missing`` or ``is the string "12,50"``."""
     if value is MISSING or value is None:
         return "is missing" if value is MISSING else "is null"
     if isinstance(value, str):
         text = value if len(value) <= _MAX_SHOWN_CHARACTERS else f"{value[:_MAX_SHOWN_CHARACTERS]}…"
-        return f'is the text "{text}"'
+        return f'is the string "{text}"'
     if isinstance(value, dict | list):
         return "is an object" if isinstance(value, dict) else "is an array"
     if isinstance(value, bool):

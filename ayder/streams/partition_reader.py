@@ -1,7 +1,4 @@
-"""Reads a partition as chunks of columns, the form in which queries and joins take records.
-
-Owns: which time of a record is its timestamp and which its arrival. Must not know: the query language, HTTP.
-"""
+"""Reads a partition as columnar chunks for queries and joins."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ __all__ = ["PartitionReader", "chunk_of"]
 
 
 class PartitionReader:
-    """Reads one partition up to an offset, from memory where the records are there. A ``RecordSource``."""
+    """A ``RecordSource`` that reads one partition up to an end offset, from memory if possible."""
 
     def __init__(self, fetcher: Fetcher, partition: Partition, end_offset: int, *, with_keys: bool = False) -> None:
         self._fetcher = fetcher
@@ -25,7 +22,7 @@ class PartitionReader:
         self._with_keys = with_keys
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
-        """See ``RecordSource``. Raises ``AyderError``: storage_damaged, topic_not_found."""
+        """Read a chunk starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
         limit = max(1, min(max_records, self._end_offset - offset))
         page = self._fetcher.from_memory(self._partition, offset, limit, max_bytes)
         if page is None:
@@ -34,7 +31,7 @@ class PartitionReader:
 
 
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
-    """The records of a page below ``end_offset``, in columns."""
+    """Convert the records of a page below ``end_offset`` to a columnar chunk."""
     values: list[bytes] = []
     times: list[int] = []
     arrivals: list[int] = []
@@ -52,7 +49,7 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
             keys += cached.run.keys(first, last)
         stamps, stamp, correction_ms = cached.run.timestamps(first, last), cached.timestamp_ms, cached.correction_ms
         times += [stamp] * (last - first) if stamps is None else [stamp if one < 0 else one for one in stamps]
-        # Log time decides in which order partitions are read: producers may choose timestamps, and a clock may be set back.
+        # Partitions are merged by log time, because producers can choose timestamps and clocks can be set back.
         if stamps is not None and cached.is_merged:
             arrivals += [one - correction_ms for one in stamps] if correction_ms else stamps
         else:

@@ -1,10 +1,6 @@
-"""The machine behind ``POST /broker/query``: it is fed with records and gives rows and groups.
+"""The operator for ``POST /broker/query``. It decodes, filters, projects and groups records.
 
-Owns: the order of decoding, filter, projection and grouping; the counters; where a bound stops it. Must not know: where records
-come from, the clock, HTTP.
-
-Invariants: no row is cut; what it holds is bounded by ``MEMORY_BYTES`` and by the size of the answer, exceeded by one record at
-most. Source: docs/streams.md, docs/migrating.md.
+Invariants: rows are never truncated, and memory exceeds ``MEMORY_BYTES`` and the response size limit by at most one record.
 """
 
 from __future__ import annotations
@@ -32,30 +28,30 @@ from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
 __all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES
-"""Leaves room for the error in the estimate that ``max_bytes`` is compared with."""
+"""Hard limit that allows for error in the size estimate that is compared with ``max_bytes``."""
 WINDOWS_AT_ONCE: Final = 100
-"""Groups of closed windows that are taken out in one step."""
+"""Number of closed groups to collect at a time."""
 _GROUP_BYTES: Final = 100
-"""What the answer of a group takes at least; a measure and a key field add to it."""
+"""Minimum size of a group in the response, in bytes. Each measure and key field adds to it."""
 _MEASURE_BYTES: Final = 40
 _KEY_FIELD_BYTES: Final = 60
 
 
 class QueryMachine:
-    """``feed`` it all records, then run ``render_groups`` to its end."""
+    """Runs one query request. Call ``feed`` with all records, then exhaust ``render_groups``."""
 
     def __init__(self, request: QueryRequest, codec: Codec) -> None:
         self.stopped_by: str | None = None
         self.rows = Pieces()
         self.aggregates = Pieces()
-        """Rows of groups."""
+        """Encoded group rows."""
         self.decoder = SourceDecoder(codec, is_json=request.source.decode.is_plain_json, explain=request.explain)
         self.scanned = self.matched = self.late = 0
         self.first_object: dict[str, Any] | None = None
         self.timeless = Omissions(explain=request.explain)
         """Records without an event time."""
         self.in_early_1970 = 0
-        """Event times that may be seconds, read as milliseconds."""
+        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
         self._request = request
         self._accepts = predicate(request.conditions, time_zone=None if request.window is None else request.window.time_zone)
         fields = request.transform.left_fields
@@ -73,7 +69,7 @@ class QueryMachine:
             for one in aggregate.measures
             if one.field is not None and one.op in TAKE_NUMBERS
         }
-        """Records that sums of a field leave out."""
+        """Records skipped by numeric measures, by field."""
         if self._grouping is not None:
             self._grouping.on_no_number = self._leave_out
         self._place = (0, 0)
@@ -86,7 +82,7 @@ class QueryMachine:
 
     @property
     def watermark_ms(self) -> int | None:
-        """How far event time has come; ``None`` without ``allowed_lateness_ms``."""
+        """The current watermark. Always ``None`` without ``allowed_lateness_ms``."""
         return None if self._watermark is None else self._watermark.value
 
     @property
@@ -96,11 +92,10 @@ class QueryMachine:
 
     @property
     def groups(self) -> int:
-        """Number of groups in the answer."""
+        """Number of groups in the response."""
         return len(self._closed) + (self._grouping.groups if self._grouping is not None else 0)
 
     def feed(self, batch: Batch) -> int:
-        """See ``Machine``."""
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
         is_over, group_bytes, elements = batch.is_over, self._group_bytes, self._elements
         room = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
@@ -145,7 +140,7 @@ class QueryMachine:
         return taken
 
     def _take_closed(self) -> bool:
-        """Take some groups of closed windows out of the grouping. False if there are none."""
+        """Move a limited number of closed groups from the grouping to ``_closed``. Return false if there were none."""
         if self._grouping is None or self._watermark is None or self._watermark.value is None:
             return False
         closed = self._grouping.advance_watermark(self._watermark.value, at_most=WINDOWS_AT_ONCE)
@@ -153,7 +148,7 @@ class QueryMachine:
         return bool(closed)
 
     def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> bool:
-        """Add a row. False if there is no room: the record is not taken."""
+        """Add a row. Return false if the response is full, in which case the record is not consumed."""
         if self.rows.count >= self._max_rows:
             self.stopped_by = "emit_rows"
             return False
@@ -168,7 +163,7 @@ class QueryMachine:
         if self._project is not None:
             found = self._project(found)
         elif self.decoder.is_json:
-            return readable(batch.values[index]).strip(b" \t\r\n")  # as it was stored
+            return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
         return encode_or_null(found)
 
     def _group(self, grouping: Grouping, found: dict[str, Any], timestamp_ms: int) -> None:
@@ -195,9 +190,10 @@ class QueryMachine:
         self.without_number[field].add_value(*self._place, field, value)
 
     def render_groups(self) -> Iterator[None]:
-        """Fill ``aggregates``: closed windows by end, then the rest by first record. Yields where the caller may pause.
+        """Fill ``aggregates`` with closed groups by window end, then open groups by arrival. Yields where the caller may pause.
 
-        Raises ``AyderError`` (payload_too_large): a record is never split, and one large value can be part of a thousand groups.
+        Raises ``AyderError`` (payload_too_large), because a single record with a large value can be part of a thousand
+        groups.
         """
         while self._take_closed():
             yield
@@ -214,12 +210,12 @@ class QueryMachine:
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE,
-                    f"the groups take more than {_MAX_RENDERED_BYTES} bytes: use fewer windows, elements or measures",
+                    f"the groups exceed {_MAX_RENDERED_BYTES} bytes; use fewer windows, elements or measures",
                 )
             yield
 
     def forget(self) -> Iterator[None]:
-        """Free the groups, some in each step: freeing a hundred thousand objects at once would hold the event loop."""
+        """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         while self._closed:
             yield from let_go(self._closed.pop())
         if self._grouping is not None:

@@ -1,7 +1,4 @@
-"""The options with which the payloads of a request are read: they follow from the fields that its paths name.
-
-Owns: which fields of a request are paths. Must not know: codecs.
-"""
+"""Derives the payload decoding options of a request from the field paths that it uses."""
 
 from __future__ import annotations
 
@@ -21,17 +18,17 @@ _PATHS: Final = frozenset({
     "each", "field", "group_by", "left_fields", "left_key", "left_keys", "left_time_field", "partition_by", "right_fields",
     "right_key", "right_keys", "right_time_field", "time_field",
 })  # fmt: skip
-"""Fields of queries and joins that hold paths."""
+"""Request fields that contain paths."""
 _MAY_BE_MISSING: Final = frozenset({
     "left_key", "left_keys", "left_time_field", "partition_by", "right_key", "right_keys", "right_time_field", "time_field",
 })  # fmt: skip
-"""Those whose paths lead to a key or a time. There 0 or an empty text mostly means that there is none."""
+"""Request fields whose paths select a key or a time, where 0 or an empty string usually means that there is none."""
 _OPS_FOR_MISSING: Final = frozenset({"before", "exists", "missing", "since"})
-"""Conditions for which the same holds."""
+"""Filter operators for which 0 or an empty string usually means that the field is not set."""
 
 
 def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> ReadOptions:
-    """The options for all sources of a query or a join."""
+    """Return the decoding options for all sources of a query or join."""
     if rules == FIRST:
         return ReadOptions(unknown_fields=False, released=True)
     names, valued, unvalued = set[str](), set[str](), set[str]()
@@ -43,7 +40,7 @@ def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> 
 
 
 def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
-    """The paths, and whether the value at them is needed also where it is the default of its type."""
+    """Yield each path in a request, and whether its value is needed even if it is the default for its type."""
     if isinstance(value, list):
         for one in value:
             yield from _paths_in(one)

@@ -1,7 +1,7 @@
-"""Versions of the rules by which queries read records: which value a path names, which time a value is, which rows have a key.
+"""Versions of the rules for interpreting records: how paths resolve, how times are parsed, and which rows have a key.
 
-A continuous query keeps the version that it was created with, so that its results do not change in the middle. Every other query
-follows the newest one. Each rule itself is in the module that applies it.
+A continuous query keeps the version that it was created with, so that its results stay consistent across upgrades. All other
+queries use the newest version. Each rule is implemented in the module that applies it.
 """
 
 from __future__ import annotations
@@ -11,14 +11,15 @@ from typing import Final, Literal
 __all__ = ["FIRST", "NEWEST", "Rules"]
 
 Rules = Literal[1, 2]
-"""The numbers are in stored definitions, where 1 is left out.
+"""The rules version. It is saved in stored specifications, where an absent version means 1.
 
-1: a path names nested fields only; numbers are milliseconds, and there are no leap seconds; rows without a key share one in the
-table; JSON with a byte-order mark, half of a character or ``NaN`` is undecodable, as are payloads with more fields than their
-schema; Avro's logical types count even if they are invalid, and a ``float`` has the digits of a ``double``; Protobuf's message
-indexes count in the reader's schema, and a 0 that proto3 does not write is a missing field.
-2: names may hold the dots of a path; microseconds and nanoseconds are recognised; rows without a key are in no table; such JSON
-and such payloads are read; Avro and Protobuf are read as their specifications say.
+Version 1: paths match nested fields only. Numeric times are milliseconds, and leap seconds are rejected. Rows without a key
+share one table row. JSON with a byte-order mark, a lone surrogate or ``NaN`` is undecodable, as are payloads with fields that
+their schema lacks. Invalid Avro logical types are applied, and a ``float`` is shown with the digits of a ``double``. Protobuf
+message indexes refer to the reader's schema, and a 0 that proto3 omits is a missing field.
+
+Version 2: paths also match names that contain dots. Microseconds and nanoseconds are detected. Rows without a key are not
+written to the table. The JSON and payloads listed above are accepted. Avro and Protobuf follow their specifications.
 """
 FIRST: Final = 1
 NEWEST: Final = 2

@@ -1,11 +1,9 @@
-"""Cooperative scheduler: runs queries and joins on the event loop in slices of a millisecond, one of them at a time.
+"""Cooperative scheduler that runs queries and joins on the event loop in time slices of one millisecond.
 
-Owns: how long a slice is, how many requests run and wait. Must not know: the query language, HTTP, where records are stored.
+All queries on a node share one fair lock, and only its holder computes. Other tasks therefore wait for at most one slice per
+event-loop iteration, however many queries are running.
 
-All that run on one node share one lock, taken in order: its holder computes for about a millisecond, so that other tasks wait for
-one such slice in each pass of the event loop, however many queries run.
-
-Invariant: at most ``MAX_RUNNING`` run and ``MAX_WAITING`` wait.
+Invariant: at most ``MAX_RUNNING`` requests run and at most ``MAX_WAITING`` wait.
 """
 
 from __future__ import annotations
@@ -32,17 +30,17 @@ MAX_WAITING: Final = 64
 
 
 class Turns:
-    """Admits requests and hands out time slices; one object for a node."""
+    """Admits query requests and grants them time slices. Each node has one instance."""
 
     def __init__(self) -> None:
         self._slice = trio.Lock()
         self._running = trio.CapacityLimiter(MAX_RUNNING)
         self._admitted = 0
-        """Requests that run or wait."""
+        """Number of requests that are running or waiting."""
 
     @asynccontextmanager
     async def admitted(self, deadline: float) -> AsyncIterator[None]:
-        """Wait to be one of those that run. Raises ``AyderError`` (overloaded): too many wait, or the deadline passed."""
+        """Hold a running slot. Raise ``AyderError`` (overloaded) if too many requests are waiting or the deadline passes."""
         if self._admitted >= MAX_RUNNING + MAX_WAITING:
             raise _overloaded()
         self._admitted += 1
@@ -61,7 +59,7 @@ class Turns:
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[float]:
-        """Hold the slice; gives the moment at which it ends (``time.perf_counter``)."""
+        """Acquire a time slice and yield its end time, on the ``time.perf_counter`` clock."""
         async with self._slice:
             yield time.perf_counter() + SLICE_S
 
@@ -70,7 +68,7 @@ _turns: trio.lowlevel.RunVar[Turns] = trio.lowlevel.RunVar("ayder_query_turns")
 
 
 def node_turns() -> Turns:
-    """The ``Turns`` of this event loop, which is that of one node."""
+    """Return the scheduler of the current event loop, and hence of this node."""
     try:
         return _turns.get()
     except LookupError:
@@ -79,13 +77,17 @@ def node_turns() -> Turns:
 
 
 def _overloaded() -> AyderError:
-    return AyderError(ErrorCode.OVERLOADED, f"{MAX_RUNNING} queries and joins run and {MAX_WAITING} wait, or waited too long")
+    return AyderError(
+        ErrorCode.OVERLOADED,
+        f"too many concurrent queries and joins (at most {MAX_RUNNING} can run and {MAX_WAITING} can wait), or the wait "
+        "timed out; retry later",
+    )
 
 
 async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float, codecs: Sequence[Codec] = ()) -> None:
-    """Feed the machine until the records end, or it stops, or the deadline (``trio.current_time``) passes.
+    """Feed the operator until the records run out, it stops, or the deadline (``trio.current_time``) passes.
 
-    ``codecs``: those of the machine, by source. Values that are slow to decode are decoded in a thread, between two slices.
+    ``codecs`` are the operator's codecs, by source. Values that are slow to decode are decoded in a thread between slices.
     """
     slow_codecs = {source: codec for source, codec in enumerate(codecs) if isinstance(codec, SlowCodec)}
     while True:
@@ -93,7 +95,7 @@ async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float,
             await merge.fill()
         async with turns.turn() as until:
             ended = _feed_until(machine, merge, until, slow_codecs)
-        if isinstance(ended, Batch):  # the deadline is checked after it was fed, so that every call makes progress
+        if isinstance(ended, Batch):  # skip the deadline check until the value is fed, so every call makes progress
             await slow_codecs[ended.source].prepare(ended.values[0])
         elif ended:
             return
@@ -103,9 +105,9 @@ async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float,
 
 
 def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mapping[int, SlowCodec]) -> bool | Batch:
-    """Feed the machine for one slice. True at the end of all records, or when it has stopped.
+    """Feed the operator for one time slice. Return true if the records ran out or the operator stopped.
 
-    Returns the next batch if the slice cannot begin because the first value has to be prepared.
+    Return the next batch instead if its first value must be prepared in a thread before the slice can start.
     """
     clock, has_fed = time.perf_counter, False
 
@@ -133,7 +135,7 @@ def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mappi
 
 
 async def drain(steps: Iterator[None], turns: Turns) -> None:
-    """Run an iterator to its end, a slice at a time."""
+    """Exhaust an iterator, one time slice at a time."""
     done = False
     while not done:
         async with turns.turn() as until:
@@ -141,5 +143,5 @@ async def drain(steps: Iterator[None], turns: Turns) -> None:
 
 
 def _advance_until(steps: Iterator[None], until: float) -> bool:
-    """Run the iterator for one slice. True at its end."""
+    """Advance the iterator for one time slice. Return true if it is exhausted."""
     return all(time.perf_counter() < until for _ in steps)

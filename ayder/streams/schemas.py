@@ -1,4 +1,4 @@
-"""A second import path of ``ayder.schemas.errors``, for plugged-in codecs that use it."""
+"""Re-exports ``ayder.schemas.errors`` for codec plug-ins that import it from here."""
 
 from ayder.schemas.errors import (
     ALWAYS_READ_BYTES,

@@ -1,11 +1,8 @@
-"""The request bodies of queries and joins as typed values, and their validation with every mistake at its JSON path.
+"""Typed request bodies for queries and joins, and their validation.
 
-Owns: the fields of the requests and the rules between them. Must not know: which topics exist, codecs, how anything is computed.
-The rules for one field are in its type; the OpenAPI document is made from these classes.
-
-Invariants: a request that ``read_query`` or ``read_join`` returns breaks no rule of this module; for any other they raise
-``SpecRefused`` with up to ``MAX_MISTAKES`` mistakes; an unknown field is a mistake.
-Source: docs/streams.md.
+Constraints on a single field are part of its type, and the OpenAPI document is generated from these classes. Rules that
+involve several fields are checked by the functions below. ``read_query`` and ``read_join`` either return a fully valid
+request or raise ``SpecRefused`` with up to ``MAX_MISTAKES`` errors, each with its JSON path. Unknown fields are errors.
 """
 
 from __future__ import annotations
@@ -40,22 +37,22 @@ MAX_DURATION_MS: Final = 10 * 366 * 24 * 3600 * 1000
 
 Offset = Annotated[int, Meta(ge=-1, le=INT64_MAX)]
 TopicName = Annotated[str, Meta(pattern=rf"^{TOPIC_NAME}(?!\n)$")]
-"""Of a topic or a group."""
+"""The name of a topic or a consumer group."""
 PartitionNumber = Annotated[int, Meta(ge=0, le=1023)]
 Duration = Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)]
 Size = Annotated[int, Meta(ge=1, le=MAX_DURATION_MS)]
 Path = Annotated[str, Meta(min_length=1, max_length=256)]
-"""Names of nested fields with dots between them; a backslash before a dot makes it part of a name."""
+"""Field names separated by dots. A backslash before a dot makes the dot part of the name."""
 Paths = Annotated[list[Path], Meta(max_length=64)]
 TimeZone = Annotated[str, Meta(min_length=1, max_length=64)]
-"""A name such as ``Europe/Berlin``."""
+"""An IANA time zone name such as ``Europe/Berlin``."""
 Op = Literal["eq", "ne", "gt", "ge", "lt", "le", "in", "contains", "exists", "missing", "prefix", "since", "before"]
 MeasureOp = Literal["count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99"]
 Kind = Literal["inner", "left", "right", "full"]
 
 
 class Source(Struct, frozen=True, forbid_unknown_fields=True):
-    """The records to read: of one partition, of some, or of all of a topic (if nothing is said), merged by log time."""
+    """The records to read, from one, several or (by default) all partitions of a topic, merged by log time."""
 
     topic: TopicName
     partition: PartitionNumber | None = None
@@ -72,7 +69,7 @@ class Source(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Condition(Struct, frozen=True, forbid_unknown_fields=True, rename={"not_": "not"}):
-    """``field``, ``op`` and ``value``, or one of ``any``, ``all``, ``not`` over other conditions."""
+    """A comparison (``field``, ``op`` and ``value``), or a combination of conditions using ``any``, ``all`` or ``not``."""
 
     field: Path | None = None
     op: Op | None = None
@@ -92,14 +89,14 @@ class Measure(Struct, frozen=True, forbid_unknown_fields=True, rename={"as_": "a
 
     @property
     def name(self) -> str:
-        """The field of the answer that holds the result."""
+        """Name of the response field that holds the result."""
         if self.as_ is not None:
             return self.as_
         return self.op if self.field is None else f"{self.op}_{self.field}"
 
 
 class Aggregate(Struct, frozen=True, forbid_unknown_fields=True):
-    """The fields to group by, and the measures of each group beside its count. ``each``: an array whose elements are grouped."""
+    """The fields to group by and the measures to compute besides the count. ``each`` names an array to unnest first."""
 
     each: Path | None = None
     group_by: Paths = []
@@ -107,7 +104,7 @@ class Aggregate(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Window(Struct, frozen=True, forbid_unknown_fields=True):
-    """Windows of event time. Without ``allowed_lateness_ms`` no record is late, and windows stay open until the last one."""
+    """An event-time window. Without ``allowed_lateness_ms``, no record is late and windows stay open until the input ends."""
 
     type: Literal["tumbling", "hopping", "session", "day", "week", "month", "all"] = "tumbling"
     size_ms: Size | None = None
@@ -120,14 +117,14 @@ class Window(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Transform(Struct, frozen=True, forbid_unknown_fields=True):
-    """How many rows a query answers with, and which fields of the records they show."""
+    """The maximum number of rows to return, and the record fields to include in them."""
 
     emit_rows: Annotated[int, Meta(ge=0, le=MAX_ROWS)] = 0
     left_fields: Paths | None = None
 
 
 class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """``POST /broker/query``."""
+    """The request body of ``POST /broker/query``."""
 
     source: Source
     filter: Condition | Annotated[list[Condition], Meta(max_length=MAX_CONDITIONS)] = []
@@ -145,7 +142,7 @@ class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class On(Struct, frozen=True, forbid_unknown_fields=True):
-    """The key fields of both sides, which must be equal. ``left_keys`` and ``right_keys`` go before the single ones."""
+    """The join key fields of each side. ``left_keys`` and ``right_keys`` take precedence over the singular forms."""
 
     left_key: Path | None = None
     right_key: Path | None = None
@@ -154,17 +151,17 @@ class On(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def left(self) -> list[str]:
-        """Paths of the left key; empty where none was given."""
+        """Paths of the left join key, or an empty list if none was given."""
         return self.left_keys if self.left_keys is not None else [self.left_key] if self.left_key is not None else []
 
     @property
     def right(self) -> list[str]:
-        """Paths of the right key; empty where none was given."""
+        """Paths of the right join key, or an empty list if none was given."""
         return self.right_keys if self.right_keys is not None else [self.right_key] if self.right_key is not None else []
 
 
 class JoinType(Struct, frozen=True, forbid_unknown_fields=True):
-    """Of which sides records without a partner are in the answer too."""
+    """The join type, which determines whose unmatched records are also returned."""
 
     type: Kind = "inner"
 
@@ -182,7 +179,7 @@ class JoinWindow(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Emit(Struct, frozen=True, forbid_unknown_fields=True):
-    """Which fields the rows of a join show, how many rows there are, and how many to skip."""
+    """The fields to include in join rows, the maximum number of rows, and the number of rows to skip."""
 
     left_fields: Paths | None = None
     right_fields: Paths | None = None
@@ -198,7 +195,7 @@ class Dedupe(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """``POST /broker/join``."""
+    """The request body of ``POST /broker/join``."""
 
     left: Source
     right: Source
@@ -214,7 +211,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def once(self) -> bool:
-        """Whether a pair counts only if the left record came first."""
+        """Whether a pair is emitted only if the left record came first."""
         return self.dedupe is not None if self.dedupe_once is None else self.dedupe_once
 
 
@@ -226,7 +223,7 @@ def read_query(body: Any) -> QueryRequest:
 
 
 def query_mistakes(request: QueryRequest) -> list[Mistake]:
-    """The violated rules between the fields of a query."""
+    """Return the violations of a query's cross-field rules."""
     mistakes = [*_source(request.source, "source"), *_window(request.window), *_aggregate(request)]
     conditions = _ConditionRules()
     for index, condition in enumerate(request.conditions):
@@ -243,7 +240,7 @@ def read_join(body: Any) -> JoinRequest:
 
 
 def join_mistakes(request: JoinRequest) -> list[Mistake]:
-    """The violated rules between the fields of a join."""
+    """Return the violations of a join's cross-field rules."""
     window = request.window
     mistakes = [*_source(request.left, "left"), *_source(request.right, "right"), *_on(request.on)]
     for side, unit, field in (
@@ -251,17 +248,17 @@ def join_mistakes(request: JoinRequest) -> list[Mistake]:
         ("right", window.right_time_unit, window.right_time_field),
     ):
         if unit is not None and field is None:
-            mistakes.append(Mistake(f"window.{side}_time_field", f"is needed by {side}_time_unit", missing=True))
+            mistakes.append(Mistake(f"window.{side}_time_field", f"is required when {side}_time_unit is set", missing=True))
     mistakes += _time_zone(window.time_zone)
     if window.time_zone is not None and window.left_time_field is None and window.right_time_field is None:
-        mistakes.append(Mistake("window.time_zone", "means nothing without left_time_field or right_time_field"))
+        mistakes.append(Mistake("window.time_zone", "requires left_time_field or right_time_field"))
     if request.dedupe is not None and request.dedupe_once is False:
         mistakes.append(Mistake("dedupe", "contradicts dedupe_once"))
     return mistakes
 
 
 def refuse(mistakes: list[Mistake]) -> None:
-    """Raise ``SpecRefused`` if there are any."""
+    """Raise ``SpecRefused`` if ``mistakes`` is not empty."""
     if mistakes:
         raise SpecRefused(first_mistakes(mistakes))
 
@@ -269,19 +266,19 @@ def refuse(mistakes: list[Mistake]) -> None:
 # -- rules between fields ---------------------------------------------------------------------------------------
 def _source(source: Source, path: str) -> Iterator[Mistake]:
     if source.partition is not None and source.partitions is not None:
-        yield Mistake(f"{path}.partitions", "excludes partition")
+        yield Mistake(f"{path}.partitions", "cannot be combined with partition")
     if isinstance(source.partitions, list) and len(set(source.partitions)) < len(source.partitions):
-        yield Mistake(f"{path}.partitions", "names a partition twice")
+        yield Mistake(f"{path}.partitions", "lists a partition twice")
     if source.offset is not None and source.partition is None:
-        yield Mistake(f"{path}.offset", "belongs to one partition; several have offsets")
+        yield Mistake(f"{path}.offset", "requires partition; use offsets to read several partitions")
     if source.offsets is not None and source.partition is not None:
-        yield Mistake(f"{path}.offsets", "belongs to several partitions; one has an offset")
+        yield Mistake(f"{path}.offsets", "cannot be combined with partition; use offset to read a single partition")
     chosen = set(source.partitions) if isinstance(source.partitions, list) else None
     for name in source.offsets or ():
         if not name.isascii() or not name.isdigit() or len(name) > 4 or str(int(name)) != name:
-            yield Mistake(f"{path}.offsets", f"{name[:20]!r} is not the number of a partition")
+            yield Mistake(f"{path}.offsets", f"{name[:20]!r} is not a partition number")
         elif chosen is not None and int(name) not in chosen:
-            yield Mistake(f"{path}.offsets", f"partition {name} is none of those to read")
+            yield Mistake(f"{path}.offsets", f"partition {name} is not listed in partitions")
 
 
 def _window(window: Window | None) -> Iterator[Mistake]:
@@ -290,24 +287,26 @@ def _window(window: Window | None) -> Iterator[Mistake]:
     needed = {"tumbling": ("size_ms",), "hopping": ("size_ms", "slide_ms"), "session": ("gap_ms",)}.get(window.type, ())
     for name, value in (("size_ms", window.size_ms), ("slide_ms", window.slide_ms), ("gap_ms", window.gap_ms)):
         if name in needed and value is None:
-            yield Mistake(f"window.{name}", f"is needed by a {window.type} window", missing=True)
+            yield Mistake(f"window.{name}", f"is required for a {window.type} window", missing=True)
         elif value is not None and name not in needed:
-            yield Mistake(f"window.{name}", f"means nothing to a {window.type} window")
+            yield Mistake(f"window.{name}", f"does not apply to a window of type {window.type}")
     if window.time_unit is not None and window.time_field is None:
-        yield Mistake("window.time_field", "is needed by time_unit", missing=True)
+        yield Mistake("window.time_field", "is required when time_unit is set", missing=True)
     if window.type == "all":
         if window.time_field is None:
-            yield Mistake("window.time_field", "is needed by a window with all records", missing=True)
+            yield Mistake("window.time_field", "is required for a window of type all", missing=True)
         if window.allowed_lateness_ms is not None:
-            yield Mistake("window.allowed_lateness_ms", "means nothing to a window that never ends")
+            yield Mistake("window.allowed_lateness_ms", "does not apply to a window of type all, which never closes")
     yield from _time_zone(window.time_zone)
     if window.time_zone is not None and window.type not in PERIODS and window.time_field is None:
-        yield Mistake("window.time_zone", f"means nothing to a {window.type} window without time_field")
+        yield Mistake("window.time_zone", f"requires time_field for a window of type {window.type}")
     if window.type == "hopping" and window.size_ms and window.slide_ms:
         if window.slide_ms > window.size_ms:
-            yield Mistake("window.slide_ms", "leaves gaps between windows: it is larger than size_ms")
+            yield Mistake("window.slide_ms", "must not exceed size_ms, because that would leave gaps between windows")
         elif window.size_ms > MAX_WINDOWS_OF_A_RECORD * window.slide_ms:
-            yield Mistake("window.slide_ms", f"puts a record into more than {MAX_WINDOWS_OF_A_RECORD} windows")
+            yield Mistake(
+                "window.slide_ms", f"is too small: each record would fall into more than {MAX_WINDOWS_OF_A_RECORD} windows"
+            )
 
 
 def _time_zone(name: str | None) -> Iterator[Mistake]:
@@ -319,29 +318,32 @@ def _time_zone(name: str | None) -> Iterator[Mistake]:
 
 def _aggregate(request: QueryRequest) -> Iterator[Mistake]:
     if request.aggregate.each is not None and not (request.aggregate.group_by or request.aggregate.measures or request.window):
-        yield Mistake("aggregate.group_by", "is needed by each, or measures", missing=True)
+        yield Mistake("aggregate.group_by", "group_by or measures is required when each is set", missing=True)
     taken = {"key", "group", "count", "window"}
     for at, measure in enumerate(request.aggregate.measures):
         path = f"aggregate.measures[{at}]"
         if measure.field is None and measure.op != "count":
-            yield Mistake(f"{path}.field", f"is needed by {measure.op}", missing=True)
+            yield Mistake(f"{path}.field", f"is required for {measure.op}", missing=True)
         if measure.name in taken and not (measure.name == "count" and measure.op == "count" and measure.field is None):
-            yield Mistake(f"{path}.as", f"{measure.name!r} is taken")
+            yield Mistake(f"{path}.as", f"the name {measure.name!r} is already in use; choose another one")
         taken.add(measure.name)
     if len(set(request.aggregate.group_by)) < len(request.aggregate.group_by):
-        yield Mistake("aggregate.group_by", "names a field twice")
+        yield Mistake("aggregate.group_by", "lists a field twice")
 
 
 def _on(on: On) -> Iterator[Mistake]:
     for side, paths in (("left", on.left), ("right", on.right)):
         if not paths:
-            yield Mistake(f"on.{side}_key", f"is needed, or {side}_keys", missing=True)
+            yield Mistake(f"on.{side}_key", f"either {side}_key or {side}_keys is required", missing=True)
     if on.left and on.right and len(on.left) != len(on.right):
-        yield Mistake("on.right_keys", f"{len(on.right)} of them, but {len(on.left)} on the left")
+        yield Mistake(
+            "on.right_keys",
+            f"both sides need the same number of keys, but the right has {len(on.right)} and the left has {len(on.left)}",
+        )
 
 
 class _ConditionRules:
-    """Checks the conditions of one request, their number too."""
+    """Validates the filter conditions of one request, including their total number."""
 
     def __init__(self) -> None:
         self._count = 0
@@ -353,14 +355,14 @@ class _ConditionRules:
         if self._count > MAX_CONDITIONS:
             return
         if depth > MAX_CONDITION_DEPTH:
-            yield Mistake(path, f"is nested more than {MAX_CONDITION_DEPTH} deep")
+            yield Mistake(path, f"is nested more than {MAX_CONDITION_DEPTH} levels deep")
             return
         nested = {"any": condition.any, "all": condition.all, "not": condition.not_}
         forms = [name for name, value in nested.items() if value is not None]
         if condition.field is not None or condition.op is not None or condition.value is not UNSET:
             forms.append("field")
         if len(forms) != 1:
-            yield Mistake(path, "is either field, op and value, or one of any, all, not", missing=not forms)
+            yield Mistake(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
         elif forms == ["field"]:
             yield from _comparison(condition, path)
         elif condition.not_ is not None:
@@ -373,26 +375,26 @@ class _ConditionRules:
 def _comparison(condition: Condition, path: str) -> Iterator[Mistake]:
     op, value = condition.op, condition.value
     if condition.time_unit is not None and op not in ("since", "before"):
-        yield Mistake(f"{path}.time_unit", "belongs to since and before")
+        yield Mistake(f"{path}.time_unit", "applies only to since and before")
     if condition.field is None:
-        yield Mistake(f"{path}.field", "is needed", missing=True)
+        yield Mistake(f"{path}.field", "is required", missing=True)
     if op is None:
-        yield Mistake(f"{path}.op", "is needed", missing=True)
+        yield Mistake(f"{path}.op", "is required", missing=True)
     elif op in ("exists", "missing"):
         if value is not UNSET and not isinstance(value, bool):
-            yield Mistake(f"{path}.value", "must be true or false, or left out")
+            yield Mistake(f"{path}.value", "must be true, false or omitted")
     elif value is UNSET:
-        yield Mistake(f"{path}.value", f"is needed by {op}", missing=True)
+        yield Mistake(f"{path}.value", f"is required for {op}", missing=True)
     elif op == "in":
         if not isinstance(value, list) or len(value) > 1000:
             yield Mistake(f"{path}.value", "must be an array of at most 1000 values")
         elif any(isinstance(each, dict | list) for each in value):
-            yield Mistake(f"{path}.value", "compares with numbers, texts, true and false only")
+            yield Mistake(f"{path}.value", "must contain only numbers, strings and booleans")
     elif op in ("since", "before"):
         if moment_of(value, condition.time_unit) is None:
-            yield Mistake(f"{path}.value", "must be a time: write it as 2026-12-01T08:00:00Z, or as 2026-12-01 for midnight UTC")
+            yield Mistake(f"{path}.value", "must be a time, such as 2026-12-01T08:00:00Z, or 2026-12-01 for midnight UTC")
     elif op == "prefix":
         if not isinstance(value, str):
-            yield Mistake(f"{path}.value", "must be a text")
+            yield Mistake(f"{path}.value", "must be a string")
     elif isinstance(value, dict | list):
-        yield Mistake(f"{path}.value", "must be a number, a text, true or false")
+        yield Mistake(f"{path}.value", "must be a number, a string or a boolean")

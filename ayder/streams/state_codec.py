@@ -1,7 +1,7 @@
-"""Encodes the state of operators as bytes and back, exactly.
+"""Lossless MessagePack encoding of operator state.
 
-Owns: the encoding. Must not know: what the state means. MessagePack has no decimals, no integers beyond 64 bits and no tuples
-beside lists; here each of these is a list of two: a letter for its type, and the value in a form that MessagePack has.
+MessagePack has no decimals, no integers beyond 64 bits, and no tuples as distinct from lists. Each of these is encoded as a
+two-element list: a type letter, and the value in a form that MessagePack supports.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 def pack(value: Any) -> bytes:
-    """Encode ``None``, a boolean, a number, a ``Decimal``, a text, bytes, or a tuple of these."""
+    """Encode ``None``, a boolean, a number, a ``Decimal``, a string, bytes, or a tuple of these."""
     return _encode(_to_msgpack(value))
 
 
 def unpack(data: bytes) -> Any:
-    """The value that ``pack`` was given."""
+    """Decode a value encoded by ``pack``."""
     return _from_msgpack(_decode(data))
 
 

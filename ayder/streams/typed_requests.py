@@ -1,8 +1,6 @@
-"""Converts decoded JSON to the types of requests, and lists every place that does not fit, with what may be meant.
+"""Converts decoded JSON to request types, reporting every invalid field and suggesting corrections.
 
-Owns: the messages for fields that are unknown, missing or of the wrong type. Must not know: what the fields mean.
-
-The library that converts stops at the first mistake, so a refused request is gone through again, a field at a time.
+msgspec stops at the first error, so a rejected request is walked a second time, one field at a time.
 """
 
 from __future__ import annotations
@@ -23,18 +21,18 @@ __all__ = ["MAX_ITEMS", "MAX_MISTAKES", "first_mistakes", "typed"]
 
 MAX_MISTAKES: Final = 100
 MAX_ITEMS: Final = 256
-"""Items of an array of objects that are looked at."""
+"""Maximum number of items in an array of objects."""
 _MAX_OBJECTS: Final = 20
-"""One within another: conditions, and what is around them."""
+"""Maximum nesting depth of objects, counting conditions and the objects that enclose them."""
 _MAX_EXAMINED: Final = 400
-"""Objects in arrays that are examined, in all: more than a valid request has. A body of 64 KiB can hold 20,000."""
+"""Maximum total number of array items to examine. A valid request has fewer, but a 64 KiB body can hold 20,000."""
 _MAX_GUESSES: Final = 10
-"""In one refusal: a search for similar names takes a fraction of a millisecond."""
+"""Maximum number of suggestions per request. Each search for a similar name takes a fraction of a millisecond."""
 _MAX_NAME_CHARACTERS: Final = 64
 
 
 def typed(body: Any, kind: Any) -> Any:
-    """Convert decoded JSON to a type. Raises ``SpecRefused`` with every place that does not fit, up to ``MAX_MISTAKES``."""
+    """Convert decoded JSON to the type ``kind``, or raise ``SpecRefused`` with up to ``MAX_MISTAKES`` errors."""
     try:
         return msgspec.convert(body, kind)
     except msgspec.ValidationError as error:
@@ -43,23 +41,23 @@ def typed(body: Any, kind: Any) -> Any:
 
 
 def first_mistakes(mistakes: Iterable[Mistake]) -> list[Mistake]:
-    """Up to ``MAX_MISTAKES``, and a note if there are more."""
+    """Return the first ``MAX_MISTAKES`` errors, followed by a note if there are more."""
     first = list(islice(mistakes, MAX_MISTAKES + 1))
     if len(first) > MAX_MISTAKES:
         only_missing = all(one.missing for one in first)
-        first[MAX_MISTAKES:] = [Mistake("", f"and more: at most {MAX_MISTAKES} mistakes are listed", only_missing)]
+        first[MAX_MISTAKES:] = [Mistake("", f"there are more errors; only the first {MAX_MISTAKES} are listed", only_missing)]
     return first
 
 
 class _Reader:
-    """Goes through one refused request; ``request`` is its type."""
+    """Collects the errors in one rejected request, whose type is ``request``."""
 
     def __init__(self, request: Any) -> None:
         self._request = request
         self._guesses = self._examined = 0
 
     def mistakes(self, value: Any, kind: Any, path: str, objects: int = 0) -> Iterator[Mistake]:
-        """The places where a value is not of its type. ``objects``: how many there are around it."""
+        """Yield the places where a value does not match its type. ``objects`` is the current nesting depth."""
         struct, items, choices = _parts(kind)
         if objects > _MAX_OBJECTS:
             yield Mistake(path, "is nested too deeply")
@@ -67,7 +65,7 @@ class _Reader:
             yield from self._in_struct(value, struct, path, objects + 1)
         elif items is not None and isinstance(value, list) and any(_parts(items)):
             if len(value) > MAX_ITEMS:
-                yield Mistake(path, f"has {len(value)} items; there may be at most {MAX_ITEMS}")
+                yield Mistake(path, f"has {len(value)} items, but at most {MAX_ITEMS} are allowed")
             for at, each in enumerate(value[:MAX_ITEMS]):
                 self._examined += 1
                 if self._examined > _MAX_EXAMINED:
@@ -91,23 +89,23 @@ class _Reader:
             if field.encode_name in value:
                 yield from self.mistakes(value[field.encode_name], hints[field.name], dot + field.encode_name, objects)
             elif field.required:
-                yield Mistake(dot + field.encode_name, "is needed", missing=True)
+                yield Mistake(dot + field.encode_name, "is required", missing=True)
         for name in islice(sorted(value.keys() - known), MAX_MISTAKES + 1):
             shown = str(name)[:_MAX_NAME_CHARACTERS]
-            yield Mistake(dot + shown, f"there is no such field{self._guess(shown, known, dot)}")
+            yield Mistake(dot + shown, f"unknown field{self._guess(shown, known, dot)}")
 
     def _guess(self, name: str, known: set[str], dot: str) -> str:
-        """The end of the message for an unknown field: one of a similar name, here or elsewhere in the request."""
+        """Return a message suffix that suggests a similarly named field, here or elsewhere in the request."""
         self._guesses += 1
         if self._guesses > _MAX_GUESSES:
             return ""
         everywhere = _places(self._request)
         if name in everywhere:
-            return f"; there is {everywhere[name]}"
+            return f"; did you mean {everywhere[name]}?"
         for places in ({one: dot + one for one in known}, everywhere):
             similar = difflib.get_close_matches(name, places, n=1, cutoff=0.7)
             if similar:
-                return f"; there is {places[similar[0]]}"
+                return f"; did you mean {places[similar[0]]}?"
         return ""
 
 
@@ -123,7 +121,7 @@ def _hints(struct: type[Struct]) -> dict[str, Any]:
 
 @cache
 def _places(request: type[Struct]) -> dict[str, str]:
-    """The names of all fields of a request → the path of the outermost one. Types within themselves are passed over."""
+    """Map each field name in a request type to its outermost path. Each nested type is visited once."""
     found: dict[str, str] = {}
     waiting, seen = [(request, "")], {request}
     for struct, dot in waiting:
@@ -139,7 +137,7 @@ def _places(request: type[Struct]) -> dict[str, str]:
 
 
 def _parts(kind: Any) -> tuple[type[Struct] | None, Any, tuple[str, ...]]:
-    """Of the types that a value may have: the struct, the type of an array's items, and the texts that are allowed."""
+    """Split a type annotation into its struct type, its array item type and its allowed string literals."""
     origin = get_origin(kind)
     if origin is Annotated:
         return _parts(get_args(kind)[0])

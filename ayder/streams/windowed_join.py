@@ -1,19 +1,15 @@
-"""The windowed join operator: pairs the events of two sides whose keys are equal and whose event times are close.
+"""The windowed join, which pairs events from two sides that have equal keys and nearby event times.
 
-Owns: which pairs there are and their order, which events are late, which stay without a partner. Must not know: codecs, how rows
-become bytes.
+Pass events to ``feed`` in arrival order, then read the result from ``partners`` and ``unmatched``. A pair has equal keys and
+``|left time - right time| <= size``. The watermark is the lower of the two sides' latest event times, minus the allowed
+lateness. Events more than ``size`` older than the watermark are late and are dropped, as are events without a key. Composite
+keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1`` differs from ``"1"``.
 
-``feed`` it the events of both sides in the order of arrival; ``partners`` and ``alone`` give the result. A pair has equal keys
-and ``|left time - right time| <= size``. An event is late, and dropped, when it is older than the watermark (the lesser of the
-newest times of the two sides, less the allowed lateness) by more than ``size``; an event without a key is dropped. Composite
-keys are typed tuples: ``("a|b", "c")`` is not ``("a", "b|c")`` and ``1`` is not ``"1"``.
+Events are stored in columns and identified by index, so that 100,000 of them are only a few objects for the garbage
+collector. An event can have that many partners, so ``feed`` pairs it with the first ``PARTNERS_PER_CALL`` and
+``pair_pending`` does the rest. Keys are split over several dicts, because resizing a dict copies all its entries at once.
 
-Events are stored in columns and named by their index there, so that a hundred thousand of them are a handful of objects for the
-garbage collector. An event may have as many partners: it is paired with ``AT_ONCE`` of them when it comes, with the others by
-``settle``. Keys are spread over several dictionaries, because one that grows copies all its entries at once.
-
-Invariants: the partners of an event are in the order in which they were paired; no pair is made twice; ``memory_bytes`` is an
-upper estimate of what is held. Source: docs/migrating.md, docs/streams.md.
+Invariants: an event's partners are listed in pairing order; no pair is made twice; ``memory_bytes`` is an upper estimate.
 """
 
 from __future__ import annotations
@@ -35,7 +31,7 @@ LEFT: Final = 0
 RIGHT: Final = 1
 
 JoinKey = Any
-"""A number, a text, ``(bool,)``, or a tuple of several of them; a tuple of one would be another object to garbage-collect."""
+"""A number, a string, ``(bool,)``, or a tuple of several of these. Single keys are not wrapped, to save an object."""
 Position = tuple[int, int]
 """Partition and offset."""
 _EVENT_BYTES: Final = 90
@@ -43,7 +39,7 @@ _KEY_BYTES: Final = 280
 _PAIR_BYTES: Final = 8
 _FREED_AT_ONCE: Final = 500
 AT_ONCE: Final = 1000
-"""Partners that an event is paired with in one call."""
+"""Maximum number of partners that an event is paired with in one call."""
 _TABLES: Final = 16
 _CHUNK_BITS: Final = 9
 _CHUNK: Final = 1 << _CHUNK_BITS
@@ -51,7 +47,7 @@ T = TypeVar("T")
 
 
 def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], JoinKey | None]:
-    """Object → key, ``None`` where a part is missing, null, an array or an object."""
+    """Return a function that extracts a record's join key, or ``None`` if a part is missing, null, an array or an object."""
     getters = [getter(path, rules) for path in paths]
     if len(getters) == 1:
         get = getters[0]
@@ -71,32 +67,31 @@ def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], Joi
 
 
 def key_parts(key: JoinKey) -> list[Any]:
-    """The values that a key was made of."""
+    """Return the field values that make up a join key."""
     parts = key if isinstance(key, tuple) and len(key) > 1 else (key,)
     return [part[0] if isinstance(part, tuple) else part for part in parts]
 
 
 class Column(Generic[T]):
-    """An append-only list in chunks of 512. Inner loops read ``chunks[index >> 9][index & 511]`` without a call.
+    """An append-only list stored in chunks of 512. Inner loops read ``chunks[index >> 9][index & 511]`` directly.
 
-    A full chunk is a tuple: the garbage collector stops visiting a tuple of scalars, and never a list.
+    Full chunks become tuples, because the garbage collector stops tracking a tuple of scalars but always tracks a list.
     """
 
     __slots__ = ("chunks", "last")
 
     def __init__(self) -> None:
         self.last: list[T] = []
-        """The chunk that is not full. A caller that appends to it directly calls ``close_chunk`` when it is."""
+        """The partly filled chunk. A caller that appends to it directly must call ``close_chunk`` when it is full."""
         self.chunks: list[Sequence[T]] = [self.last]
 
     def append(self, value: T) -> None:
-        """Append a value."""
         self.last.append(value)
         if len(self.last) == _CHUNK:
             self.close_chunk()
 
     def close_chunk(self) -> None:
-        """Close the last chunk, which is full, and begin another."""
+        """Freeze the last chunk, which must be full, and start a new one."""
         self.chunks[-1] = tuple(self.last)
         self.last = []
         self.chunks.append(self.last)
@@ -110,11 +105,11 @@ class Column(Generic[T]):
 
 _NONE: Final = -1
 _MANY: Final = -2
-"""In an array of references: ``_NONE``, the index of one event, or for several events ``_MANY`` less an index into a column."""
+"""A reference is ``_NONE``, the index of a single event, or ``_MANY - i`` for the events at index ``i`` of a column."""
 
 
 class Side:
-    """The events of one side, in columns, in the order of arrival. An event is named by its index in them."""
+    """The events of one join side, stored in columns in arrival order and identified by index."""
 
     __slots__ = (
         "_by_key", "_many", "_many_times", "_pairs", "_partners", "bodies", "keys", "newest_ms", "offsets", "partitions", "times",
@@ -128,20 +123,20 @@ class Side:
         self.bodies = Column[bytes]()
         self.newest_ms: int | None = None
         self._by_key = array("i")
-        """Key number → reference to its events, in ``_many``."""
+        """For each key number, a reference to its events. Multiple events are stored in ``_many``."""
         self._many: Column[array[int]] = Column()
-        """Events of one key, by event time."""
+        """The events of each key that has several, sorted by event time."""
         self._many_times: Column[array[int]] = Column()
-        """Their event times."""
+        """Event times, parallel to ``_many``."""
         self._pairs = array("i")
-        """Event → reference to its partners on the other side, in ``_partners``. Of the driving side only."""
+        """For each event, a reference to its partners. Multiple partners are stored in ``_partners``. Driving side only."""
         self._partners: Column[array[int]] = Column()
 
     def __len__(self) -> int:
         return len(self.times)
 
     def append(self, key: int, time_ms: int, position: Position, body: bytes) -> int:
-        """Store an event; returns its index."""
+        """Store an event and return its index."""
         number = len(self.times)
         self.times.append(time_ms)
         self.partitions.append(position[0])
@@ -171,7 +166,7 @@ class Side:
         return number
 
     def near(self, key: int, time_ms: int, size_ms: int) -> array[int] | None:
-        """The events with this key at most ``size_ms`` away, by time, then by arrival."""
+        """Return the events with this key within ``size_ms`` of ``time_ms``, ordered by time and then arrival, or ``None``."""
         known = self._by_key[key] if key < len(self._by_key) else _NONE
         if known == _NONE:
             return None
@@ -207,12 +202,12 @@ class Side:
                 self._partners.append(array("I", (known, partner)))
 
     def partners(self, number: int) -> Sequence[int]:
-        """The partners of an event, in the order in which they were paired."""
+        """Return an event's partners in pairing order."""
         known = self._pairs[number]
         return () if known == _NONE else (known,) if known >= 0 else self._partners[_MANY - known]
 
     def columns(self) -> Iterator[Column[Any]]:
-        """The columns that hold many objects."""
+        """Return the columns that hold many Python objects."""
         return iter((self.bodies, self._many_times, self._many, self._partners))
 
 
@@ -231,9 +226,9 @@ class WindowedJoin:
     """Holds the events and pairs of one join."""
 
     def __init__(self, *, size_ms: int, lateness_ms: int, driver: int = LEFT, once: bool = False) -> None:
-        """``driver``: the side by whose events the pairs are listed.
+        """Create a join whose pairs are listed by the events of side ``driver``.
 
-        ``once``: a pair is dropped when the right record came first, by event time, then by offset.
+        With ``once``, a pair is dropped if the right record came first, comparing event time and then offset.
         """
         self.sides = (Side(), Side())
         self.driver = driver
@@ -241,31 +236,31 @@ class WindowedJoin:
         self.late = [0, 0]
         self.memory_bytes = 0
         self.matched = (bytearray(), bytearray())
-        """Per side and event, 1 if it has a partner."""
+        """For each side and event, 1 if the event has a partner."""
         self._size_ms = size_ms
         self._once = once
         self._lateness_ms = lateness_ms
         self._key_numbers = tuple([dict[JoinKey, int]() for _ in range(_TABLES)])
-        """Key → its number, in the table that its hash chooses."""
+        """Maps each key to its number. The key's hash selects the dict."""
         self._keys = Column[JoinKey]()
-        """By number."""
+        """Keys by number."""
         self._key_count = 0
         self.unpaired: array[int] | None = None
-        """Partners that ``settle`` has yet to pair the newest event with; ``None``: it has them all."""
+        """Partners that ``pair_pending`` has not paired with the newest event yet, or ``None`` if none remain."""
         self._newest = (LEFT, 0)
 
     @property
     def watermark_ms(self) -> int:
-        """The lesser of the newest times, less the lateness; 0 while a side has no events."""
+        """The lower of the two sides' latest event times minus the allowed lateness, or 0 while a side is empty."""
         left, right = (side.newest_ms for side in self.sides)
         return 0 if left is None or right is None else min(left, right) - self._lateness_ms
 
     def key_parts(self, side: int, number: int) -> list[Any]:
-        """The values that the key of an event was made of."""
+        """Return the field values that make up an event's key."""
         return key_parts(self._keys[self.sides[side].keys[number]])
 
     def feed(self, side: int, key: JoinKey, time_ms: int, position: Position, body: bytes) -> bool:
-        """Add an event; ``body`` is what a row shows of it. False if it is late."""
+        """Add an event whose projected JSON is ``body``. Return false if the event is late."""
         own, other = self.sides[side], self.sides[1 - side]
         if own.newest_ms is None or time_ms >= own.newest_ms:
             own.newest_ms = time_ms
@@ -304,7 +299,7 @@ class WindowedJoin:
             self._pair(side, event, some)
 
     def _in_order(self, side: int, time_ms: int, offset: int, partners: array[int]) -> array[int]:
-        """Of the partners of an event those with which the left record came first, or at the same time and offset."""
+        """Return only the partners for which the left record's ``(time, offset)`` is not after the right record's."""
         other = self.sides[1 - side]
         position = (time_ms, offset)
         if side == LEFT:
@@ -325,11 +320,11 @@ class WindowedJoin:
             driving.pair_each(partners, number)
 
     def partners(self, number: int) -> Sequence[int]:
-        """The partners of an event of the driving side."""
+        """Return the partners of an event on the driving side."""
         return self.sides[self.driver].partners(number)
 
     def alone(self, side: int) -> Iterator[int]:
-        """Events of a side without a partner, in the order of arrival."""
+        """Yield a side's unmatched events in arrival order."""
         matched = self.matched[side]
         event = matched.find(0)
         while event >= 0:
@@ -337,7 +332,7 @@ class WindowedJoin:
             event = matched.find(0, event + 1)
 
     def forget(self) -> Iterator[None]:
-        """Free everything, some in each step: freeing a hundred thousand objects at once would hold the event loop."""
+        """Free all events incrementally, because freeing 100,000 objects at once would block the event loop."""
         for column in chain((self._keys,), *(side.columns() for side in self.sides)):
             while column.chunks:
                 column.chunks.pop()

@@ -1,16 +1,15 @@
-"""Decodes Avro payloads, binary or JSON, to plain values.
+"""Decodes binary or JSON Avro payloads to plain (JSON-like) values.
 
-Owns: the use of the compiled library fastavro. Must not know: where schemas come from, queries.
+fastavro reads the bytes using a schema that describes only their layout. Schema resolution (``resolution.py``) and conversion
+to plain values (``logical_types.py``) are done here, in the same way for both encodings and for defaults:
 
-fastavro reads the bytes by a schema that has only their layout. Schema resolution (``resolution.py``) and the plain form of each
-type (``logical_types.py``) are ours, and the same for both encodings and for defaults:
+* ``bytes`` and ``fixed`` become Base64 strings, ``decimal`` an exact ``Decimal``, and ``uuid`` a string.
+* ``timestamp-*`` becomes RFC 3339 in UTC, ``local-timestamp-*`` the same without a zone, and ``date`` and ``time-*`` ISO
+  8601.
+* ``duration`` becomes ``{"months", "days", "milliseconds"}``. Other values are unchanged.
 
-* ``bytes`` and ``fixed`` become Base64 text; ``decimal`` an exact ``Decimal``; ``uuid`` text;
-* ``timestamp-*`` becomes RFC 3339 text in UTC, ``local-timestamp-*`` the same without zone; ``date`` and ``time-*`` ISO 8601;
-* ``duration`` becomes ``{"months", "days", "milliseconds"}``; everything else stays what it is.
-
-In JSON payloads a union's value may be written as in the specification, ``{"type": value}``, or as the bare value.
-Source: Avro specification 1.12, "Data Serialization".
+In JSON payloads, a union value may be written as ``{"type": value}``, as in the specification, or as the bare value. See the
+Avro specification 1.12, "Data Serialization".
 """
 
 from __future__ import annotations
@@ -48,10 +47,11 @@ class AvroCodec:
         field_aliases: Mapping[str, Sequence[str]] | None = None,
         options: ReadOptions = STRICT,
     ) -> None:
-        """``schema_text`` is the reader's schema, and the writer's too unless that is given.
+        """Build a codec, or raise ``SchemaRefused``.
 
-        ``field_aliases``: more aliases for fields of the outermost record. ``apply_defaults``: a field that a JSON payload lacks
-        takes its default. Fields that the writer's schema lacks always do. Raises ``SchemaRefused``.
+        ``schema_text`` is the reader's schema, and also the writer's unless ``writer_schema_text`` is given.
+        ``field_aliases`` adds aliases to fields of the top-level record. With ``apply_defaults``, fields missing from a JSON
+        payload take their defaults; fields missing from the writer's schema always do.
         """
         reader = checked_schema(schema_text)
         if field_aliases:
@@ -60,7 +60,7 @@ class AvroCodec:
         self._framed = framing == "confluent"
         self._json = encoding == "json"
         resolution = Resolution(reader, reader, {}, lenient=options.released)
-        defaults = JsonReader(reader, resolution.tag, apply_defaults=True)  # refuses defaults of another type
+        defaults = JsonReader(reader, resolution.tag, apply_defaults=True)  # rejects defaults of the wrong type
         if writer is not reader:
             plain = _plain_defaults(resolution, defaults)
             resolution = Resolution(reader, writer, plain, lenient=options.released)
@@ -69,26 +69,26 @@ class AvroCodec:
         try:
             layout = Layout(resolution, writer).schema
             self._max_reads = max_reads(layout)
-            # A record of one field: of any other type fastavro would parse the schema again with each payload.
+            # Wrap the layout in a record: for any other top-level type, fastavro parses the schema again for each payload.
             self._layout = _strict(parse_schema({"type": "record", "name": "top", "fields": [{"name": "v", "type": layout}]}))
-        except Exception as error:  # fastavro's errors have no common base; ``checked_schema`` has found all others
+        except Exception as error:  # fastavro's exceptions have no common base class
             raise SchemaRefused(str(error) or type(error).__name__) from error
 
     def decode(self, payload: bytes) -> Any:
-        """The payload as plain values. Raises ``Undecodable``."""
+        """Decode a payload to plain values, or raise ``Undecodable``."""
         if self._framed:
             payload = without_header(payload)
         value = self._from_json.read(json_of(payload), len(payload)) if self._json else self._read(payload)
         try:
             return self._resolution.present(value)
         except (ArithmeticError, ValueError) as error:
-            raise Undecodable(f"its type has no such value: {error}") from error
+            raise Undecodable(f"a value is out of range for its type: {error}") from error
 
     def _read(self, payload: bytes) -> Any:
         source: Any = io.BytesIO(payload) if len(payload) <= self._max_reads else LimitedReader(payload, self._max_reads)
         try:
             found: Any = fastavro.schemaless_reader(source, self._layout, None, return_record_name=bool(self._resolution.tagged))
-        except Exception as error:  # EOFError, IndexError, UnicodeDecodeError and others, by payload
+        except Exception as error:  # EOFError, IndexError, UnicodeDecodeError or others, depending on the payload
             raise Undecodable(binary_fault(payload, error, is_framed=self._framed)) from error
         if source.tell() != len(payload):
             rest = f"{len(payload) - source.tell()} bytes follow the value"
@@ -97,26 +97,28 @@ class AvroCodec:
 
 
 def _add_aliases(record: Any, aliases: Mapping[str, Sequence[str]]) -> None:
-    """Give fields of a record more aliases. Raises ``SchemaRefused``."""
+    """Add aliases to a record's fields. May raise ``SchemaRefused``."""
     fields = {field["name"]: field for field in record["fields"]} if kind_of(record) == "record" else {}
     for name, spellings in aliases.items():
         if name not in fields:
             raise SchemaRefused(f"the schema has no field {name!r}", "field_aliases")
         for spelling in spellings:
             if spelling in fields and spelling != name:
-                raise SchemaRefused(f"{spelling!r} is a field of its own, not {name!r}", "field_aliases")
+                raise SchemaRefused(
+                    f"{spelling!r} cannot be an alias of {name!r}, because it is the name of another field", "field_aliases"
+                )
         fields[name]["aliases"] = [*fields[name].get("aliases", ()), *spellings]
 
 
 def _strict(parsed: Any) -> Any:
-    """A schema as fastavro parsed it, with symbols and branches in dictionaries: in a list it would accept the index -1."""
+    """Store a parsed schema's enum symbols and union branches in dicts, because with lists fastavro accepts the index -1."""
     named = {name: _strict_type(one, {}) for name, one in parsed["__named_schemas"].items() if one["type"] in ("enum", "fixed")}
     records = {name: _strict_type(one, named) for name, one in parsed["__named_schemas"].items() if name not in named}
     return {**_strict_type(parsed, named), "__named_schemas": named | records}
 
 
 def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
-    """A branch that is the name of an enum or fixed becomes its definition: fastavro returns names together with their value."""
+    """Convert one type for ``_strict``. Enum and fixed references in unions are inlined, or fastavro would return their names."""
     if isinstance(parsed, list):
         branches = (named.get(branch, branch) if isinstance(branch, str) else branch for branch in parsed)
         return {"type": "union", **{number: _strict_type(branch, named) for number, branch in enumerate(branches)}}
@@ -131,12 +133,12 @@ def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
 
 
 def _plain_defaults(own: Resolution, reader: JsonReader) -> dict[int, Any]:
-    """The default of each field of the reader's schema as a plain value, by the identity of the field."""
+    """Return the plain default value of each field in the reader's schema, keyed by ``id(field)``."""
     plain = {}
     for field, base in reader.base_defaults().items():
         present = own.fields[field]
         try:
             plain[field] = base if present is None else present(base)
         except (ArithmeticError, ValueError) as error:
-            raise SchemaRefused(f"a default is no value of its type: {error}") from error
+            raise SchemaRefused(f"a default value is not valid for its type: {error}") from error
     return plain

@@ -1,9 +1,8 @@
-"""Converts JSON values to the base values of an Avro schema, which are what the binary reader returns too.
+"""Converts JSON to the *base values* of an Avro schema, which are the values that the binary reader returns.
 
-Owns: matching JSON with a schema. Must not know: binary Avro, the plain form of values. ``bytes`` and ``fixed`` become
-``bytes``. A union's value is written as ``null``, as ``{"branch": value}``, or as the bare value, for which the branches are
-tried in order. It is returned together with its branch where ``tag`` gives a name for that. Source: Avro specification 1.12,
-"JSON Encoding".
+``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
+value, in which case the branches are tried in order. If ``tag`` names the branch, the value is returned together with that
+name. See the Avro specification 1.12, "JSON Encoding".
 """
 
 from __future__ import annotations
@@ -18,24 +17,24 @@ from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Und
 __all__ = ["JsonReader"]
 
 Path = str | tuple["Path", str | int]
-"""A root, or a path and a name or an index. Only errors need the text, which repeats a long key for each item below it."""
+"""A root, or a parent path and a name or index. Paths are formatted only on error, to avoid copying long keys for each item."""
 Read = Callable[[Any, Path], Any]
-"""JSON value and its path → base value. Raises ``_Mismatch``."""
+"""Converts a JSON value at a path to a base value, or raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]
-"""Union and index of a branch → tag of its values, see ``Resolution.tag``."""
+"""Maps a union and a branch index to the tag of that branch's values. See ``Resolution.tag``."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
-"""Items of one value, and branches that did not match: more would hold the event loop for too long."""
+"""Maximum number of items and failed union branches per value, so that decoding does not block the event loop."""
 _SPARE_FIELDS: Final = 50_000
-"""Record fields that may be read beyond one for each byte of the payload: a union reads them again for each branch it tries."""
+"""Number of field reads allowed beyond one per payload byte. A union rereads the fields for each branch that it tries."""
 _MAX_SHOWN_CHARACTERS: Final = 256
 _NO_BRANCH: Final = object()
 _NOT_FINITE: Final = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 
 class _Mismatch(Exception):
-    """A value is not of its type."""
+    """A value does not match its type."""
 
     def __init__(self, reason: str, path: Path = "") -> None:
         self.reason = reason
@@ -50,45 +49,46 @@ class _Mismatch(Exception):
 
 
 class _TooMuch(_Mismatch):
-    """The value needs too much work. Other branches of a union are not tried after it."""
+    """Decoding exceeded a work limit. No further union branches are tried."""
 
 
 class JsonReader:
-    """Reads the values of one valid schema."""
+    """Reads JSON values according to one validated schema."""
 
     def __init__(self, schema: Any, tag: Tag, *, apply_defaults: bool, strict: bool = True) -> None:
-        """``apply_defaults``: a missing field takes its default. Raises ``SchemaRefused`` for a default of another type.
+        """Build a reader. With ``apply_defaults``, missing fields take their defaults, and invalid defaults raise
+        ``SchemaRefused``.
 
-        Unless ``strict``, a record may have fields that its schema lacks, and a field may have one of its aliases as its name.
+        If ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
         """
         self._named: dict[str, Read] = {}
         self._tag = tag
         self._apply_defaults = apply_defaults
         self._strict = strict
         self._defaults_used = self._work = self._fields_left = 0
-        """Of the present value."""
+        """Work counters for the value being read."""
         self._defaults: dict[int, tuple[Read, Any]] = {}
-        """The reader and the JSON value of each default, by the identity of the field; empty without ``apply_defaults``."""
+        """The read function and JSON value of each default, keyed by ``id(field)``. Empty without ``apply_defaults``."""
         self._default_costs: dict[int, tuple[int, int]] = {}
-        """What each default adds to ``_defaults_used`` and ``_work``. Only while the defaults are validated."""
+        """Each default's contribution to ``_defaults_used`` and ``_work``. Used only while validating defaults."""
         self._read = self._of(schema)
         self._default_costs.clear()
 
     def read(self, value: Any, payload_bytes: int) -> Any:
-        """The base value of a JSON value. Raises ``Undecodable`` with the path of the first mismatch."""
+        """Convert a JSON value to its base value, or raise ``Undecodable`` with the path of the first mismatch."""
         try:
             return self._read_whole(self._read, value, "$", payload_bytes)
         except _Mismatch as error:
             raise Undecodable(error.reason, error.path_text()) from None
 
     def base_defaults(self) -> dict[int, Any]:
-        """The base values of the defaults, by the identity of the field. Raises ``SchemaRefused``."""
+        """Return the base value of each default, keyed by ``id(field)``. May raise ``SchemaRefused``."""
         try:
             return {
                 field: self._read_whole(read, value, "$", MAX_SCHEMA_BYTES) for field, (read, value) in self._defaults.items()
             }
         except _Mismatch as error:
-            raise SchemaRefused(f"a default: {error.reason}") from None
+            raise SchemaRefused(f"invalid default: {error.reason}") from None
 
     def _read_whole(self, read: Read, value: Any, root: str, size: int) -> Any:
         self._defaults_used = self._work = 0
@@ -126,7 +126,7 @@ class JsonReader:
 
         def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise _Mismatch(f"{_kind(value)} where a record is due", path)
+                raise _Mismatch(f"expected a record, got {_kind(value)}", path)
             if self._strict and not value.keys() <= names:
                 unknown = next(name for name in value if name not in names)
                 raise _Mismatch(f"unknown field {unknown[:_MAX_SHOWN_CHARACTERS]!r}", path)
@@ -137,7 +137,7 @@ class JsonReader:
     def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: Path) -> Any:
         self._fields_left -= 1
         if self._fields_left < 0:
-            raise _TooMuch("too many fields were read in branches of unions that do not match", path)
+            raise _TooMuch("too many fields were read while trying union branches that do not match", path)
         if name in record:
             return read(record[name], (path, name))
         if (
@@ -159,7 +159,7 @@ class JsonReader:
     def _array(self, item: Read) -> Read:
         def read(value: Any, path: Path) -> list[Any]:
             if not isinstance(value, list):
-                raise _Mismatch(f"{_kind(value)} where an array is due", path)
+                raise _Mismatch(f"expected an array, got {_kind(value)}", path)
             self._count(len(value))
             return [item(one, (path, number)) for number, one in enumerate(value)]
 
@@ -168,7 +168,7 @@ class JsonReader:
     def _map(self, entry: Read) -> Read:
         def read(value: Any, path: Path) -> dict[str, Any]:
             if not isinstance(value, dict):
-                raise _Mismatch(f"{_kind(value)} where a map is due", path)
+                raise _Mismatch(f"expected a map, got {_kind(value)}", path)
             self._count(len(value))
             return {key: entry(one, (path, key)) for key, one in value.items()}
 
@@ -177,7 +177,7 @@ class JsonReader:
     def _count(self, more: int) -> None:
         self._work += more
         if self._work > _MAX_WORK:
-            raise _TooMuch(f"more than {_MAX_WORK} items, or branches tried")
+            raise _TooMuch(f"the value has more than {_MAX_WORK} items or union branches to try")
 
     def _validate_defaults(self, fields: list[tuple[str, Read, dict[str, Any]]], record: str) -> None:
         for name, read, field in fields:
@@ -185,7 +185,7 @@ class JsonReader:
                 try:
                     self._read_whole(read, field["default"], f"{record}.{name}", MAX_SCHEMA_BYTES)
                 except _Mismatch as error:
-                    raise SchemaRefused(f"its default: {error.reason}", error.path_text()) from None
+                    raise SchemaRefused(f"invalid default: {error.reason}", error.path_text()) from None
                 self._defaults[id(field)] = read, field["default"]
                 self._default_costs[id(field)] = self._defaults_used, self._work
 
@@ -214,7 +214,7 @@ class JsonReader:
                 (name, inner), *_ = value.items()
                 if name in by_name:
                     return by_name[name](inner, (path, name))
-            strict, self._strict = self._strict, True  # the branch that fits exactly, before one that would drop fields
+            strict, self._strict = self._strict, True  # prefer an exact match to a branch that would drop fields
             try:
                 found = first_fitting(value, path)
             finally:
@@ -222,7 +222,7 @@ class JsonReader:
             if found is _NO_BRANCH and not strict:
                 found = first_fitting(value, path)
             if found is _NO_BRANCH:
-                raise _Mismatch(f"{_kind(value)} fits no branch of the union", path)
+                raise _Mismatch(f"{_kind(value)} matches no branch of the union", path)
             return found
 
         return read_branch
@@ -235,26 +235,26 @@ class JsonReader:
 
 
 def _kind(value: Any) -> str:
-    """What a JSON value is, for error messages."""
+    """Describe the type of a JSON value for an error message."""
     names = {dict: "an object", list: "an array", str: "a string", bool: "a boolean", type(None): "null"}
     return names.get(type(value), "a number")
 
 
 def _null(value: Any, path: Path) -> None:
     if value is not None:
-        raise _Mismatch(f"{_kind(value)} where null is due", path)
+        raise _Mismatch(f"expected null, got {_kind(value)}", path)
 
 
 def _boolean(value: Any, path: Path) -> bool:
     if type(value) is not bool:
-        raise _Mismatch(f"{_kind(value)} where a boolean is due", path)
+        raise _Mismatch(f"expected a boolean, got {_kind(value)}", path)
     return value
 
 
 def _integer(allowed: range) -> Read:
     def read(value: Any, path: Path) -> int:
         if type(value) is not int or value not in allowed:
-            raise _Mismatch(f"{_kind(value)} where an integer of {allowed.start} to {allowed.stop - 1} is due", path)
+            raise _Mismatch(f"expected an integer from {allowed.start} to {allowed.stop - 1}, got {_kind(value)}", path)
         return value
 
     return read
@@ -264,16 +264,16 @@ def _floating(value: Any, path: Path) -> float:
     if isinstance(value, str) and value in _NOT_FINITE:
         return _NOT_FINITE[value]
     if type(value) not in (int, float):
-        raise _Mismatch(f"{_kind(value)} where a number is due", path)
+        raise _Mismatch(f"expected a number, got {_kind(value)}", path)
     try:
         return float(value)
     except OverflowError as error:
-        raise _Mismatch("a number beyond any double", path) from error
+        raise _Mismatch("the number is too large for a double", path) from error
 
 
 def _string(value: Any, path: Path) -> str:
     if not isinstance(value, str):
-        raise _Mismatch(f"{_kind(value)} where a string is due", path)
+        raise _Mismatch(f"expected a string, got {_kind(value)}", path)
     return value
 
 
@@ -281,7 +281,7 @@ def _binary(value: Any, path: Path) -> bytes:
     try:
         return _string(value, path).encode("latin-1")
     except UnicodeEncodeError as error:
-        raise _Mismatch("bytes are written as characters up to U+00FF", path) from error
+        raise _Mismatch("bytes must be written as a string of characters up to U+00FF", path) from error
 
 
 def _enum(symbols: list[str]) -> Read:
@@ -289,7 +289,7 @@ def _enum(symbols: list[str]) -> Read:
 
     def read(value: Any, path: Path) -> str:
         if _string(value, path) not in allowed:
-            raise _Mismatch("none of the enum's symbols", path)
+            raise _Mismatch("the value is not one of the enum's symbols", path)
         return str(value)
 
     return read
@@ -299,7 +299,7 @@ def _fixed(size: int) -> Read:
     def read(value: Any, path: Path) -> bytes:
         data = _binary(value, path)
         if len(data) != size:
-            raise _Mismatch(f"{len(data)} bytes where {size} are due", path)
+            raise _Mismatch(f"expected {size} bytes, got {len(data)}", path)
         return data
 
     return read

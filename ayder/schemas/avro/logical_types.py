@@ -1,11 +1,9 @@
-"""The plain form of Avro's ``float``, ``bytes``, ``fixed`` and logical types: texts, exact decimals, dates and times.
+"""Converts Avro ``float``, ``bytes``, ``fixed`` and logical types to plain values: strings, exact decimals, dates and times.
 
-Owns: which logical types are valid, these conversions. Must not know: how values are read, other types.
-
-A logical type that is unknown, or invalid for its underlying type, is ignored, as the specification says. Schema resolution does
-not change the bytes of a value, so the *writer's* logical type says which number it is: a decimal of scale 2 stays that number
-for a reader with scale 3, and milliseconds become the same moment in microseconds. Values outside of their range raise
-``ValueError`` or ``ArithmeticError``. Source: Avro specification 1.12, "Logical Types".
+As the specification requires, a logical type is ignored if it is unknown or invalid for its underlying type. Schema
+resolution does not change a value's bytes, so the *writer's* logical type determines its meaning: a decimal of scale 2 keeps
+its value for a reader with scale 3, and milliseconds become the same instant in microseconds. Out-of-range values raise
+``ValueError`` or ``ArithmeticError``. See the Avro specification 1.12, "Logical Types".
 """
 
 from __future__ import annotations
@@ -25,12 +23,12 @@ from ayder.schemas.single_precision import shortest_decimal
 __all__ = ["LogicalType", "Present", "logical_type", "shape_of"]
 
 Present = Callable[[Any], Any]
-"""Base value, as the binary reader returns it → plain value."""
+"""Converts a base value, as returned by the binary reader, to a plain value."""
 _MAX_SCALE: Final = 1_000
 _MAX_DECIMAL_BYTES: Final = 512
-"""The time to convert a decimal grows with the square of its length."""
+"""Limits conversion time, which is quadratic in the length of a decimal."""
 _CONTEXT_BYTES: Final = 11
-"""A number of so many bytes has no more digits than the default decimal context keeps."""
+"""Numbers of up to this many bytes fit the precision of the default decimal context."""
 _EPOCH: Final = datetime.datetime(1970, 1, 1)
 _UNITS: Final = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
 _DIGITS: Final = {"millis": 3, "micros": 6, "nanos": 9}
@@ -38,19 +36,19 @@ _TIMES: Final = frozenset({
     ("time", "millis", "int"), ("time", "micros", "long"),
     *((kind, unit, "long") for kind in ("timestamp", "local-timestamp") for unit in _UNITS),
 })  # fmt: skip
-"""Kind, unit and underlying type."""
+"""Valid combinations of kind, unit and underlying type."""
 _FIXED_BYTES: Final = {"uuid": 16, "duration": 12}
 _DURATION = struct.Struct("<III")
 
 
 @attrs.frozen
 class LogicalType:
-    """A valid logical type that gives values another form or meaning."""
+    """A valid logical type that changes the form or meaning of values."""
 
     kind: str
     """``decimal``, ``date``, ``time``, ``timestamp``, ``local-timestamp``, ``uuid`` or ``duration``."""
     unit: str = ""
-    """Of times."""
+    """``millis``, ``micros`` or ``nanos`` for times and timestamps, otherwise empty."""
     precision: int = 0
     scale: int = 0
 
@@ -61,9 +59,10 @@ class LogicalType:
 
 
 def logical_type(schema: Any, *, lenient: bool = False) -> LogicalType | None:
-    """The logical type of a primitive or ``fixed`` type; ``None`` if it has none that counts.
+    """Return the logical type of a primitive or ``fixed`` type, or ``None`` if it has no valid one.
 
-    ``lenient``: as release 0.1.0 read them, also decimals without a precision and times of other units and sizes.
+    ``lenient`` reproduces release 0.1.0, which also accepted decimals without a precision and times with other units or
+    sizes.
     """
     name = schema.get("logicalType") if isinstance(schema, dict) else None
     if not isinstance(name, str):
@@ -94,14 +93,14 @@ def _decimal_type(schema: dict[str, Any], *, lenient: bool) -> LogicalType | Non
 
 
 def _most_digits(size_bytes: int) -> int:
-    """The specification's floor(log10(2^(8n - 1) - 1)): numbers with so many digits all fit into n bytes."""
+    """Return the maximum decimal precision that fits in n bytes: floor(log10(2^(8n - 1) - 1)), as in the specification."""
     return len(str((1 << (8 * min(size_bytes, _MAX_DECIMAL_BYTES) - 1)) - 1)) - 1 if size_bytes else 0
 
 
 def shape_of(schema: Any, written: Any = None, *, lenient: bool = False) -> Present | None:
-    """The conversion to a primitive or ``fixed`` type; ``None`` if its values are plain.
+    """Return the converter for a primitive or ``fixed`` type, or ``None`` if its values are already plain.
 
-    ``written``: the type with which the values were written, if it is another one.
+    ``written`` is the writer's type, if it differs.
     """
     base = _base_of(schema)
     if base == "float":
@@ -138,7 +137,7 @@ def _shape(logical: LogicalType) -> Present:
 
 
 def _in_unit_of(reader: LogicalType, writer: LogicalType) -> Present:
-    """The conversion of times to another unit. A time that would lose digits keeps the unit in which it was written."""
+    """Return a converter from the writer's time unit to the reader's. A time that would lose digits keeps the writer's unit."""
     to_reader, to_writer = _shape(reader), _shape(writer)
     per_second, written_per_second = _UNITS[reader.unit], _UNITS[writer.unit]
 
@@ -156,7 +155,7 @@ def _base64(value: bytes) -> str:
 def _decimal(scale: int) -> Present:
     def present(value: bytes) -> Decimal:
         if len(value) > _MAX_DECIMAL_BYTES:
-            raise ValueError(f"a decimal of {len(value)} bytes; at most {_MAX_DECIMAL_BYTES} are read")
+            raise ValueError(f"the decimal has {len(value)} bytes, but the limit is {_MAX_DECIMAL_BYTES}")
         number = int.from_bytes(value, "big", signed=True)
         if len(value) <= _CONTEXT_BYTES:
             return Decimal(number).scaleb(-scale)

@@ -1,9 +1,8 @@
-"""Names in Avro schemas: full names, references, aliases; and which type may be read as which.
+"""Helpers for walking Avro schemas: full names, references, aliases and type promotions.
 
-Owns: what every walk over a schema needs. Must not know: values.
-
-Names are resolved once, by ``with_full_names``; all other functions take the schemas it returns, where each definition, alias and
-reference has its full name and no other place matters. Source: Avro specification 1.12, "Names", "Aliases", "Schema Resolution".
+``with_full_names`` resolves all names once. The functions in the second half of this module take its result, in which every
+definition, alias and reference is fully qualified. See the Avro specification 1.12, "Names", "Aliases" and "Schema
+Resolution".
 """
 
 from __future__ import annotations
@@ -24,23 +23,23 @@ PROMOTIONS: Final = {
     "string": {"bytes"},
     "bytes": {"string"},
 }
-"""Type that was written → other types that read it."""
+"""Maps a writer's type to the reader's types that it can be promoted to."""
 Definitions = dict[str, Any]
-"""Full name → the definition of the type."""
+"""Maps full names to type definitions."""
 _NAMED: Final = frozenset({"record", "error", "enum", "fixed"})
 _PARTS: Final = {"array": "items", "map": "values"}
 
 
 # -- schemas as they are written ----------------------------------------------------------------------------------
 def full_name(schema: dict[str, Any], namespace: str) -> str:
-    """The full name of a definition that stands within ``namespace``."""
+    """Return the full name of a definition whose enclosing namespace is ``namespace``."""
     return _qualified(str(schema["name"]), schema.get("namespace", namespace))
 
 
 def referenced(name: str, namespace: str, known: Container[str]) -> str:
-    """The full name that a reference within ``namespace`` stands for; ``known`` are the types defined before it.
+    """Resolve a reference inside ``namespace`` to a full name. ``known`` holds the names defined so far.
 
-    A name with a dot is a full name. One without belongs to the namespace around it, or to none if that has no such type.
+    A name with a dot is already full. Other names resolve to the enclosing namespace, falling back to the null namespace.
     """
     qualified = _qualified(name, namespace)
     return qualified if qualified in known else name
@@ -51,7 +50,7 @@ def _qualified(name: str, namespace: str) -> str:
 
 
 def with_full_names(schema: Any) -> Any:
-    """A copy of a valid schema in which every definition, alias of a type, and reference has its full name."""
+    """Return a copy of a valid schema in which every definition, type alias and reference is fully qualified."""
     known: set[str] = set()
 
     def walk(one: Any, namespace: str) -> Any:
@@ -80,29 +79,29 @@ def with_full_names(schema: Any) -> Any:
 
 # -- schemas with full names --------------------------------------------------------------------------------------
 def is_named(schema: Any) -> bool:
-    """Whether this defines a named type."""
+    """Return whether ``schema`` defines a named type."""
     return isinstance(schema, dict) and isinstance(schema.get("type"), str) and schema["type"] in _NAMED
 
 
 def branch_name(branch: Any) -> str:
-    """The name of a union's branch: the full name of a named type, otherwise the name of the type."""
+    """Return the name of a union branch: the full name of a named type, otherwise the type name."""
     if isinstance(branch, str):
         return branch
     return str(branch["name"]) if is_named(branch) else branch_name(branch["type"])
 
 
 def unqualified(name: str) -> str:
-    """A name without its namespace."""
+    """Return a name without its namespace."""
     return name.rpartition(".")[2]
 
 
 def source_field(field: dict[str, Any], written: Mapping[str, dict[str, Any]]) -> dict[str, Any] | None:
-    """The writer's field that a reader's field takes its value from, by name or alias; ``None`` if there is none."""
+    """Return the writer's field that matches a reader's field by name or alias, or ``None``."""
     return next((written[name] for name in (field["name"], *field.get("aliases", ())) if name in written), None)
 
 
 def kind_of(schema: Any) -> str:
-    """The kind of a type that ``resolved`` returned: the name of a primitive, ``record``, ``array`` …, ``union``."""
+    """Return the kind of a resolved type, such as ``int``, ``record``, ``array`` or ``union``."""
     if isinstance(schema, list):
         return "union"
     kind = schema if isinstance(schema, str) else str(schema["type"])
@@ -110,7 +109,7 @@ def kind_of(schema: Any) -> str:
 
 
 def definitions(schema: Any) -> Definitions:
-    """All named types of a schema."""
+    """Return all named types defined in a schema."""
     return {one["name"]: one for one in _defined_in(schema)}
 
 
@@ -128,7 +127,7 @@ def _defined_in(schema: Any) -> Iterator[dict[str, Any]]:
 
 
 def resolved(schema: Any, known: Definitions) -> Any:
-    """What a reference or a wrapped type stands for: a union, a primitive or a definition."""
+    """Follow references and wrappers until reaching a union, a primitive or a definition."""
     while not isinstance(schema, list):
         if isinstance(schema, str):
             return schema if schema in PRIMITIVES else known[schema]

@@ -1,7 +1,7 @@
-"""Limits how many values a binary Avro payload holds: decoding ends before it holds the event loop for too long.
+"""Limits the number of values in a binary Avro payload, so that decoding cannot block the event loop for long.
 
-Owns: how values are counted. Must not know: the library that decodes. One byte can be an item of an array, and that item a record
-of records; so the limit is on how often the library reads from the payload, given how many values the schema can make of a read.
+One byte can encode an array item, and that item can be a record of records. The limit is therefore enforced on the number of
+reads that fastavro makes, based on how many values the schema can produce per read.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from ayder.schemas.errors import Undecodable
 __all__ = ["LimitedReader", "max_reads"]
 
 _MAX_VALUES: Final = 50_000
-"""Of one payload."""
+"""Maximum number of values per payload."""
 _CONTAINER_VALUES: Final = 3
-"""An array, a map or a record counts as so many values: it takes as long to decode."""
+"""An array, map or record takes as long to decode as this many scalar values."""
 Cost = tuple[int, int]
-"""Of the values of a type the one that is most expensive for its reads: number of reads, number of values."""
+"""``(reads, values)`` for the value of a type that yields the most values per read."""
 
 
 class LimitedReader:
-    """A payload as a binary file. ``read`` raises ``Undecodable`` after a number of reads."""
+    """A file-like view of a payload whose ``read`` raises ``Undecodable`` once a read limit is exceeded."""
 
     __slots__ = ("_read", "_reads_left", "tell")
 
@@ -32,28 +32,27 @@ class LimitedReader:
         self._reads_left = reads
 
     def read(self, size: int = -1, /) -> bytes:
-        """See ``io.BytesIO``."""
         data = self._read(size)
         if size != 1 or data < b"\x80":  # a varint is read byte by byte, and counts once
             self._reads_left -= 1
             if self._reads_left < 0:
-                raise Undecodable("too many values: it would take too long")
+                raise Undecodable("the payload has too many values to decode")
         return data
 
 
 def max_reads(layout: Any) -> int:
-    """How many numbers, lengths and texts a payload of this layout (``resolution.Layout``) may have."""
+    """Return how many numbers, lengths and strings a payload with this ``resolution.Layout`` may contain."""
     costs = _Costs()
     costs.of(layout)
     return int(_MAX_VALUES / costs.max_values_per_read)
 
 
 class _Costs:
-    """Computes the costs of the types of one layout."""
+    """Computes the cost of each type in a layout."""
 
     def __init__(self) -> None:
         self.max_values_per_read = 1.0
-        """Over the items of all arrays and maps, of which there may be many."""
+        """Highest ratio among the item types of arrays and maps, which can repeat without limit."""
         self._named: dict[str, Cost] = {}
 
     def of(self, layout: Any) -> Cost:

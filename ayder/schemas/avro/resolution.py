@@ -1,14 +1,11 @@
-"""Avro's schema resolution: turns the values of a writer's schema into plain values of a reader's schema.
+"""Avro schema resolution, which converts values of the writer's schema to plain values of the reader's schema.
 
-Owns: which type of the reader reads which type of the writer; unions, defaults and aliases. Must not know: bytes, JSON, the plain
-form of each type (``logical_types.py``), where schemas come from.
+``Resolution`` composes a converter from the two schemas once, using ``None`` for parts that need no conversion. Where a value
+does not reveal its union branch, ``Layout`` wraps each branch in a one-field record, which has the same encoding and whose
+name identifies the branch. Incompatible types fail only when a value needs them.
 
-``Resolution`` composes a function from the two schemas once; parts of it are ``None`` where values stay as they are. Where a
-value does not show which branch of a union it belongs to, ``Layout`` declares the branches as records of one field, which have
-the same bytes, and the record's name tells the branch. Types that cannot be resolved fail with the first value that needs them.
-
-Invariants: both schemas have passed ``checked_schema``; each pair of named types is composed once.
-Source: Avro specification 1.12, "Schema Resolution".
+Invariants: both schemas have passed ``checked_schema``, and each pair of named types is composed once. See the Avro
+specification 1.12, "Schema Resolution".
 """
 
 from __future__ import annotations
@@ -35,21 +32,21 @@ from ayder.schemas.single_precision import nearest_single
 __all__ = ["Layout", "Resolution"]
 
 _MAX_PAIRS: Final = 3 * MAX_NODES
-"""Of a reader's and a writer's type."""
+"""Maximum number of (reader's type, writer's type) pairs to resolve."""
 _MAX_ITEMS: Final = 50_000
-"""Of arrays and maps in one payload, if they have to be converted one by one."""
+"""Maximum number of array and map items per payload that need individual conversion."""
 _MAX_DEFAULT_BYTES: Final = 1 << 20
-"""Of all defaults in one payload."""
+"""Maximum total size of the defaults applied to one payload."""
 _MISSING: Final = object()
 
 
 class Resolution:
-    """Converts the values of one writer's schema for one reader's schema. Both may be the same object."""
+    """Converts values from a writer's schema to a reader's schema, which may be the same object."""
 
     def __init__(self, reader: Any, writer: Any, defaults: Mapping[int, Any], *, lenient: bool = False) -> None:
-        """``defaults``: plain values, by the identity of the reader's field. ``lenient``: see ``logical_type``.
+        """Compose the converter, or raise ``SchemaRefused`` if there are too many type pairs.
 
-        Raises ``SchemaRefused``: too many type pairs.
+        ``defaults`` holds plain values keyed by the ``id`` of the reader's field. For ``lenient``, see ``logical_type``.
         """
         self._shape_of = partial(shape_of, lenient=lenient)
         self._same = reader is writer
@@ -57,7 +54,7 @@ class Resolution:
         self._writers = self._readers if self._same else definitions(writer)
         self._defaults = {key: (value, _encoded_size(value)) for key, value in defaults.items()}
         self._named: dict[tuple[int, int], Present | None] = {}
-        """By the identities of the reader's and the writer's type."""
+        """Converters for named types, keyed by ``(id(reader), id(writer))``."""
         self._tags_records = False
         """Whether the binary reader returns records within unions together with their name."""
         self._pairs = 0
@@ -65,41 +62,41 @@ class Resolution:
         self._items = 0
         self._unions = ReaderUnions(self._readers)
         self.tagged: dict[int, int] = {}
-        """Identity → number of the writer's unions whose values come with a tag."""
+        """Maps the ``id`` of each writer's union whose values are tagged to a serial number."""
         self.fields: dict[int, Present | None] = {}
-        """The conversion of each field of the reader's records, by the identity of the field."""
+        """The converter for each field of the reader's records, keyed by ``id(field)``."""
         self._present = self._of(reader, writer)
-        if self.tagged:  # fastavro returns the names of all records within unions or of none: so compose it again
+        if self.tagged:  # fastavro names either all records inside unions or none, so compose again
             self._tags_records = True
             self._named.clear()
             self._present = self._of(reader, writer)
 
     def present(self, value: Any) -> Any:
-        """The plain value of a base value, which is changed in place. Raises ``Undecodable``."""
+        """Convert a base value to a plain value, possibly modifying it in place. May raise ``Undecodable``."""
         self._default_bytes = self._items = 0
         return value if self._present is None else self._present(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
-        """The tag of a branch whose values come as ``(tag, {"v": value})``; ``None`` if they come as they are."""
+        """Return the tag of a branch whose values are read as ``(tag, {"v": value})``, or ``None`` if they are untagged."""
         return f"b{self.tagged[id(union)]}_{branch}" if id(union) in self.tagged else None
 
     def _of(self, reader: Any, writer: Any) -> Present | None:
         self._pairs += 1
         if self._pairs > _MAX_PAIRS:
-            raise SchemaRefused("too many types of the one schema meet too many of the other")
+            raise SchemaRefused("the reader's and writer's schemas have too many combinations of types to resolve")
         reader, writer = resolved(reader, self._readers), resolved(writer, self._writers)
         if isinstance(writer, list):
             return self._union(reader, writer)
         if isinstance(reader, list):
             branch = self._unions.branch_for(reader, writer)
-            return _refusing(f"no branch reads {kind_of(writer)}") if branch is None else self._of(branch, writer)
+            return _refusing(f"no branch of the union can read {kind_of(writer)}") if branch is None else self._of(branch, writer)
         kind, written = kind_of(reader), kind_of(writer)
         if kind != written:
             return _promoting(kind, written, self._shape_of(reader, writer))
         if not is_named(reader):
             return self._collection(reader, writer, kind)
         if not self._same and not self._unions.reads_name(reader, writer):
-            return _refusing(f"{reader['name']} does not read {writer['name']}")
+            return _refusing(f"{reader['name']} cannot read {writer['name']}")
         key = id(reader), id(writer)
         if key not in self._named:
             self._named[key] = self._definition(reader, writer, kind)
@@ -116,7 +113,7 @@ class Resolution:
         def present(values: Any) -> Any:
             self._items += len(values)
             if self._items > _MAX_ITEMS:
-                raise Undecodable(f"more than {_MAX_ITEMS} items that are not plain as they are")
+                raise Undecodable(f"the payload has more than {_MAX_ITEMS} items that need conversion")
             if kind == "array":
                 return [each(value) for value in values]
             return {key: each(entry) for key, entry in values.items()}
@@ -129,12 +126,14 @@ class Resolution:
         if kind == "fixed":
             size, written = reader["size"], writer["size"]
             return (
-                self._shape_of(reader, writer) if size == written else _refusing(f"fixed of {size} bytes does not read {written}")
+                self._shape_of(reader, writer)
+                if size == written
+                else _refusing(f"a fixed of {size} bytes cannot read one of {written}")
             )
         return self._same_record(reader) if self._same else self._record(reader, writer)
 
     def _same_record(self, record: Any) -> Present | None:
-        """The conversion where reader and writer have one schema: in place, and only of the fields that need it."""
+        """Return an in-place converter for a record that reader and writer share, touching only the fields that need it."""
         for field in record["fields"]:
             self.fields[id(field)] = self._of(field["type"], field["type"])
         converted = [(field["name"], each) for field in record["fields"] if (each := self.fields[id(field)]) is not None]
@@ -149,7 +148,7 @@ class Resolution:
     def _record(self, reader: Any, writer: Any) -> Present:
         written = {field["name"]: field for field in writer["fields"]}
         fields: list[tuple[str, str | None, Any]] = []
-        """Name, name of the written field and its conversion; or name, ``None`` and the default."""
+        """For each field, ``(name, writer's field name, converter)`` or ``(name, None, default)``."""
         default_bytes = 0
         for field in reader["fields"]:
             source = source_field(field, written)
@@ -161,7 +160,7 @@ class Resolution:
                 fields.append((field["name"], None, default))
                 default_bytes += size
             else:
-                return _refusing(f"the field {field['name']!r} was not written and has no default")
+                return _refusing(f"the field {field['name']!r} is not in the writer's schema and has no default")
 
         def present(value: dict[str, Any]) -> dict[str, Any]:
             self._count_defaults(default_bytes)
@@ -173,10 +172,10 @@ class Resolution:
         return present
 
     def _count_defaults(self, size: int) -> None:
-        """Raises ``Undecodable`` for too many: one byte of an array can be a record with thousands of bytes of defaults."""
+        """Raise ``Undecodable`` if defaults exceed their limit. A one-byte array item can expand to kilobytes of defaults."""
         self._default_bytes += size
         if self._default_bytes > _MAX_DEFAULT_BYTES:
-            raise Undecodable(f"its defaults take more than {_MAX_DEFAULT_BYTES} bytes")
+            raise Undecodable(f"the payload's default values exceed {_MAX_DEFAULT_BYTES} bytes")
 
     def _union(self, reader: Any, branches: list[Any]) -> Present | None:
         each = [self._of(reader[index] if self._same else reader, branch) for index, branch in enumerate(branches)]
@@ -200,7 +199,7 @@ class Resolution:
 
 
 def _optional(each: list[Present | None], branches: list[Any]) -> Present:
-    """The conversion of a union of null and at most one other type: the value itself shows its branch."""
+    """Return the converter for a union of null and at most one other type, where the value itself reveals its branch."""
     null = each[branches.index("null")]
     other = next((one for one, branch in zip(each, branches, strict=True) if branch != "null"), None)
 
@@ -212,7 +211,7 @@ def _optional(each: list[Present | None], branches: list[Any]) -> Present:
 
 
 def _refusing(reason: str) -> Present:
-    """A conversion that fails with every value."""
+    """Return a converter that raises ``Undecodable`` for every value."""
 
     def present(value: Any) -> Any:
         raise Undecodable(reason)
@@ -221,9 +220,9 @@ def _refusing(reason: str) -> Present:
 
 
 def _promoting(kind: str, written: str, shape: Present | None) -> Present | None:
-    """The conversion of a written primitive to another kind, then to the plain form of the reader's type."""
+    """Return a converter that promotes a primitive to the reader's type and then to its plain form."""
     if kind not in PROMOTIONS.get(written, ()):
-        return _refusing(f"{kind} does not read {written}")
+        return _refusing(f"{kind} cannot read {written}")
     change: dict[str, Callable[[Any], Any]] = {
         "float": nearest_single,
         "double": float,
@@ -237,7 +236,7 @@ def _promoting(kind: str, written: str, shape: Present | None) -> Present | None
 
 
 def _symbols(reader: Any, writer: Any) -> Present | None:
-    """The conversion of an enum: a symbol that the reader does not have becomes its default."""
+    """Return the converter for an enum. Symbols that the reader lacks become its default."""
     known, default = frozenset(reader["symbols"]), reader.get("default", _MISSING)
     if known.issuperset(writer["symbols"]):
         return None
@@ -246,21 +245,21 @@ def _symbols(reader: Any, writer: Any) -> Present | None:
         if symbol in known:
             return symbol
         if default is _MISSING:
-            raise Undecodable(f"{reader['name']} has no symbol {symbol!r}, and no default")
+            raise Undecodable(f"{reader['name']} has no symbol {symbol!r} and no default")
         return str(default)
 
     return present
 
 
 def _encoded_size(value: Any) -> int:
-    """Bytes that a default takes in an answer, about."""
+    """Return the approximate size of a default in a response, in bytes."""
     return len(msgspec.json.encode(value))
 
 
 class Layout:
-    """A writer's schema reduced to the layout of its bytes, for fastavro.
+    """A writer's schema reduced to its binary layout, for fastavro.
 
-    Types have short unique names; logical types, defaults and aliases are left out; branches with a tag are records.
+    Types get short unique names. Logical types, defaults and aliases are dropped, and tagged branches become records.
     """
 
     def __init__(self, resolution: Resolution, writer: Any) -> None:

@@ -1,8 +1,7 @@
-"""Finds the branch of a reader's union that reads a written type, for schema resolution and for the check of compatibility.
+"""Selects the branch of a reader's union that reads a writer's type, for schema resolution and compatibility checks.
 
-Owns: this choice. Must not know: values. A branch of the same type goes before one that promotes the written type. Among named
-types a full name goes before an alias, and both before names without their namespace.
-Source: Avro specification 1.12, "Aliases", "Schema Resolution".
+A branch of the same type is preferred to a promotion. Among named types, a full name is preferred to an alias, and both are
+preferred to an unqualified match. See the Avro specification 1.12, "Aliases" and "Schema Resolution".
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ __all__ = ["ReaderUnions"]
 
 
 class ReaderUnions:
-    """The unions and named types of one reader's schema. Names are indexed once: many unions may contain the same type."""
+    """An index of the unions and named types in a reader's schema. Names are indexed once, as many unions can share a type."""
 
     def __init__(self, readers: Definitions) -> None:
         self._readers = readers
         self._indexes: dict[int, dict[str | int, tuple[int, Any]]] = {}
-        """By the identity of a union, see ``_index``."""
+        """Results of ``_index``, keyed by ``id(union)``."""
         self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
-        """The identities of the types that read a kind and name, each with its rank: 0 by its own name, 1 by an alias."""
+        """For each kind and name, the ``id`` and rank of the types that read it: 0 by their own name, 1 by an alias."""
         for one in readers.values():
             for rank, names in enumerate(([one["name"]], one["aliases"])):
                 for name in names:
@@ -31,11 +30,11 @@ class ReaderUnions:
                     self._by_name[kind_of(one), unqualified(name)].setdefault(id(one), rank)
 
     def reads_name(self, reader: Any, writer: Any) -> bool:
-        """Whether the name or an alias of a named type is that of a written type of the same kind, ignoring namespaces."""
+        """Return whether the reader's named type matches the writer's in kind and in name or alias, ignoring namespaces."""
         return id(reader) in self._by_name.get((kind_of(writer), unqualified(writer["name"])), ())
 
     def branch_for(self, union: list[Any], writer: Any) -> Any:
-        """The branch that reads ``writer``, which ``resolved`` returned and is no union; ``None`` if none does."""
+        """Return the branch that reads ``writer``, or ``None``. ``writer`` must be resolved and must not be a union."""
         index = self._indexes.get(id(union))
         if index is None:
             index = self._indexes[id(union)] = self._index(union)
@@ -50,7 +49,7 @@ class ReaderUnions:
         return None
 
     def _index(self, union: list[Any]) -> dict[str | int, tuple[int, Any]]:
-        """The position and type of each branch: a named type by its identity, any other by its kind."""
+        """Return each branch's position and type, keyed by ``id`` for named types and by kind for others."""
         index: dict[str | int, tuple[int, Any]] = {}
         for position, branch in enumerate(union):
             one = resolved(branch, self._readers)

@@ -1,13 +1,11 @@
-"""Validates Avro schemas, so that they can safely be given to the compiled library fastavro.
+"""Validates Avro schemas so that they can safely be passed to fastavro.
 
-Owns: which Avro schemas are accepted. Must not know: payloads. fastavro accepts much that the specification forbids, and a
-schema that the specification allows can make it overflow the stack or decode endless items. So names, references, symbols, sizes
-and depth of every schema are checked here; the error has the path of the first mistake.
+fastavro accepts much that the specification forbids, and some legal schemas make it overflow the stack or decode items
+forever. This module therefore checks names, references, symbols, sizes and depth, and reports the path of the first error.
 
-Refused although Avro allows it: types that contain themselves; arrays and maps whose items take no bytes, or consist mostly of
-parts that take none, also through references, as a few bytes of payload would stand for any number of values; more than
-``MAX_NODES`` types or ``MAX_DEPTH`` levels.
-Source: Avro specification 1.12, "Schema Declaration", "Names".
+Some legal schemas are rejected: recursive types; schemas with more than ``MAX_NODES`` types or ``MAX_DEPTH`` levels; and
+arrays and maps whose items are encoded in zero bytes or consist mostly of zero-byte parts, even through references, because a
+few bytes of payload could expand to any number of values. See the Avro specification 1.12, "Schema Declaration" and "Names".
 """
 
 from __future__ import annotations
@@ -26,9 +24,9 @@ _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _MAX_FIXED_BYTES: Final = 64 << 10
 _MAX_HEIGHT: Final = 64
 _MAX_NAME_CHARACTERS: Final = 4 << 20
-"""Of all full names together. Every type, alias and reference repeats its namespace, so 64 KiB of text could need 240 MB."""
+"""Maximum total length of all full names. Each name repeats its namespace, so a 64 KiB schema could otherwise need 240 MB."""
 _UNFINISHED: Final = object()
-"""Stands for a named type whose definition is still being checked: a reference to it is a recursion."""
+"""Marks a named type whose definition is still being checked. A reference to it is recursive."""
 
 
 @attrs.frozen
@@ -37,15 +35,15 @@ class _Bounds:
 
     min_bytes: int
     max_empty_parts: int
-    """Parts that take no bytes, beside those within arrays and maps."""
+    """Maximum number of zero-byte parts, not counting those inside arrays and maps."""
     height: int
     """Levels of nested types."""
 
 
 def checked_schema(text: str) -> Any:
-    """A valid schema as decoded JSON, all names in full. Raises ``SchemaRefused`` with the path of the first mistake."""
+    """Parse and validate a schema and qualify its names. Raise ``SchemaRefused`` with the path of the first error."""
     if len(text.encode("utf-8", "surrogatepass")) > MAX_SCHEMA_BYTES:
-        raise SchemaRefused(f"a schema has at most {MAX_SCHEMA_BYTES} bytes")
+        raise SchemaRefused(f"the schema exceeds the limit of {MAX_SCHEMA_BYTES} bytes")
     try:
         schema = json_of(text)
     except Undecodable as error:
@@ -68,13 +66,13 @@ class _Validator:
     def bounds(self, schema: Any, path: str, namespace: str, depth: int) -> _Bounds:
         self._count(path)
         if depth > MAX_DEPTH:
-            raise SchemaRefused(f"nested more than {MAX_DEPTH} deep", path)
+            raise SchemaRefused(f"types are nested more than {MAX_DEPTH} deep", path)
         if isinstance(schema, str):
             return self._reference(schema, path, namespace)
         if isinstance(schema, list):
             return self._union(schema, path, namespace, depth)
         if not isinstance(schema, dict):
-            raise SchemaRefused("a type is a name, an object or a union", path)
+            raise SchemaRefused("a type must be a name, an object or a union", path)
         kind = schema.get("type")
         match kind:
             case "record" | "error":
@@ -86,7 +84,7 @@ class _Validator:
             case "array" | "map":
                 items = "items" if kind == "array" else "values"
                 if items not in schema:
-                    raise SchemaRefused(f"{kind} without {items!r}", path)
+                    raise SchemaRefused(f"the {kind} type requires {items!r}", path)
                 return self._items(self.bounds(schema[items], f"{path}.{items}", namespace, depth + 1), kind, path)
             case str():
                 return self._reference(kind, f"{path}.type", namespace)
@@ -95,26 +93,33 @@ class _Validator:
 
     def _items(self, each: _Bounds, kind: str, path: str) -> _Bounds:
         if each.min_bytes == 0 and kind == "array":
-            raise SchemaRefused("items that take no bytes: any number of them would fit into nothing", f"{path}.items")
+            raise SchemaRefused(
+                "array items that take no bytes are not supported, because a tiny payload could hold any number of them",
+                f"{path}.items",
+            )
         if each.max_empty_parts > max(1, each.min_bytes):
-            raise SchemaRefused("items with more parts that take no bytes than bytes", path)
+            raise SchemaRefused(
+                "items with more zero-byte parts (such as null fields) than encoded bytes are not supported", path
+            )
         return _Bounds(1, 0, self._higher(each.height, path))
 
     @staticmethod
     def _higher(height: int, path: str) -> int:
         if height >= _MAX_HEIGHT:
-            raise SchemaRefused(f"nested more than {_MAX_HEIGHT} deep by references", path)
+            raise SchemaRefused(f"types are nested more than {_MAX_HEIGHT} deep through references", path)
         return height + 1
 
     def _count(self, path: str, more: int = 1) -> None:
         self._nodes += more
         if self._nodes > MAX_NODES:
-            raise SchemaRefused(f"more than {MAX_NODES} types, fields and symbols", path)
+            raise SchemaRefused(f"the schema has more than {MAX_NODES} types, fields and symbols", path)
 
     def _count_names(self, names: int, namespace: str, path: str) -> None:
         self._name_characters += names * len(namespace)
         if self._name_characters > _MAX_NAME_CHARACTERS:
-            raise SchemaRefused(f"its full names have more than {_MAX_NAME_CHARACTERS} characters: use a shorter namespace", path)
+            raise SchemaRefused(
+                f"the schema's full names total more than {_MAX_NAME_CHARACTERS} characters; use a shorter namespace", path
+            )
 
     def _reference(self, name: str, path: str, namespace: str) -> _Bounds:
         if name in PRIMITIVES:
@@ -122,32 +127,32 @@ class _Validator:
         self._count_names(1, namespace, path)
         full = referenced(name, namespace, self._named)
         if full not in self._named:
-            hint = ": this looks like JSON Schema, and Avro is read" if name == "object" else ""
-            raise SchemaRefused(f"no type is named {name!r} before this place{hint}", path)
+            hint = "; this looks like JSON Schema, but an Avro schema is expected" if name == "object" else ""
+            raise SchemaRefused(f"unknown type {name!r} (named types must be defined before they are used){hint}", path)
         found = self._named[full]
         if not isinstance(found, _Bounds):
-            raise SchemaRefused(f"{full} contains itself; recursive types are not read here", path)
+            raise SchemaRefused(f"{full} contains itself; recursive types are not supported", path)
         return found
 
     def _union(self, branches: list[Any], path: str, namespace: str, depth: int) -> _Bounds:
         if not branches:
-            raise SchemaRefused("a union without branches has no values", path)
+            raise SchemaRefused("a union must have at least one branch", path)
         seen: set[str] = set()
         empty = height = 0
         for number, branch in enumerate(branches):
             at = f"{path}[{number}]"
             if isinstance(branch, list):
-                raise SchemaRefused("a union stands directly within a union", at)
+                raise SchemaRefused("a union cannot directly contain another union", at)
             found = self.bounds(branch, at, namespace, depth + 1)
             empty, height = max(empty, found.max_empty_parts), max(height, found.height)
             kind = self._branch_name(branch, namespace)
             if kind in seen:
-                raise SchemaRefused(f"two branches are {kind}", at)
+                raise SchemaRefused(f"the union has two branches of type {kind}", at)
             seen.add(kind)
         return _Bounds(1, empty, self._higher(height, path))
 
     def _branch_name(self, branch: Any, namespace: str) -> str:
-        """The name by which no other branch of the union may go. The branch is valid."""
+        """Return the name that must be unique among a union's branches. The branch must already be validated."""
         if is_named(branch):
             return full_name(branch, namespace)
         if isinstance(branch, dict):
@@ -156,14 +161,14 @@ class _Validator:
         return str(branch) if branch in PRIMITIVES else referenced(branch, namespace, self._named)
 
     def _name(self, schema: dict[str, Any], path: str, namespace: str) -> tuple[str, str]:
-        """The full name of a definition, and the namespace within it."""
+        """Validate and register a definition's name. Return its full name and the namespace that it encloses."""
         if not isinstance(schema.get("name"), str) or not isinstance(schema.get("namespace", namespace), str):
-            raise SchemaRefused("a named type has a name", path)
+            raise SchemaRefused("a named type requires a 'name', and its name and namespace must be strings", path)
         full = full_name(schema, namespace)
         inner, _, own = full.rpartition(".")
         parts = [own] if inner in self._valid_namespaces and not full.startswith(".") else full.split(".")
         if not all(map(_NAME.match, parts)) or full in PRIMITIVES:
-            raise SchemaRefused(f"{full!r} is not a name", path)
+            raise SchemaRefused(f"{full!r} is not a valid name", path)
         self._valid_namespaces.add(inner)
         aliases = schema.get("aliases")
         self._count_names(1 + (len(aliases) if isinstance(aliases, list) else 0), inner, path)
@@ -176,14 +181,14 @@ class _Validator:
         full, inner = self._name(schema, path, namespace)
         fields = schema.get("fields")
         if not isinstance(fields, list):
-            raise SchemaRefused("a record has 'fields'", path)
+            raise SchemaRefused("a record requires a 'fields' array", path)
         parts, seen = list[_Bounds](), set()
         for number, field in enumerate(fields):
             at = f"{path}.fields[{number}]"
             if not isinstance(field, dict) or "type" not in field or not isinstance(field.get("name"), str):
-                raise SchemaRefused("a field has a name and a type", at)
+                raise SchemaRefused("a field requires a 'name' and a 'type'", at)
             if not _NAME.match(field["name"]) or field["name"] in seen:
-                raise SchemaRefused(f"{field['name']!r} is not a name, or is taken", at)
+                raise SchemaRefused(f"the field name {field['name']!r} is invalid or already in use", at)
             seen.add(field["name"])
             self._aliases(field, at)
             self._count(at)
@@ -191,7 +196,7 @@ class _Validator:
         self._aliases(schema, path)
         min_bytes, empty = sum(one.min_bytes for one in parts), sum(one.max_empty_parts for one in parts)
         if empty > MAX_NODES:
-            raise SchemaRefused(f"stands for more than {MAX_NODES} values that take no bytes", path)
+            raise SchemaRefused(f"the record expands to more than {MAX_NODES} values that take no bytes", path)
         height = self._higher(max((one.height for one in parts), default=0), path)
         bounds = _Bounds(min_bytes, empty or int(min_bytes == 0), height)
         self._named[full] = bounds
@@ -201,12 +206,12 @@ class _Validator:
         full, _ = self._name(schema, path, namespace)
         symbols = schema.get("symbols")
         if not isinstance(symbols, list) or not symbols or not all(isinstance(one, str) and _NAME.match(one) for one in symbols):
-            raise SchemaRefused("an enum has 'symbols', all of them names", path)
+            raise SchemaRefused("an enum requires a non-empty 'symbols' array of valid names", path)
         self._count(path, len(symbols))
         if len(set(symbols)) != len(symbols):
-            raise SchemaRefused("a symbol stands twice", f"{path}.symbols")
+            raise SchemaRefused("a symbol is listed twice", f"{path}.symbols")
         if "default" in schema and schema["default"] not in symbols:
-            raise SchemaRefused("the default is none of the symbols", f"{path}.default")
+            raise SchemaRefused("the default is not one of the symbols", f"{path}.default")
         self._aliases(schema, path)
         self._named[full] = bounds = _Bounds(1, 0, 0)
         return bounds
@@ -215,7 +220,7 @@ class _Validator:
         full, _ = self._name(schema, path, namespace)
         size = schema.get("size")
         if type(size) is not int or not 0 <= size <= _MAX_FIXED_BYTES:
-            raise SchemaRefused(f"a fixed has a 'size' of 0 to {_MAX_FIXED_BYTES} bytes", path)
+            raise SchemaRefused(f"a fixed type requires a 'size' of 0 to {_MAX_FIXED_BYTES} bytes", path)
         self._aliases(schema, path)
         self._named[full] = bounds = _Bounds(size, int(size == 0), 0)
         return bounds
@@ -224,4 +229,4 @@ class _Validator:
     def _aliases(schema: dict[str, Any], path: str) -> None:
         aliases = schema.get("aliases", [])
         if not isinstance(aliases, list) or not all(isinstance(alias, str) for alias in aliases):
-            raise SchemaRefused("aliases are a list of names", f"{path}.aliases")
+            raise SchemaRefused("aliases must be an array of names", f"{path}.aliases")

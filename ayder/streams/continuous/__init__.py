@@ -1,4 +1,8 @@
-"""Continuous queries: they run on the leader, and their results go into topics and tables exactly once."""
+"""Continuous queries, which run on the leader and write their results to topics and KV tables exactly once.
+
+``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator (``query`` or ``join``) and
+commits its output, state and offsets atomically as a *step* (``steps``).
+"""
 
 from ayder.deprecated_imports import hand_on_old_names
 

@@ -1,14 +1,12 @@
-"""Removes what was erased from the state of a continuous query: groups, records that wait for partners, rows of its table.
+"""Removes erased keys from a continuous query's groups, buffered join events and table rows.
 
-Owns: what names an erased key there. Must not know: when a query runs (``supervisor.py``), how files let go of it
-(``broker/eraser.py``).
+The leader scans the stored state before the query continues, and commits the deletions as steps of that query. Every member
+therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with the index
+of the last erasure processed (``broker/erased_streams.py``).
 
-The leader searches the stored state before the query goes on, and deletes by steps of the query. They enter the log, so all
-members do the same, and a step that was computed from the older state can no longer follow. The last of these steps puts the mark
-that says how far the query is (``broker/erased_streams.py``).
-
-A group goes if one of its key fields equals an erased key; an event of a join if a part of its join key does, or the key of its
-record. Of a group of others only the values go that equal the key: which record the rest came from is not remembered.
+A group is deleted if one of its key fields equals an erased key. A join event is deleted if its record key or a part of its
+join key does. Other groups lose only the values that equal the key, because the origin of the remaining values is not
+tracked.
 """
 
 from __future__ import annotations
@@ -48,11 +46,11 @@ _ESCAPED: Final = re.compile(rb"\\(.)")
 
 
 class StepRefused(Exception):
-    """Another step was applied meanwhile: search again."""
+    """Another step was applied during the scan, so the scan must be repeated."""
 
 
 class _Row(msgspec.Struct):
-    """What the row of a group or of a join says about its key."""
+    """The key fields of a group row or a join row."""
 
     group: dict[str, Any] = {}
     key_parts: list[Any] = []
@@ -62,7 +60,7 @@ _decode_row: Final = msgspec.json.Decoder(_Row, float_hook=Decimal).decode
 
 
 class _Names:
-    """The keys of several erasures."""
+    """The keys of several erasures, held as salted digests."""
 
     def __init__(self, erasures: Iterable[Erasure]) -> None:
         self._by_salt: dict[bytes, set[bytes]] = {}
@@ -70,20 +68,20 @@ class _Names:
             self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
 
     def have(self, key: bytes) -> bool:
-        """Whether this key was erased."""
+        """Return whether this key was erased."""
         return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
 
     def have_value(self, value: Any) -> bool:
-        """Whether a field of a record holds such a key."""
+        """Return whether a field value equals an erased key."""
         return value is not None and any(self.have(text.encode()) for text in {text_of(value), stored_text_of(value)})
 
     def have_any(self, values: Iterable[Any]) -> bool:
-        """Whether one of several fields does."""
+        """Return whether any of these field values equals an erased key."""
         return any(map(self.have_value, values))
 
 
 def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]:
-    """All keys with this stored prefix, some at a time: let other tasks have their turn in between. Raises ``KvDamaged``."""
+    """Yield the KV entries with this prefix in pages, so that the caller can pause between them. May raise ``KvDamaged``."""
     after: bytes | None = b""
     while after is not None:
         page = store.page(prefix, after, _ITEMS_AT_ONCE, _BYTES_AT_ONCE)
@@ -93,25 +91,25 @@ def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]
 
 @attrs.define(slots=True, eq=False)
 class StateSearch:
-    """Searches the state of one query, which must not run meanwhile."""
+    """Removes erased keys from the state of one query. The query must not run concurrently."""
 
     broker: Broker
     store: KvStateMachine
     stream: Stream
     _seq: int = 0
-    """Number of the last step."""
+    """Sequence number of the last step."""
     _facts: bytes = b""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
-    """Changes that no step has yet."""
+    """Commands buffered for the next step."""
 
     async def run(self) -> None:
-        """Do what the query owes. Raises ``StepRefused``, ``AyderError``, ``KvDamaged``, ``SpecRefused``."""
+        """Apply the query's pending erasures. May raise ``StepRejected``, ``AyderError``, ``KvDamaged`` or ``SpecRefused``."""
         stream = self.stream
         erasures = owed_by(self.broker.state, stream, self.broker.erased.done_index)
         if not erasures:
             return
         self._seq, self._facts = stream.seq, stream.facts
-        if stream.facts:  # else it has not begun
+        if stream.facts:  # otherwise the query has no state yet
             await self._search(decode_spec(stream.spec), _Names(erasures), {id_ for one in erasures for id_ in one.topic_ids})
         mark = erasures[-1].index.to_bytes(8, "big")
         self._commands.append((KV_PUT, encode_put(mark_key(stream.incarnation), mark, ANY_VERSION, 0)))
@@ -147,7 +145,10 @@ class StateSearch:
             await trio.lowlevel.checkpoint()
 
     async def _search_events(self, spec: StreamJoin, names: _Names, topic_ids: set[int]) -> None:
-        """An event of an erased topic goes too if its record key is not known: release 0.1.0 read it, before an upgrade."""
+        """Delete the join events that match an erased key.
+
+        Events stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
+        """
         erased_sides = self.stream.sides_of(topic_ids)
         prefix, mark, found = state_prefix(self.stream.incarnation), mark_key(self.stream.incarnation), []
         for entries in state_pages(self.store, prefix):
@@ -161,7 +162,8 @@ class StateSearch:
             await trio.lowlevel.checkpoint()
         counters, watermark, created, *paired = unpack(self._facts)
         deletions = [(KV_DELETE, encode_delete(key, ANY_VERSION)) for key in found]
-        if found and paired:  # a record is being paired: which of its partners come next goes by their number, so it is one step
+        # Pairing of the newest event resumes by partner count, so the count and the deletions must change in one step.
+        if found and paired:
             machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
             for entries in state_pages(self.store, prefix):
                 for entry in entries:
@@ -188,7 +190,7 @@ class StateSearch:
         self._seq += 1
         step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._facts, len(commands))
         if not await self.broker.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
-            raise StepRefused("another step was applied while its state was searched for what was erased")
+            raise StepRefused("another step was applied while erased keys were being removed from the query's state")
 
 
 def _number(key: bytes) -> int:
@@ -196,7 +198,7 @@ def _number(key: bytes) -> int:
 
 
 def _is_row_of(names: _Names, key: bytes, value: bytes, fields: int) -> bool:
-    """Whether a row of a table names an erased key. ``fields``: how many fields its key has; 0: it is a group or a pair."""
+    """Return whether a table row belongs to an erased key. ``fields`` is the number of key fields, or 0 for groups and joins."""
     if fields == 1:
         return names.have(key)
     if fields:
@@ -204,12 +206,12 @@ def _is_row_of(names: _Names, key: bytes, value: bytes, fields: int) -> bool:
     try:
         row = _decode_row(value)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
-        return False  # no row of a query
+        return False  # not written by a query
     return names.have_any((*row.group.values(), *row.key_parts))
 
 
 def _without(op: str, state: Any, names: _Names) -> Any:
-    """The state of an accumulator (``streams/aggregates.py``) without values that equal an erased key."""
+    """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
         case "distinct":
             return tuple([one for one in state if type(one) is tuple or not names.have_value(one)])

@@ -1,17 +1,16 @@
-"""The machine of a continuous join: pairs the records of two sides, step by step, and puts out each pair once.
+"""The continuous join operator, which emits each matching pair of records exactly once.
 
-Owns: which rows and which state a step has. Must not know: where records come from, how a step becomes durable.
+Matching follows ``streams/windowed_join.py``: keys are equal, event times are at most ``size_ms`` apart, and a record more
+than ``size_ms`` older than the watermark is late. An event is buffered until the watermark passes its time by twice
+``size_ms``, after which no on-time record can match it; an outer join then emits it if it is unmatched. The rows are the same
+as those of ``/broker/join``, but in the order in which pairs are found. If an event has more partners than fit in a step,
+later steps continue with them, even on another node, and no new record is consumed until they are done.
 
-Pairs, keys, times and lateness are those of ``streams/windowed_join.py``: equal keys, at most ``size_ms`` apart, late when older
-than the watermark by more than that. An event is kept while one that is not late may still pair with it: until the watermark is
-beyond its time by twice ``size_ms``; in an outer join it is then put out if it has no partner. So there are the same rows as in
-an answer of ``/broker/join``, but in the order in which pairs are found. An event may have more partners than a step has rows:
-the next steps continue with them, also on another node, and no record is taken before all have been paired.
+The state includes each record's key so that erasure can find it. Release 0.1.0, which can take over a query during an
+upgrade, expects exactly six fields and uses the offset only for ordering, so the key is stored as the offset's fractional
+part.
 
-The state has the key of each record, so that an erasure finds those it means. Release 0.1.0 takes over queries during an upgrade,
-and reads six fields; it only orders by the offset. So the key is stored as the fraction of that number.
-
-Invariants: no pair is put out twice; the state has every event that is kept, under its number.
+Invariants: no pair is emitted twice, and every buffered event is stored in the state under its number.
 """
 
 from __future__ import annotations
@@ -53,7 +52,7 @@ _DIGITS: Final = tuple([f"{byte:03}" for byte in range(256)])
 
 @attrs.define(slots=True, eq=False)
 class _Event:
-    """A record that may still find partners."""
+    """A buffered record that may still match."""
 
     number: int
     side: int
@@ -61,25 +60,25 @@ class _Event:
     time_ms: int
     offset: int
     body: bytes
-    """The fields that rows show, as JSON."""
+    """The projected fields, as JSON."""
     record_key: bytes | None
-    """``None``: release 0.1.0 stored the event, and left it out."""
+    """The record's key, or ``None`` if the event was stored by release 0.1.0, which omits it."""
     matched: bool = False
-    """Whether it has a partner."""
+    """Whether the event has matched at least once."""
 
     @property
     def held_bytes(self) -> int:
-        """Memory that it takes, about."""
+        """Estimated memory use, in bytes."""
         return _EVENT_BYTES + len(self.body) + len(self.record_key or b"")
 
 
 def _with_key(offset: int, key: bytes | None) -> int | Decimal:
-    """An offset, and behind the point a 1 and three digits for each byte of the key."""
+    """Encode a record key as the fractional part of an offset: a 1, followed by three digits per key byte."""
     return offset if key is None else Decimal(f"{offset}.1{''.join(map(_DIGITS.__getitem__, key))}")
 
 
 def _without_key(stored: int | Decimal) -> tuple[int, bytes | None]:
-    """What ``_with_key`` was given."""
+    """Decode the offset and record key that ``_with_key`` encoded."""
     if isinstance(stored, int):
         return stored, None
     offset, _, digits = str(stored).partition(".")
@@ -87,7 +86,7 @@ def _without_key(stored: int | Decimal) -> tuple[int, bytes | None]:
 
 
 def names_of(state: bytes) -> tuple[int, list[Any], bytes | None]:
-    """Of a stored event: its side, the values of its join key, the key of its record; ``None``: that is not known."""
+    """Return a stored event's side, join key parts and record key (``None`` if it was not stored)."""
     side, key, _, offset, *_ = unpack(state)
     return side, key_parts(key), _without_key(offset)[1]
 
@@ -97,7 +96,7 @@ def _order(event: _Event) -> tuple[int, int]:
 
 
 class ContinuousJoin:
-    """Holds the events that are kept and the step that is being computed. See ``ContinuousMachine``."""
+    """A ``ContinuousMachine`` that holds a join's buffered events and the step in progress."""
 
     takes_keys = True
 
@@ -118,13 +117,13 @@ class ContinuousJoin:
         self._projections = tuple(projection(paths, rules) if paths else None for paths in (emit.left_fields, emit.right_fields))
         self._missing = b"null" if emit.missing_as == "null" else b"{}"
         self._outer = (kind in ("left", "full"), kind in ("right", "full"))
-        """By side: whether events without a partner are put out."""
+        """For each side, whether unmatched events are emitted."""
         self._watermark = CombinedWatermark(2, window.allowed_lateness_ms, spec.idle_ms)
         self._size_ms = window.size_ms
         self._by_key: tuple[dict[JoinKey, list[_Event]], dict[JoinKey, list[_Event]]] = ({}, {})
-        """By side and key, in the order of time."""
+        """Buffered events by side and join key, sorted by event time."""
         self._by_time: list[tuple[int, int, _Event]] = []
-        """A heap of all events: time, number, event."""
+        """Heap of ``(time, number, event)`` for all buffered events."""
         self._created = 0
         """Number of the newest event."""
         self._to_topic = spec.into.topic is not None
@@ -134,22 +133,19 @@ class ContinuousJoin:
         self._held_bytes = 0
         self._newest: _Event | None = None
         self._unpaired: list[_Event] = []
-        """Partners that the newest event has yet to be paired with, the next one last."""
+        """Partners that the newest event has not been paired with yet, in reverse order."""
         self._paired = 0
-        """Number of partners that it was paired with."""
+        """Number of partners that the newest event has been paired with so far."""
 
     @property
     def watermark_ms(self) -> int | None:
-        """See ``ContinuousMachine``."""
         return self._watermark.value
 
     # -- records and time -------------------------------------------------------------------------------------------
     def heard(self, source: int, now_ms: int) -> None:
-        """See ``ContinuousMachine``."""
         self._watermark.heard(source, now_ms)
 
     def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """See ``ContinuousMachine``."""
         self._watermark.pass_time(now_ms, at_end)
         self._pair_newest(bool)
         self._drop_expired()
@@ -158,7 +154,6 @@ class ContinuousJoin:
         return self._rows.is_full(self.max_changes) or max(len(self._changed), len(self._dropped)) >= self.max_changes
 
     def feed(self, batch: Batch) -> int:
-        """See ``ContinuousMachine``."""
         side, counters = batch.source, self.counters
         decode = self.codecs[side].decode
         find_key, event_time, project = self._keys[side], self._times[side], self._projections[side]
@@ -246,7 +241,7 @@ class ContinuousJoin:
                 break
 
     def _drop_expired(self) -> None:
-        """Drop events that can find no more partners, until the step is full."""
+        """Evict events that can no longer match, until the step is full."""
         watermark_ms = self._watermark.value
         if watermark_ms is None or self._unpaired:
             return
@@ -278,16 +273,13 @@ class ContinuousJoin:
     # -- steps ------------------------------------------------------------------------------------------------------
     @property
     def has_effects(self) -> bool:
-        """See ``ContinuousMachine``."""
         return bool(len(self._rows) or self._changed or self._dropped or self._unpaired)
 
     @property
     def waits_for_time(self) -> bool:
-        """See ``ContinuousMachine``."""
         return bool(self._by_time)
 
     def take(self) -> Effects:
-        """See ``ContinuousMachine``."""
         effects = self._rows.take()
         for number, event in self._changed.items():
             offset = _with_key(event.offset, event.record_key)
@@ -297,22 +289,22 @@ class ContinuousJoin:
         self._changed, self._dropped = {}, []
         self.counters.rows_out += len(effects.rows) if self._to_topic else len(effects.table)
         if self._held_bytes > MEMORY_BYTES:
-            raise StepTooLarge(f"{len(self._by_time)} records wait for partners in more than {MEMORY_BYTES} bytes of memory")
+            raise StepTooLarge(
+                f"the {len(self._by_time)} records waiting for a match exceed the memory limit of {MEMORY_BYTES} bytes; "
+                "use a smaller window or select fewer fields"
+            )
         return effects
 
     def facts(self) -> Any:
-        """See ``ContinuousMachine``."""
         paired = (self._paired,) if self._unpaired else ()
         return (attrs.astuple(self.counters), self._watermark.dump(), self._created, *paired)
 
     def load(self, number: int, state: bytes) -> None:
-        """See ``ContinuousMachine``."""
         side, key, time_ms, stored, body, matched = unpack(state)
         offset, record_key = _without_key(stored)
         self._keep(_Event(number, side, key, time_ms, offset, body, record_key, matched))
 
     def resume(self, facts: Any) -> None:
-        """See ``ContinuousMachine``."""
         counters, watermark, self._created, *paired = facts
         self.counters = Counters(*counters)
         self._watermark.load(watermark)
@@ -322,7 +314,7 @@ class ContinuousJoin:
             self._unpaired = self._partners(self._newest)[self._paired :][::-1]
 
     def facts_without(self, numbers: Collection[int]) -> Any:
-        """Its facts when the events with these numbers are deleted from the state. For a machine that is not used any more."""
+        """Return the step metadata that applies once these events are deleted. The operator must not be used afterwards."""
         if self._newest is not None and self._newest.number not in numbers:
             self._paired -= sum(one.number in numbers for one in self._partners(self._newest)[: self._paired])
             self._unpaired = [one for one in self._unpaired if one.number not in numbers]

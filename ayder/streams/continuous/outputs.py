@@ -1,7 +1,4 @@
-"""Which topics continuous queries write from which others, and the keys that their records have there. For erasures.
-
-Owns: the way from a record's key to that of a row. Must not know: HTTP, how records are erased.
-"""
+"""Finds the output topics and output keys that continuous queries derive from erased records."""
 
 from __future__ import annotations
 
@@ -18,16 +15,16 @@ __all__ = ["keys_of_rows", "output_topics"]
 
 
 def output_topics(state: StateMachine) -> Iterator[tuple[int, str]]:
-    """The id of each topic that a continuous query reads, with the name of the topic that it writes."""
+    """Yield ``(input topic id, output topic name)`` for every continuous query that writes to a topic."""
     for spec, topic_ids in _definitions(state):
         if spec.into.topic is not None:
             yield from ((topic_id, spec.into.topic) for topic_id in topic_ids)
 
 
 def keys_of_rows(state: StateMachine, topic_ids: Collection[int], keys: Sequence[bytes]) -> list[bytes]:
-    """The keys that rows have in the output topics where a query over these topics groups by one field that holds such a key.
+    """Return the output record keys derived from ``keys`` by queries that read these topics and group by one field.
 
-    The rows of joins have the key itself. Those of groups by several fields are not found so.
+    Join rows use the key itself. Rows grouped by several fields cannot be found this way.
     """
     names = set()
     erased = set(topic_ids)
@@ -38,11 +35,11 @@ def keys_of_rows(state: StateMachine, topic_ids: Collection[int], keys: Sequence
 
 
 def _definitions(state: StateMachine) -> Iterator[tuple[StreamQuery | StreamJoin, set[int]]]:
-    """Each definition, with the ids of the topics that it reads."""
+    """Yield each query's specification with the ids of the topics that it reads."""
     for stream in state.streams.by_name.values():
         try:
             spec = decode_spec(stream.spec)
-        except SpecRefused:  # of another release: it does not run here
+        except SpecRefused:  # written by another release, and cannot run on this node
             continue
         topics = [state.catalogue.by_name.get(source.topic) for source in sources_of(spec)]
         yield spec, {topic.topic_id for topic in topics if topic is not None}

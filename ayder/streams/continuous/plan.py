@@ -1,7 +1,4 @@
-"""Makes the parts of a continuous query from its definition: the machine, the partitions to read, the output topic.
-
-Owns: what a definition means on this node. Must not know: steps, leadership, HTTP. Source: ``spec.py``.
-"""
+"""Builds a continuous query's operator, input partitions and output topic from its specification."""
 
 from __future__ import annotations
 
@@ -31,19 +28,19 @@ __all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of"]
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _CACHED_SPECS: Final = 128
-"""Twice the maximum number of queries: listings and erasures read all definitions, and a large one takes milliseconds."""
+"""Twice the maximum number of queries. Listings and erasures decode every specification, and a large one takes milliseconds."""
 _SOURCE_SHIFT: Final = 48
-"""Bits of a partition's uid in ``Input.place``."""
+"""Number of low bits of ``Input.place`` that hold the partition's uid."""
 
 
 @lru_cache(_CACHED_SPECS)
 def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
-    """A definition as it is in the log. Raises ``SpecRefused``: one of another release may have fields that this one lacks."""
+    """Decode a stored specification. Raise ``SpecRefused`` if it has fields that only another release supports."""
     return read_stream({"rules": FIRST, **_decode(text)})
 
 
 async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas) -> ContinuousMachine:
-    """A machine without state; ``schemas`` is the registry in which named schemas are looked up. Raises ``SpecRefused``."""
+    """Build an operator with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
     if isinstance(spec, StreamQuery):
         return ContinuousQuery(spec, await build_codec(spec.source.decode, "source.decode", schemas, options))
@@ -53,20 +50,20 @@ async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas) -> Con
 
 @attrs.define(slots=True, eq=False)
 class Input:
-    """One partition to read, and how far it was read."""
+    """An input partition and the query's position in it."""
 
     source: int
     number: int
     partition: Partition
     place: int
-    """Source and partition as one number, under which the replicated state has the next offset."""
+    """Source and partition packed into one integer, the key under which the next offset is replicated."""
     next_offset: int
 
 
 def inputs_of(broker: Broker, spec: StreamQuery | StreamJoin) -> list[Input]:
-    """The partitions, each at the offset where a new query begins.
+    """Return the input partitions, each positioned where a new query would start.
 
-    Raises ``AyderError``: topic_not_found, partition_not_found, not_supported (a rocket topic's records are not durable).
+    Raises ``AyderError``: topic_not_found, partition_not_found, or not_supported for a rocket topic, which is not durable.
     """
     found = []
     for source_number, source in enumerate(sources_of(spec)):
@@ -79,14 +76,16 @@ def inputs_of(broker: Broker, spec: StreamQuery | StreamJoin) -> list[Input]:
 
 
 def output_of(broker: Broker, spec: StreamQuery | StreamJoin) -> Topic | None:
-    """The topic for its rows, if there is one. Raises ``AyderError``: topic_not_found, not_supported."""
+    """Return the output topic, or ``None``. Raises ``AyderError``: topic_not_found, not_supported."""
     return None if spec.into.topic is None else _durable(broker, spec.into.topic)
 
 
 def _durable(broker: Broker, name: str) -> Topic:
     topic = broker.topic(name)
     if topic.storage == ROCKET:
-        raise AyderError(ErrorCode.NOT_SUPPORTED, f"{name!r} is a rocket topic; here only durable ones serve", topic=name)
+        raise AyderError(
+            ErrorCode.NOT_SUPPORTED, f"{name!r} is a rocket topic, but continuous queries can only use durable topics", topic=name
+        )
     return topic
 
 

@@ -1,16 +1,13 @@
-"""The machine of a continuous query: filters and groups records, step by step, and puts out rows or groups.
+"""The continuous query operator, which filters and groups records and emits rows in steps.
 
-Owns: which rows and which state a step has. Must not know: where records come from, how a step becomes durable.
+* Without grouping, every record that passes the filter becomes a row. A record that lacks a key field is not written to the
+  table, where it would overwrite another row.
+* With a window, a group is written to the topic once, when the window closes, and has a table row from its first record on.
+  Records for a closed window are counted as late.
+* With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
 
-* Without groups every record that passes the filter is a row.
-* With a window a group is put out once, when its window is closed; in the table it has a row from its first record on. A record
-  that comes later is late, and counted.
-* A record without one of the key fields has no row in the table: it would take the place of another one.
-* With groups but no window nothing is ever closed: every step puts out the groups that changed in it, as they are then.
-
-The state of a group is given under its number with every step in which it changed. Invariants: the state of a closed window is
-deleted in the step that puts it out; a step has at most ``max_changes`` changes of each kind, exceeded by one record.
-Source: docs/streams.md.
+Each step stores the state of the groups that it changed, keyed by group number. Invariants: the state of a closed window is
+deleted in the step that emits it, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
 """
 
 from __future__ import annotations
@@ -52,20 +49,23 @@ __all__ = ["ContinuousQuery"]
 
 _MAX_GROUP_BYTES: Final = 1 << 20
 _MAX_STEP_GROUP_BYTES: Final = 4 << 20
-"""A step ends when long values in its groups have grown by this much, or the rows of its closed windows are this large."""
+"""A step ends once the long values in its groups have grown by this many bytes, or its closed windows' rows reach this size."""
 _NULL: Final = "null"
-"""A text that reads like no value."""
+"""The string that is indistinguishable from a null value inside a key."""
 _OPEN_GROUP_BYTES: Final = 700
-"""Memory of an open group beside its encoded state, which is counted twice: once for the accumulators."""
+"""Fixed memory per open group, in bytes. Its encoded state is added twice, to account for the accumulators."""
 
 
 def _check_memory(state_bytes: int, groups: int) -> None:
     if state_bytes * 2 + groups * _OPEN_GROUP_BYTES > MEMORY_BYTES:
-        raise StepTooLarge(f"{groups} open groups need more than {MEMORY_BYTES} bytes of memory")
+        raise StepTooLarge(
+            f"the {groups} open groups exceed the memory limit of {MEMORY_BYTES} bytes; group by fewer values or use "
+            "shorter windows"
+        )
 
 
 class ContinuousQuery:
-    """Holds the open groups and the step that is being computed. See ``ContinuousMachine``."""
+    """A ``ContinuousMachine`` that holds a query's open groups and the step in progress."""
 
     takes_keys = False
 
@@ -94,38 +94,34 @@ class ContinuousQuery:
         self._to_topic = spec.into.topic is not None
         self._to_table = table_of(spec) is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=self._to_table)
-        """Of a query without groups."""
+        """Pending rows, used only by queries without grouping."""
         self._closed: deque[Group] = deque()
-        """Groups of closed windows, to be put out."""
+        """Groups whose windows have closed and that have not been emitted yet."""
         self._has_backlog = False
-        """Whether the last step left closed groups because of their size. They go before further records."""
+        """Whether the last step was too large to emit all closed groups. They are emitted before more records are read."""
         self._shown_bytes_before = 0
-        """``Grouping.shown_bytes`` when this step began."""
+        """Value of ``Grouping.shown_bytes`` at the start of this step."""
         self._state_sizes: dict[int, int] = {}
-        """Number → bytes of the encoded state of each open group."""
+        """Size in bytes of each open group's encoded state, by group number."""
         self._state_bytes = 0
-        """Their sum."""
+        """Sum of ``_state_sizes``."""
         self._table_keys: dict[int, bytes] = {}
-        """Number → key of the group's row in the table. It changes when a session is extended to an earlier start."""
+        """Table key of each group, by group number. The key changes when a session is extended to an earlier start."""
 
     @property
     def watermark_ms(self) -> int | None:
-        """See ``ContinuousMachine``."""
         return self._watermark.value if self._windowed else None
 
     # -- records and time -------------------------------------------------------------------------------------------
     def heard(self, source: int, now_ms: int) -> None:
-        """See ``ContinuousMachine``."""
         self._watermark.heard(source, now_ms)
 
     def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """See ``ContinuousMachine``."""
         if self._windowed:
             self._watermark.pass_time(now_ms, at_end)
             self._take_closed()
 
     def feed(self, batch: Batch) -> int:
-        """See ``ContinuousMachine``."""
         decode, accepts, counters, grouping = self.codecs[0].decode, self._accepts, self.counters, self._grouping
         taken, is_over, elements = 0, batch.is_over, self._elements
         for index, value in enumerate(batch.values):
@@ -195,7 +191,7 @@ class ContinuousQuery:
             self._watermark.observe(0, time_ms)
 
     def _take_closed(self) -> None:
-        """Take some groups of closed windows out of the grouping."""
+        """Move a limited number of closed groups from the grouping to ``_closed``."""
         assert self._grouping is not None
         if self._watermark.value is not None:
             self._closed += self._grouping.advance_watermark(self._watermark.value, at_most=WINDOWS_AT_ONCE)
@@ -203,7 +199,6 @@ class ContinuousQuery:
     # -- steps ------------------------------------------------------------------------------------------------------
     @property
     def has_effects(self) -> bool:
-        """See ``ContinuousMachine``."""
         grouping = self._grouping
         if grouping is None:
             return len(self._rows) > 0
@@ -211,11 +206,9 @@ class ContinuousQuery:
 
     @property
     def waits_for_time(self) -> bool:
-        """See ``ContinuousMachine``."""
         return self._windowed and self._grouping is not None and bool(self._closed or self._grouping.groups)
 
     def take(self) -> Effects:
-        """See ``ContinuousMachine``."""
         effects = self._rows.take() if self._grouping is None else self._take_groups(self._grouping)
         self.counters.rows_out += len(effects.rows) if self._to_topic else len(effects.table)
         return effects
@@ -248,13 +241,13 @@ class ContinuousQuery:
             self._show(group, effects, final=not self._windowed)
         grouping.changed.clear()
         if self._windowed:
-            self._take_closed()  # so that ``has_effects`` is true until all closed windows were put out
+            self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
         closed_bytes = sum(self._state_sizes.get(group.number, 0) for group in self._closed) if self._has_backlog else 0
         _check_memory(self._state_bytes - closed_bytes, grouping.groups)
         return effects
 
     def _show(self, group: Group, effects: Effects, *, final: bool) -> int:
-        """Put the row of a group into the table, and if it is ``final`` into the topic. Returns its size."""
+        """Write a group's row to the table and, if ``final`` is true, to the topic. Return the row's size in bytes."""
         if not self._to_table and not (final and self._to_topic):
             return 0
         row = group_row(self._group_names, self._measure_names, group)
@@ -275,7 +268,7 @@ class ContinuousQuery:
 
     def _table_key(self, group: Group) -> bytes:
         parts = self._key_parts(group)
-        if self._rules != FIRST and _NULL in group.values:  # else it would share a row with those that lack the field
+        if self._rules != FIRST and _NULL in group.values:  # avoid sharing a row with the group that lacks the field
             parts = [
                 f'{name}="{_NULL}"' if value == _NULL else part
                 for name, value, part in zip(self._group_names, group.values, parts, strict=True)
@@ -286,10 +279,10 @@ class ContinuousQuery:
         return within(text.encode())
 
     def _save(self, group: Group, effects: Effects) -> int:
-        """Put the state of a group into the step. Returns its size."""
+        """Add a group's state to the step and return its size in bytes."""
         state = pack(group.dump())
         if len(state) > _MAX_GROUP_BYTES:
-            raise StepTooLarge(f"a group needs {len(state)} bytes; at most {_MAX_GROUP_BYTES} are kept of one")
+            raise StepTooLarge(f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}")
         effects.state[group.number] = state
         self._state_bytes += len(state) - self._state_sizes.get(group.number, 0)
         self._state_sizes[group.number] = len(state)
@@ -303,12 +296,10 @@ class ContinuousQuery:
             effects.state[number] = None
 
     def facts(self) -> Any:
-        """See ``ContinuousMachine``."""
         grouping = self._grouping
         return (attrs.astuple(self.counters), self._watermark.dump(), (0, 0) if grouping is None else grouping.counts)
 
     def load(self, number: int, state: bytes) -> None:
-        """See ``ContinuousMachine``."""
         assert self._grouping is not None
         group = self._grouping.restore(number, unpack(state))
         self._state_sizes[number] = len(state)
@@ -317,7 +308,6 @@ class ContinuousQuery:
             self._table_keys[number] = self._table_key(group)
 
     def resume(self, facts: Any) -> None:
-        """See ``ContinuousMachine``."""
         counters, watermark, counts = facts
         self.counters = Counters(*counters)
         self._watermark.load(watermark)

@@ -1,12 +1,10 @@
-"""Checks the rows of continuous queries against the schema of the output topic: when a query is created, and in each step.
+"""Validates a continuous query's rows against the output topic's schema, at creation and in every step.
 
-Owns: what is known of a query's rows before there are any. Must not know: steps, HTTP, schema languages.
+Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the field names are known but
+most values are not, so example rows with values of every type are checked: a mismatch that they all share, at a field whose
+value is known, would occur in every row. Mismatches that depend on values are found before each step is proposed.
 
-Rows are JSON. A definition is refused if none of its rows could match the schema. Its fields are known then and most values are
-not: example rows with values of every type are checked, and a mismatch that all of them have at a field whose value is known will
-be there in every row. Whatever depends on values is decided by the rows themselves, before their step enters the log.
-
-Invariant: rows are checked by the schema that the topic has when their step is proposed.
+Invariant: rows are validated against the schema that the topic has when their step is proposed.
 """
 
 from __future__ import annotations
@@ -28,19 +26,22 @@ __all__ = ["RowCheck"]
 
 _EXAMPLE_VALUES: Final[tuple[Any, ...]] = (None, "x", 1, 1.5, True)
 _NEVER_KNOWN: Final = ("$.key", "$.key_parts", "$.group", "$.left", "$.right")
-"""Paths whose values depend on the records, in every row of a group or a join."""
+"""Paths in group and join rows whose values always depend on the input records."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
 @attrs.frozen
 class RowCheck:
-    """One object for a node."""
+    """Validates output rows. Each node has one instance."""
 
     broker: Broker
     check: SchemaCheck
 
     async def demand_possible(self, spec: StreamQuery | StreamJoin) -> None:
-        """Raises ``AyderError``: schema_mismatch with ``path`` and ``reason`` when no row could pass; schema_not_found."""
+        """Reject a query whose rows could never match the output topic's schema.
+
+        Raises ``AyderError``: schema_mismatch (with ``path`` and ``reason``), schema_not_found.
+        """
         topic = spec.into.topic
         schema = None if topic is None else self._schema(topic)
         if schema is None:
@@ -48,7 +49,12 @@ class RowCheck:
         self.check.demand_usable(schema)
         if schema.encoding == "binary" or schema.framing == "confluent":
             what = "binary values" if schema.encoding == "binary" else "framed values"
-            facts = {"topic": topic, "schema": schema.name, "path": "$", "reason": f"rows are plain JSON, it takes {what}"}
+            facts = {
+                "topic": topic,
+                "schema": schema.name,
+                "path": "$",
+                "reason": f"rows are plain JSON, but the topic requires {what}",
+            }
             raise _impossible(facts)
         unknown = _unknown_paths(spec)
         mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
@@ -57,7 +63,7 @@ class RowCheck:
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
     async def demand_fitting(self, topic: str, rows: Sequence[bytes]) -> None:
-        """Raises ``AyderError``: schema_mismatch for the first row that does not fit, schema_not_found."""
+        """Validate rows. Raises ``AyderError``: schema_mismatch for the first invalid row, schema_not_found."""
         checked: TopicSchema | None = None
         while rows and (schema := self._schema(topic)) is not None and schema != checked:
             try:
@@ -66,7 +72,7 @@ class RowCheck:
                 if error.code is not ErrorCode.SCHEMA_MISMATCH:
                     raise
                 which = f"schema {schema.name!r} of topic {topic!r}"
-                message = f"a row is not what {which} says: {error.facts['path']}: {error.facts['reason']}"
+                message = f"a row does not match {which}: {error.facts['path']}: {error.facts['reason']}"
                 raise AyderError(error.code, message, topic=topic, **error.facts) from None
             checked = schema
 
@@ -75,7 +81,7 @@ class RowCheck:
         return None if found is None else found.schema
 
     async def _mismatch(self, schema: TopicSchema, row: dict[str, Any]) -> dict[str, Any] | None:
-        """The facts of the error for a row that does not match; ``None`` if it does."""
+        """Return the error details for a row that does not match the schema, or ``None`` if it matches."""
         try:
             await self.check.check_all(schema, [_encode(row)])
         except AyderError as error:
@@ -86,7 +92,7 @@ class RowCheck:
 
 
 def _impossible(facts: dict[str, Any]) -> AyderError:
-    message = f"no row of this query is what topic {facts['topic']!r} takes: {facts['path']}: {facts['reason']}"
+    message = f"no row of this query can match the schema of topic {facts['topic']!r}: {facts['path']}: {facts['reason']}"
     return AyderError(ErrorCode.SCHEMA_MISMATCH, message, **facts)
 
 
@@ -95,9 +101,9 @@ def _path_and_reason(mismatch: dict[str, Any]) -> tuple[str, str]:
 
 
 def _is_certain(mismatch: dict[str, Any], unknown: Sequence[str]) -> bool:
-    """Whether every row has this mismatch: its path is not at or below one whose value is unknown.
+    """Return whether every row would have this mismatch, because its path is not at or below an unknown value.
 
-    Of a whole row (``$``) only the names of its fields are known: a union, for example, may take it with other values.
+    For the whole row (``$``) only the field names are known: a union, for example, might accept it with other values.
     """
     path, reason = _path_and_reason(mismatch)
     if path == "$":
@@ -114,7 +120,7 @@ def _unknown_paths(spec: StreamQuery | StreamJoin) -> tuple[str, ...]:
 
 
 def _examples(spec: StreamQuery | StreamJoin) -> Iterator[dict[str, Any]]:
-    """Rows with the fields of the query's; none where the fields are those of the records."""
+    """Yield example rows with the query's output fields. Yield nothing if the query passes records through unchanged."""
     if isinstance(spec, StreamJoin):
         yield from map(_pair, _EXAMPLE_VALUES)
     elif is_grouped(spec):

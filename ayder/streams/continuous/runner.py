@@ -1,16 +1,11 @@
-"""The task that runs one continuous query on the leader: reads records, computes a step, puts it through the log, repeats.
+"""The task that runs one continuous query on the leader: read records, compute a step, commit it, repeat.
 
-Owns: this loop, the commands of a step, continuing where the last step ended. Must not know: which queries run
-(``supervisor.py``), the query language, HTTP.
+A step is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
+and table, the changed operator state, and the next source offsets. The task's memory is disposable: whenever a step is
+rejected or its outcome is unknown, a new task resumes from the replicated state.
 
-A step is one group of commands that is applied as a whole or not at all (``broker/state/streams.py``): rows for the output topic
-and the table, the changed state of the operators, the next offsets of the sources. What this task holds in memory may be lost at
-any time. It is discarded whenever a step was refused or its outcome is unknown; a new task then continues from the replicated
-state.
-
-Invariants: one step is under way at a time; a step is computed from committed records only; memory is bounded by the machine, a
-step by its limits; an error ends this task with ``StreamFailed`` (for good) or ``StreamInterrupted`` (to be started again), and
-never the node.
+Invariants: at most one step is in flight; steps are computed from committed records only; the operator bounds memory and step
+size; an error ends this task with ``StreamFailed`` (permanent) or ``StreamInterrupted`` (restart) and never stops the node.
 """
 
 from __future__ import annotations
@@ -61,16 +56,16 @@ __all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "re
 logger = logging.getLogger("ayder.stream_runner")
 
 SKIP_LOST: Final = "records that retention took are skipped"
-"""The ``reason`` of a running query that may skip records which retention deleted before it read them."""
+"""The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
 STEP_S: Final = 0.1
 STEP_RECORDS: Final = 20_000
 _STEP_TIMEOUT_MS: Final = 10_000
 _RETRY_S: Final = 0.5
 _IDLE_S: Final = 1.0
-"""Longest wait for records."""
+"""Maximum time, in seconds, to wait for new records."""
 _IDLE_WITH_OPEN_WINDOWS_S: Final = 0.25
 _WORTH_WAITING = (ErrorCode.OVERLOADED, ErrorCode.STORAGE_FULL, ErrorCode.KV_FULL)
-"""Errors after which the same step is tried again."""
+"""Errors after which the same step is retried."""
 _PERMANENT = (
     ErrorCode.TOPIC_NOT_FOUND,
     ErrorCode.PARTITION_NOT_FOUND,
@@ -85,15 +80,16 @@ class StreamFailed(Exception):
 
 
 class StreamInterrupted(Exception):
-    """The task must be started again, from the replicated state."""
+    """The task must be restarted from the replicated state."""
 
 
 async def read_round(
     machine: ContinuousMachine, fetcher: Fetcher, inputs: list[Input], now_ms: Callable[[], int], *, records: int, seconds: float
 ) -> bool:
-    """Feed the machine with new records, up to these bounds, and tell it the time. True if all records have been read.
+    """Feed new records to the operator, within the given limits, and advance its clock.
 
-    Advances ``next_offset`` of the inputs. Raises ``AyderError``, ``StepTooLarge``.
+    Advances each input's ``next_offset`` and returns whether all inputs were read to the end. May raise ``AyderError`` or
+    ``StepTooLarge``.
     """
     budget = Budget(records)
     cursors = []
@@ -117,7 +113,7 @@ async def read_round(
 
 @attrs.frozen(eq=False)
 class _Parts:
-    """What the definition of a query means on this node."""
+    """The operator, inputs and outputs built from a query's specification."""
 
     spec: StreamQuery | StreamJoin
     machine: ContinuousMachine
@@ -128,7 +124,7 @@ class _Parts:
 
 @attrs.define(slots=True, eq=False, kw_only=True)
 class StreamRunner:
-    """Runs one continuous query. ``stream`` is its replicated state, which every applied step changes."""
+    """Runs one continuous query. ``stream`` is its replicated state, which is updated by every applied step."""
 
     broker: Broker
     fetcher: Fetcher
@@ -138,20 +134,20 @@ class StreamRunner:
     now_ms: Callable[[], int]
     stream: Stream
     on_step: Callable[[int], None]
-    """Called after each applied step with the number of records it was computed from."""
+    """Called after each applied step with the number of records that the step consumed."""
     trouble: str = ""
-    """Why the present step has to wait; empty if it does not."""
+    """Why the current step is blocked, or an empty string if it is not."""
     _seq: int = 0
-    """Number of the last applied step."""
+    """Sequence number of the last applied step."""
     _records_before: int = 0
-    """Records that the steps up to then were computed from."""
+    """Total number of records consumed by the applied steps."""
     _policy_version: int = -1
-    """Of the catalogue, when its topics were last looked at for further partitions."""
+    """The catalogue's policy version when the input topics were last checked for new partitions."""
 
     async def run(self) -> None:
-        """Run until cancelled. Raises ``StreamFailed``, ``StreamInterrupted``.
+        """Run the query until cancelled, or raise ``StreamFailed`` or ``StreamInterrupted``.
 
-        A query that is paused or failed only has its state searched for what was erased.
+        For a paused or failed query, only apply pending erasures to its state.
         """
         await self._forget_erased()
         if self.stream.state != RUNNING:
@@ -182,7 +178,7 @@ class StreamRunner:
             raise StreamInterrupted(error.message) from error
 
     async def _begin(self) -> _Parts:
-        """Build the parts, and load what the steps so far gave as state."""
+        """Build the query and load the state saved by earlier steps."""
         stream = self.stream
         spec = decode_spec(stream.spec)
         machine = await build_machine(spec, self.schemas)
@@ -192,8 +188,8 @@ class StreamRunner:
             self._go_to_progress(parts.inputs)
             await self._load(machine)
             self._records_before = machine.counters.records_in
-            if stream.seq != seq:  # a step of unknown outcome was applied meanwhile
-                raise StreamInterrupted("it moved while it was loaded")
+            if stream.seq != seq:  # a step with an unknown outcome was applied in the meantime
+                raise StreamInterrupted("another step was applied while the query's state was being loaded")
         return parts
 
     async def _begin_with_smaller_steps(self, max_changes: int, error: EntryTooLarge) -> _Parts:
@@ -208,16 +204,16 @@ class StreamRunner:
         return parts
 
     def _go_to_progress(self, inputs: list[Input]) -> None:
-        """Set the inputs to the offsets that the last step reached; partitions that were added since begin at 0."""
+        """Position the inputs at the offsets of the last step. Partitions added since then start at 0."""
         read = self.stream.next_offsets
         known = {whole_topic(place) for place in read}
         for one in inputs:
             if whole_topic(one.place) not in known:
-                raise StreamFailed("a topic that it reads was deleted and created again")
+                raise StreamFailed("an input topic was deleted and recreated")
             one.next_offset = read.get(one.place, 0)
 
     def _take_new_partitions(self, parts: _Parts) -> None:
-        """Read partitions that a topic got meanwhile from their beginning, unless the query names those it reads."""
+        """Start reading newly added partitions from offset 0, unless the query lists its partitions explicitly."""
         version = self.broker.state.policy_version
         if version != self._policy_version:
             self._policy_version = version
@@ -238,9 +234,9 @@ class StreamRunner:
 
     # -- one round --------------------------------------------------------------------------------------------------
     async def _go_on(self, parts: _Parts) -> None:
-        """Read records, and put a step through the log if anything changed; else wait for records."""
+        """Read records and commit a step if anything changed; otherwise wait for records."""
         if owed_by(self.broker.state, self.stream, self.broker.erased.done_index):
-            raise StreamInterrupted("records were erased")
+            raise StreamInterrupted("the query is restarting to remove erased records from its state")
         self._check_topics(parts)
         self._take_new_partitions(parts)
         began = trio.current_time()
@@ -260,24 +256,25 @@ class StreamRunner:
             await trio.sleep_until(began + STEP_S)
 
     def _check_topics(self, parts: _Parts) -> None:
-        """Raises ``StreamFailed`` where a topic was deleted, or records were deleted before they were read."""
+        """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records."""
         for one in parts.inputs:
             if not self.fetcher.is_live(one.partition):
-                raise StreamFailed("a topic that it reads was deleted")
+                raise StreamFailed("an input topic was deleted")
             if one.next_offset < one.partition.log_start_offset:
                 if self.stream.reason != SKIP_LOST:
                     raise StreamFailed(
-                        f"retention took records that it had not read: partition {one.number} of source {one.source} begins at "
-                        f"offset {one.partition.log_start_offset}, it had come to {one.next_offset}"
+                        f"retention deleted records before the query read them: partition {one.number} of source "
+                        f"{one.source} now starts at offset {one.partition.log_start_offset}, but the query had "
+                        f"reached {one.next_offset}"
                     )
                 one.next_offset = one.partition.log_start_offset
         if parts.output is not None:
             present = self.broker.state.catalogue.by_name.get(parts.output.name)
             if present is None or present.topic_id != parts.output.topic_id:
-                raise StreamFailed("the topic that it writes was deleted")
+                raise StreamFailed("the output topic was deleted")
 
     async def _wait(self, parts: _Parts) -> None:
-        """Wait until an input has new records; not long, as the time of day may close windows."""
+        """Wait for new records on any input, but only briefly, because wall-clock time alone can close windows."""
         with trio.move_on_after(_IDLE_WITH_OPEN_WINDOWS_S if parts.machine.waits_for_time else _IDLE_S):
             async with trio.open_nursery() as nursery:
                 for one in parts.inputs:
@@ -290,7 +287,7 @@ class StreamRunner:
 
     # -- one step ---------------------------------------------------------------------------------------------------
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
-        """Put what the machine computed through the log, and wait until it is applied."""
+        """Propose the operator's pending changes as a step and wait until it is applied."""
         effects = parts.machine.take()
         facts = pack(parts.machine.facts())
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
@@ -314,7 +311,7 @@ class StreamRunner:
                 continue
             break
         if not taken:
-            raise StreamInterrupted("a step did not count")
+            raise StreamInterrupted("a step was rejected because the query changed in the meantime")
         self.trouble = ""
         self._seq += 1
         if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(guarded) < self.broker.proposals.max_entry_bytes // 4:
@@ -324,7 +321,7 @@ class StreamRunner:
         self._records_before = records_in
 
     def _commands(self, parts: _Parts, effects: Effects) -> list[tuple[int, bytes]]:
-        """The changes of a step as encoded commands."""
+        """Encode a step's changes as log commands."""
         commands = [] if parts.output is None else _runs(parts.output, effects.rows)
         if parts.table is not None:
             space = namespace_prefix(parts.table.namespace)
@@ -344,7 +341,7 @@ class StreamRunner:
 
 
 def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
-    """Rows as commands that append them to the topic: one run for each partition, in order."""
+    """Encode rows as append commands, one run per partition, preserving their order."""
     count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:

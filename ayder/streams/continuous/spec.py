@@ -1,10 +1,7 @@
-"""The request body of a continuous query as a typed value: a query or a join, and where its rows go.
+"""The request body of ``PUT /streams/{name}``: a query or a join, plus its destination.
 
-Owns: the fields of ``PUT /streams/{name}`` beyond those of ``/broker/query`` and ``/broker/join``. Must not know: which topics
-exist, how anything is computed. The fields that bound an answer (``limit``, ``emit_rows``, ``max_rows``, ``max_bytes``,
-``max_ms``) bound a dry run.
-
-Invariants: as in ``streams/spec.py``. Source: docs/streams.md.
+Fields that limit a response (``limit``, ``emit_rows``, ``max_rows``, ``max_bytes``, ``max_ms``) apply only to dry runs.
+Validation gives the same guarantees as in ``streams/spec.py``.
 """
 
 from __future__ import annotations
@@ -36,14 +33,14 @@ DEFAULT_IDLE_MS = 10_000
 
 
 class IntoKv(Struct, frozen=True, forbid_unknown_fields=True):
-    """A namespace of the key-value store as a table. ``ttl_ms``: rows expire so long after their last write; 0: never."""
+    """A KV namespace used as a table. Rows expire ``ttl_ms`` after their last write, or never if it is 0."""
 
     namespace: Name
     ttl_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = 0
 
 
 class Into(Struct, frozen=True, forbid_unknown_fields=True):
-    """Where rows go: into a topic, a table of the key-value store, or both."""
+    """The destination of the rows: a topic, a table in the KV store, or both."""
 
     topic: TopicName | None = None
     partition_by: Path | Annotated[list[Path], Meta(min_length=1, max_length=16)] | None = None
@@ -78,36 +75,38 @@ def read_stream(body: Any) -> StreamQuery | StreamJoin:
 
 
 def sources_of(spec: StreamQuery | StreamJoin) -> tuple[Source, ...]:
-    """Its sources; of a join the left one first."""
+    """Return the sources of a query. For a join, the left source comes first."""
     return (spec.source,) if isinstance(spec, StreamQuery) else (spec.left, spec.right)
 
 
 def is_grouped(spec: StreamQuery | StreamJoin) -> bool:
-    """Whether its rows are groups."""
+    """Return whether the query aggregates records into groups."""
     return isinstance(spec, StreamQuery) and bool(spec.window or spec.aggregate.group_by or spec.aggregate.measures)
 
 
 def key_paths(spec: StreamQuery | StreamJoin) -> list[str]:
-    """Paths of the fields whose values are the key of a row."""
+    """Return the paths of the fields that make up a row's key."""
     by = spec.into.partition_by
     return [] if by is None else [by] if isinstance(by, str) else by
 
 
 def table_of(spec: StreamQuery | StreamJoin) -> IntoKv | None:
-    """The table for its rows, if there is one."""
+    """Return the output table, or ``None`` if there is none."""
     return IntoKv(spec.into.kv) if isinstance(spec.into.kv, str) else spec.into.kv
 
 
 def _into_mistakes(spec: StreamQuery | StreamJoin) -> list[Mistake]:
     into, mistakes = spec.into, []
     if into.topic is None and into.kv is None:
-        mistakes.append(Mistake("into", "names neither a topic nor a namespace (kv)", missing=True))
+        mistakes.append(Mistake("into", "must specify a topic, a KV namespace (kv), or both", missing=True))
     if into.partition_by is not None and (is_grouped(spec) or isinstance(spec, StreamJoin)):
-        mistakes.append(Mistake("into.partition_by", "the rows of groups and joins have a key of their own"))
+        mistakes.append(Mistake("into.partition_by", "cannot be used with groups or joins, whose rows already have a key"))
     if into.kv is not None and into.partition_by is None and isinstance(spec, StreamQuery) and not is_grouped(spec):
-        mistakes.append(Mistake("into.partition_by", "is needed: it says under which key a row is put", missing=True))
+        mistakes.append(Mistake("into.partition_by", "is required with into.kv, to determine each row's key", missing=True))
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):
         if source.topic == into.topic:
-            mistakes.append(Mistake("into.topic", f"is what it reads ({name}.topic): it would never end"))
+            mistakes.append(
+                Mistake("into.topic", f"must differ from {name}.topic, or the query would read its own output forever")
+            )
     return mistakes

@@ -1,11 +1,9 @@
-"""Steps of continuous queries: what one step changes, and the interface of the machines that compute steps.
+"""The contents and limits of a continuous query's steps, and the interface of the operators that compute them.
 
-Owns: the parts of a step, how large it may be, keys of rows. Must not know: the log, topics, where keys are stored.
-
-A machine is fed with records until its step is full or the caller ends it; ``take`` then gives everything that changed since the
-last step, which the caller puts into the log as one atomic command group. Another machine that loads the state and the facts of
-the steps so far continues as if it had been this one. Invariant: what a machine holds between steps is exactly what was given as
-state.
+An operator is fed records until its step is full or the caller stops. ``take`` then returns everything that changed since the
+last step, and the caller commits it as one atomic command group. Another operator that loads the saved state and step
+metadata continues exactly where this one stopped. Invariant: between steps, an operator holds exactly the state that it has
+saved.
 """
 
 from __future__ import annotations
@@ -26,21 +24,21 @@ __all__ = [
 ]  # fmt: skip
 
 MAX_STEP_CHANGES: Final = 250
-"""Rows, and changes of state, in one step: neither computing nor applying them may hold the event loop for long."""
+"""Maximum number of rows, and of state changes, per step, so that computing or applying one does not block the event loop."""
 MAX_STEP_BYTES: Final = 1 << 20
-"""Of rows, about; a step ends behind the record that exceeds it."""
+"""Soft limit on the size of a step's rows. The step ends after the record that exceeds it."""
 MAX_RECORD_KEY_BYTES: Final = 1000
-"""Of rows in the output topic."""
+"""Maximum size of a record key in the output topic."""
 _MAX_KEY_BYTES: Final = 380
 _WHOLE_TABLE: Final = b"all"
-"""The key of the only row of a query without keys."""
+"""Table key of the single row of a query without key fields."""
 _EMPTY_TEXT: Final = b'""'
-"""The key of a row whose key field holds an empty text."""
+"""Table key of a row whose key field is an empty string."""
 _DIGEST_BYTES: Final = 16
 
 
 class StepTooLarge(Exception):
-    """One record changes more than a step may hold, or the state needs more memory than a machine may use."""
+    """One record causes more changes than fit in a step, or the state exceeds the operator's memory limit."""
 
 
 class OutRow(NamedTuple):
@@ -49,20 +47,20 @@ class OutRow(NamedTuple):
     key: bytes
     value: bytes
     source_partition: int = 0
-    """Chooses the partition of a row without a key."""
+    """Determines the output partition if the row has no key."""
     table_key: bytes | None = None
-    """Its place in the table; ``None``: it is in the topic only."""
+    """The row's key in the table, or ``None`` if it is written only to the topic."""
 
 
 @attrs.define(slots=True)
 class Effects:
-    """What one step changes."""
+    """The changes made by one step."""
 
     rows: list[OutRow] = attrs.field(factory=list)
     table: dict[bytes, bytes | None] = attrs.field(factory=dict)
-    """Key → its new row; ``None`` deletes it."""
+    """New table rows by key. ``None`` deletes the row."""
     state: dict[int, bytes | None] = attrs.field(factory=dict)
-    """Number → the new state under it; ``None`` deletes it."""
+    """New operator state by group or event number. ``None`` deletes the state."""
 
     @property
     def size(self) -> int:
@@ -83,7 +81,7 @@ class Counters:
 
 
 class StepRows:
-    """The rows of the step that is being computed, for the output topic, the table, or both."""
+    """Collects the current step's rows for the output topic, the table, or both."""
 
     def __init__(self, *, to_topic: bool, to_table: bool) -> None:
         self._to_topic = to_topic
@@ -95,16 +93,15 @@ class StepRows:
         return len(self._rows)
 
     def add(self, row: OutRow) -> None:
-        """Append a row."""
         self._rows.append(row)
         self._size_bytes += len(row.key) + len(row.value)
 
     def is_full(self, max_rows: int) -> bool:
-        """Whether a step should hold no more rows."""
+        """Return whether the step has reached its row or size limit."""
         return len(self._rows) >= max_rows or self._size_bytes >= MAX_STEP_BYTES
 
     def take(self) -> Effects:
-        """The rows since the last call. In the table the last row of each key stays."""
+        """Return and clear the collected rows. The table receives only the last row for each key."""
         rows, self._rows, self._size_bytes = self._rows, [], 0
         table: dict[bytes, bytes | None] = {}
         if self._to_table:
@@ -113,77 +110,77 @@ class StepRows:
 
 
 class ContinuousMachine(Protocol):
-    """Computes steps. Synchronous and without a clock: the caller tells it the time of day."""
+    """An operator that computes steps. It is synchronous, and the caller supplies the wall-clock time."""
 
     stopped_by: str | None
     counters: Counters
     codecs: Sequence[Codec]
-    """By source."""
+    """One codec per source."""
     max_changes: int
     """Maximum number of rows, and of state changes, in a step. The runner lowers it while steps exceed the log entry size."""
     takes_keys: bool
-    """Whether it wants the keys of the records."""
+    """Whether batches must include record keys."""
     in_early_1970: int
-    """Event times since this machine was made that may be seconds, read as milliseconds."""
+    """Number of event times seen by this instance that fell in early 1970, and so were probably not milliseconds."""
 
     def feed(self, batch: Batch) -> int:
-        """Take records; returns how many. Fewer than all: the step is full. Raises ``StepTooLarge``."""
+        """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
         ...
 
     def heard(self, source: int, now_ms: int) -> None:
-        """Note that a source had records at this time of day."""
+        """Record that a source delivered records at this wall-clock time."""
         ...
 
     def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """Set the time of day. ``at_end``: which sources have been read to their end."""
+        """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
         ...
 
     @property
     def has_effects(self) -> bool:
-        """Whether ``take`` would give any change."""
+        """Whether ``take`` would return any changes."""
         ...
 
     @property
     def waits_for_time(self) -> bool:
-        """Whether the time of day alone may cause changes."""
+        """Whether the passing of wall-clock time alone can cause changes."""
         ...
 
     @property
     def watermark_ms(self) -> int | None:
-        """How far event time has come."""
+        """The current watermark, or ``None`` if there is none yet."""
         ...
 
     def take(self) -> Effects:
-        """What changed since the last call. Raises ``StepTooLarge``."""
+        """Return the changes since the last call. May raise ``StepTooLarge``."""
         ...
 
     def facts(self) -> Any:
-        """The small rest of its state as of the last ``take``: counters and watermark, in types that ``state_codec`` encodes."""
+        """Return the counters and watermark as of the last ``take``, using only types that ``state_codec`` can encode."""
         ...
 
     def load(self, number: int, state: bytes) -> None:
-        """Load state that a step gave under this number; before ``resume``."""
+        """Load the state that a step saved under ``number``. Call this before ``resume``."""
         ...
 
     def resume(self, facts: Any) -> None:
-        """Continue from the facts of the last step."""
+        """Resume from the metadata of the last step."""
         ...
 
 
 def key_of(parts: Sequence[str]) -> str:
-    """Joins the parts of a key with bars; different parts give different keys, as a bar within one of several is escaped."""
+    """Join key parts with ``|``. If there are several parts, they are escaped so that different parts give different keys."""
     if len(parts) == 1:
         return parts[0]
     return "|".join([part.replace("\\", "\\\\").replace("|", "\\|") for part in parts])
 
 
 def table_key_of(key: bytes, rules: Rules) -> bytes:
-    """The place in the table of a row that has this key. By the first rules an empty text is that of a row without any."""
+    """Return the table key for a row key. Under version 1 of the rules, an empty string is treated as having no key."""
     return within(key if key or rules == FIRST else _EMPTY_TEXT)
 
 
 def within(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:
-    """A key that is not empty and has at most ``limit`` bytes: of a longer one the beginning, ``~`` and a digest of the whole."""
+    """Return a non-empty key of at most ``limit`` bytes. A longer key is truncated and ends in ``~`` and a digest."""
     if len(key) <= limit:
         return key or _WHOLE_TABLE
     digest = hashlib.blake2b(key, digest_size=_DIGEST_BYTES).hexdigest().encode()

@@ -1,11 +1,8 @@
-"""Supervisor of the continuous queries of a node: each runs in a task of its own on the leader, and nowhere else.
+"""Runs each continuous query in its own task, on the leader only, and deletes the state of deleted queries.
 
-Owns: which tasks run, when one is started again, deleting the state of deleted queries. Must not know: how a query is computed
-(``runner.py``), HTTP.
-
-A few times a second, and after each change, the replicated table of queries is compared with the running tasks; a new leader
-needs no other information. A query that cannot continue is marked as failed through the log; one that was interrupted is started
-again after a pause that doubles. Invariant: an error of a query ends that query's task, never the node.
+Several times a second, and after each change, the running tasks are reconciled with the replicated table of queries. A new
+leader needs no other information. A query that cannot continue is marked as failed through the log, and an interrupted one is
+restarted with exponential backoff. Invariant: an error in a query ends only that query's task, never the node.
 """
 
 from __future__ import annotations
@@ -50,14 +47,14 @@ _LONGEST_END_S: Final = 5.0
 
 @attrs.frozen
 class Progress:
-    """How far a continuous query has come with its last step."""
+    """A continuous query's counters and watermark as of its last step."""
 
     counters: Counters
     watermark_ms: int | None
 
 
 def progress_of(stream: Stream) -> Progress:
-    """The progress in the replicated state, which is the same on every node."""
+    """Return a query's progress from the replicated state, which is the same on every node."""
     if not stream.facts:
         return Progress(Counters(), None)
     facts: Any = unpack(stream.facts)
@@ -66,7 +63,7 @@ def progress_of(stream: Stream) -> Progress:
 
 @attrs.define(slots=True, eq=False)
 class _Task:
-    """The task of a query, which ends with the term."""
+    """A query's task, which is cancelled when the Raft term changes."""
 
     runner: StreamRunner
     term: int
@@ -75,7 +72,7 @@ class _Task:
 
 @attrs.frozen
 class _Pause:
-    """When an interrupted query may be started again."""
+    """The backoff before an interrupted query is restarted."""
 
     until: float
     length_s: float
@@ -83,7 +80,7 @@ class _Pause:
 
 @attrs.define(slots=True, eq=False)
 class StreamSupervisor:
-    """Starts and ends the tasks. ``now_ms`` is the clock that gives log entries their time."""
+    """Starts and stops the query tasks. ``now_ms`` is the clock that timestamps log entries."""
 
     broker: Broker
     fetcher: Fetcher
@@ -94,27 +91,27 @@ class StreamSupervisor:
     steps: int = 0
     """Steps applied since the process started (metrics)."""
     records: int = 0
-    """Records that they were computed from (metrics)."""
+    """Records consumed by those steps (metrics)."""
     _tasks: dict[int, _Task] = attrs.field(factory=dict)
-    """By incarnation, as are the next two."""
+    """Keyed by the query's incarnation, as are ``_pauses`` and ``_interruptions``."""
     _pauses: dict[int, _Pause] = attrs.field(factory=dict)
     _interruptions: dict[int, str] = attrs.field(factory=dict)
-    """Why a query was interrupted."""
+    """The reason for each query's last interruption."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
     _resting: int = 0
-    """How many want that no query runs."""
+    """Number of active ``suspended`` blocks."""
     _task_ended: trio.Event = attrs.field(factory=trio.Event)
     _swept: tuple[int, int] = (0, 0)
-    """Term and version of the table of queries when the state of deleted ones was last deleted."""
+    """Raft term and query table version at the last clean-up of deleted queries' state."""
 
     @row_check.default
     def _own_row_check(self) -> RowCheck:
-        """With a ``SchemaCheck`` of its own: that of the produce calls counts their mismatches."""
+        """Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests."""
         return RowCheck(self.broker, SchemaCheck(self.schemas))
 
     @property
     def running(self) -> int:
-        """Number of queries that run on this node."""
+        """Number of queries running on this node."""
         return len(self._tasks)
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
@@ -125,20 +122,20 @@ class StreamSupervisor:
         supply("ayder_streams_running", lambda: self.running)
 
     def trouble(self, stream: Stream) -> str:
-        """What a query waits for, as far as this node knows; empty if it does not wait."""
+        """Return why a query is blocked, as far as this node knows, or an empty string if it is not."""
         task = self._tasks.get(stream.incarnation)
         waits_for = "" if task is None else task.runner.trouble
         return waits_for or self._interruptions.get(stream.incarnation, "")
 
     def poke(self) -> None:
-        """Compare queries and tasks now, because something changed."""
+        """Reconcile the tasks now instead of at the next interval."""
         self._poked.set()
 
     @asynccontextmanager
     async def at_rest(self) -> AsyncIterator[None]:
-        """A block in which no query computes a step. Those that are in the log already come before everything of the block.
+        """Stop all queries for the duration of the block. Steps already in the log precede anything that the block proposes.
 
-        It begins after some seconds at the latest: a query that would not end then notices an erasure by itself.
+        Waits only a few seconds for the tasks to exit. A query that takes longer detects an erasure by itself.
         """
         self._resting += 1
         try:
@@ -163,7 +160,7 @@ class StreamSupervisor:
                 self._poked = trio.Event()
 
     def _reconcile(self, nursery: trio.Nursery) -> None:
-        """Cancel the tasks that should not run any more, and start those that should."""
+        """Cancel the tasks that should no longer run, and start the missing ones."""
         driver, state = self.broker.driver, self.broker.state
         serving = driver.ready and not self.broker.shutting_down and not self._resting
         term = driver.consensus.current_term
@@ -181,11 +178,11 @@ class StreamSupervisor:
                 nursery.start_soon(self._run_task, task)
 
     def _has_work(self, stream: Stream) -> bool:
-        """Whether a query runs, or its state has yet to be searched for what was erased."""
+        """Return whether a query is running or has pending erasures."""
         try:
             return stream.state == RUNNING or bool(owed_by(self.broker.state, stream, self.broker.erased.done_index))
         except KvDamaged:
-            return False  # until it is repaired
+            return False  # skip the query until the KV store is repaired
 
     def _runner_of(self, stream: Stream) -> StreamRunner:
         return StreamRunner(
@@ -210,7 +207,7 @@ class StreamSupervisor:
             except StreamFailed as failure:
                 await self._fail(stream, str(failure), began)
             except Exception as error:
-                logger.exception("a continuous query ended", extra={"stream": stream.name})
+                logger.exception("a continuous query crashed", extra={"stream": stream.name})
                 await self._fail(stream, f"internal error: {error!r}"[:500], began)
         del self._tasks[stream.incarnation]
         self._task_ended.set()
@@ -222,16 +219,16 @@ class StreamSupervisor:
         self.records += records
 
     def _pause(self, stream: Stream, reason: str, began: float) -> None:
-        """Have the task started again after a pause: a short one if it ran for long, else twice the last one."""
+        """Schedule a restart. The delay doubles each time, and is reset if the task ran for a long time."""
         now, last = trio.current_time(), self._pauses.get(stream.incarnation)
         ran_long = now - began > _LONGEST_PAUSE_S
         length_s = _FIRST_PAUSE_S if ran_long or last is None else min(2 * last.length_s, _LONGEST_PAUSE_S)
         self._pauses[stream.incarnation] = _Pause(now + length_s, length_s)
         self._interruptions[stream.incarnation] = reason
-        logger.info("a continuous query begins anew", extra={"stream": stream.name, "reason": reason})
+        logger.info("a continuous query was interrupted and will restart", extra={"stream": stream.name, "reason": reason})
 
     async def _fail(self, stream: Stream, reason: str, began: float) -> None:
-        """Mark the query as failed through the log; if that is not possible, it is started again and fails again."""
+        """Mark the query as failed through the log. If that is not possible, the query is restarted and fails again."""
         logger.warning("a continuous query failed", extra={"stream": stream.name, "reason": reason})
         try:
             await self.broker.execute(SetStreamState(stream.name, stream.incarnation, FAILED, reason))
@@ -239,7 +236,7 @@ class StreamSupervisor:
             self._pause(stream, f"{reason}; {error.message}", began)
 
     async def _sweep(self) -> None:
-        """Delete the operators' state of deleted queries, some keys at a time."""
+        """Delete the operator state of deleted queries in batches."""
         driver, streams = self.broker.driver, self.broker.state.streams
         now = (driver.consensus.current_term, streams.version)
         if not driver.ready or now == self._swept:
@@ -253,10 +250,10 @@ class StreamSupervisor:
                 for entry in page:
                     incarnation = entry.key[len(space) : len(space) + 8]
                     if int.from_bytes(incarnation, "big") in existing:
-                        after = space + incarnation + b"\xff" * 8  # behind all its keys
+                        after = space + incarnation + b"\xff" * 8  # skip past this query's keys
                         break
                     self.broker.submit(KV_DELETE, encode_delete(entry.key, ANY_VERSION), None)
                 await trio.sleep(_PAUSE_BETWEEN_DELETES_S)
         except (AyderError, KvDamaged):
-            return  # tried again after the next interval
+            return  # retried at the next interval
         self._swept = now

@@ -1,12 +1,12 @@
-"""The watermark of a continuous query: how far event time has come over several sources, some of which may be idle.
+"""The watermark of a continuous query over several sources, some of which may be idle.
 
-Owns: when a source is idle, what it means for the watermark. Must not know: records, windows, where the time of day comes from.
+The watermark is the minimum of the sources' latest event times, minus the allowed lateness. A source that has been read to
+the end and has had no records for ``idle_ms`` is idle, and is ignored so that it does not hold back the others. When all
+sources are idle, event time advances with the wall clock (the latest event time, plus the time since, minus ``idle_ms``), so
+that the last windows close too. A record that arrives after ``idle_ms`` of silence may therefore be late.
 
-The watermark is the lowest of the sources' newest event times, less the allowed lateness. A source that was read to its end and
-had nothing new for ``idle_ms`` is left out, so that it does not hold up the other. When all are idle, event time goes on with
-the time of day: the newest event time, and what has passed since, less ``idle_ms``. So the last windows close too. A record that
-comes after a silence of ``idle_ms`` may therefore be late. Invariant: the watermark never goes back. Source: Akidau et al.,
-"Watermarks in Stream Processing Systems" (VLDB 2021), section 3.3 (idleness).
+Invariant: the watermark never decreases. See Akidau et al., "Watermarks in Stream Processing Systems" (VLDB 2021), section
+3.3.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ __all__ = ["CombinedWatermark"]
 
 
 class CombinedWatermark:
-    """Combines the event times of all sources. Times are milliseconds; with ``idle_ms`` 0 no source is ever idle."""
+    """Combines the event times of all sources, in milliseconds. An ``idle_ms`` of 0 disables idleness."""
 
     __slots__ = ("_combined", "_heard_ms", "_idle", "_idle_ms", "_newest_ms")
 
@@ -31,27 +31,27 @@ class CombinedWatermark:
         self._newest_ms: list[int | None] = [None] * sources
         """Highest event time of each source."""
         self._heard_ms = [0] * sources
-        """Time of day at which a source last had records; 0: not read yet."""
+        """Wall-clock time at which each source last had records, or 0 if it has not been read yet."""
 
     @property
     def value(self) -> int | None:
-        """The watermark; ``None`` until every source that is not idle had a record."""
+        """The watermark, or ``None`` until every active source has had a record."""
         return self._combined.value
 
     def observe(self, source: int, time_ms: int) -> None:
-        """Take the event time of a record."""
+        """Update the watermark with a record's event time."""
         newest = self._newest_ms[source]
         if newest is None or time_ms > newest:
             self._newest_ms[source] = time_ms
             self._advance()
 
     def heard(self, source: int, now_ms: int) -> None:
-        """Note that the source had records at this time of day, decodable or not."""
+        """Record that the source delivered records, decodable or not, at this wall-clock time."""
         self._heard_ms[source] = max(now_ms, self._heard_ms[source])
         self._idle[source] = False
 
     def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """Set the time of day. ``at_end``: which sources have been read to their end."""
+        """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
         for source, ended in enumerate(at_end):
             if not self._heard_ms[source]:
                 self._heard_ms[source] = now_ms
@@ -68,10 +68,10 @@ class CombinedWatermark:
             self._combined.observe(min(known))
 
     def dump(self) -> Any:
-        """Its state, for ``state_codec``."""
+        """Return the state in a form that ``state_codec`` can encode."""
         return (tuple(self._newest_ms), tuple(self._heard_ms), self._combined.value)
 
     def load(self, state: Any) -> None:
-        """Continue from a state that ``dump`` gave."""
+        """Restore a state returned by ``dump``."""
         newest_ms, heard_ms, self._combined.value = state
         self._newest_ms, self._heard_ms = list(newest_ms), list(heard_ms)
