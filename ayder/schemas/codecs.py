@@ -24,15 +24,15 @@ from ayder.schemas.registry_codecs import (
     Schemas,
     avro_codec,
     codec_of,
-    demand_no_writer_schema,
     is_slow,
     protobuf_codec,
+    reject_writer_schema,
     written_with,
 )
 from ayder.schemas.schema_text import plain_schema_text
 from ayder.schemas.subjects import Registered
 
-__all__ = ["SlowCodec", "build_codec", "compiled", "made_from"]
+__all__ = ["SlowCodec", "build_codec", "compiled", "run_schema_work"]
 
 _ENTRY_POINTS: Final = "ayder.codecs"
 _SHORT_SCHEMA_CHARACTERS: Final = 4_096
@@ -72,7 +72,7 @@ async def _codec_with_schema(decode: Decode, path: str, schemas: Schemas | None,
     if decode.version is not None:
         raise SchemaRefused("version requires schema, the name of a registered schema")
     if decode.type == "avro":
-        return await made_from(partial(_avro, decode, options), decode.schema_text, decode.writer_schema_text)
+        return await run_schema_work(partial(_avro, decode, options), decode.schema_text, decode.writer_schema_text)
     return await _protobuf(decode, options) if decode.type == "proto" else _plug_in(decode, path)
 
 
@@ -82,7 +82,7 @@ def _with_plain_texts(decode: Decode) -> Decode:
     return msgspec.structs.replace(decode, **plain)
 
 
-async def made_from(make: Callable[[], Made], *schema_texts: str | None) -> Made:
+async def run_schema_work(make: Callable[[], Made], *schema_texts: str | None) -> Made:
     """Return ``make()``, calling it in a worker thread if the schemas are long, as that can take tens of milliseconds."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
@@ -117,7 +117,7 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
         if decode.type != kind:
             raise SchemaRefused(f"schema {decode.schema!r} has type {kind}, not {decode.type}")
         text = found.content.text
-        given = await made_from(partial(codec_of, found, decode, encoding, options), text, decode.writer_schema_text)
+        given = await run_schema_work(partial(codec_of, found, decode, encoding, options), text, decode.writer_schema_text)
         if decode.framing == "none" or decode.writer_schema_text is not None:
             return given
         if kind == "proto":
@@ -127,7 +127,7 @@ async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions)
     if decode.type == "proto" and reader is not None:
         given = await _protobuf(decode, options)
         return _by_writers_message(await compiled(reader), reader, decode, schemas, options, given)
-    unknown = None if reader is None else await made_from(partial(_avro, decode, options), reader)
+    unknown = None if reader is None else await run_schema_work(partial(_avro, decode, options), reader)
     return CodecBySchemaId(
         schemas, lambda writer: written_with(writer, decode, encoding, reader, decode.type, options), unknown, reader
     )
@@ -228,7 +228,7 @@ class SlowCodec(_Bounded):
         """Do the slow part of ``decode`` in a worker thread, for the value that ``first_slow`` found."""
         codec = self._codec
         if isinstance(codec, CodecBySchemaId) and (found := codec.unbuilt(schema_id_of(value))) is not None:
-            await made_from(partial(codec.build, found), found.content.text, codec.reader_text)
+            await run_schema_work(partial(codec.build, found), found.content.text, codec.reader_text)
         if self._is_slow(value):  # the codec has been built, so the thread will not read the registry
             try:
                 self._result = await _in_worker(partial(super().decode, value))
@@ -254,10 +254,10 @@ def _avro(decode: Decode, options: ReadOptions) -> Codec:
 async def _protobuf(decode: Decode, options: ReadOptions) -> Codec:
     if decode.schema_text is None:
         raise SchemaRefused("Protobuf decoding requires schema or schema_text")
-    demand_no_writer_schema(decode)  # fail before compiling the schema
+    reject_writer_schema(decode)  # fail before compiling the schema
     descriptor_set = await compiled(decode.schema_text)
     make = partial(protobuf_codec, descriptor_set, decode, decode.encoding or "binary", decode.message, options)
-    return await made_from(make, decode.schema_text)
+    return await run_schema_work(make, decode.schema_text)
 
 
 async def compiled(text: str) -> bytes:

@@ -81,8 +81,8 @@ class JsonCodec:
                 return _decode_json(text)
         except _NOT_JSON:
             pass
-        said = MAY_BE_FRAMED if _FRAMED_JSON.match(value) else value_fault(value, error)
-        raise Undecodable(f"not JSON: {said}") from None
+        message = MAY_BE_FRAMED if _FRAMED_JSON.match(value) else value_fault(value, error)
+        raise Undecodable(f"not JSON: {message}") from None
 
 
 Name = Annotated[str, Meta(pattern=rf"^{NAME}(?!\n)$")]

@@ -25,8 +25,8 @@ __all__ = [
     "SchemaRefused",
     "SpecRefused",
     "Undecodable",
-    "binary_fault",
     "demand_few_parts",
+    "describe_binary_error",
     "json_of",
 ]
 
@@ -64,15 +64,17 @@ class Undecodable(Exception):
         self.reason = reason
 
 
-def binary_fault(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
+def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
     """Explain why a library failed to decode a binary payload, since its own message may be just a number.
 
     ``is_framed`` means that a Confluent header has already been removed.
     """
-    said = str(error)
+    message = str(error)
     if payload.startswith(b"Obj\x01"):
         return "the value is an Avro file (.avro) containing many values; produce each of them as a separate record"
-    reason = said if " " in said else f"the bytes do not match the schema ({type(error).__name__}{said and f': {said}'})"
+    reason = (
+        message if " " in message else f"the bytes do not match the schema ({type(error).__name__}{message and f': {message}'})"
+    )
     if payload.startswith(b"\0\0") and len(payload) > _FRAME_BYTES and not is_framed:
         return f"{reason}; {MAY_BE_FRAMED}"
     return f'{reason}; it looks like JSON, which needs "encoding": "json"' if payload.lstrip()[:1] == b"{" else reason

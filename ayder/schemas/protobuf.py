@@ -18,8 +18,8 @@ from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.schemas.confluent import split_message_indexes
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
 from ayder.schemas.descriptors import files_of, message_called, message_classes, message_name_at, own_file_of, pool_of, widest
-from ayder.schemas.errors import SchemaRefused, Undecodable, binary_fault, json_of
-from ayder.schemas.protobuf_values import PlainMessages, Present
+from ayder.schemas.errors import SchemaRefused, Undecodable, describe_binary_error, json_of
+from ayder.schemas.protobuf_values import Converter, PlainMessages
 
 __all__ = ["ProtobufCodec", "with_path"]
 
@@ -88,11 +88,11 @@ class ProtobufCodec:
         self._spellings = {name: given for name, given in aliases.items() if not isinstance(given, str)}
         valued = {*options.valued, *(name for name, new_name in self._new_names.items() if new_name in options.valued)}
         self._plain = PlainMessages(pool, apply_defaults=apply_defaults, names=options.names, valued=valued)
-        self._present_outermost: dict[str, Present] = {}
+        self._top_level_converters: dict[str, Converter] = {}
         """Top-level converters with ``field_aliases`` applied, keyed by full message name."""
-        self._demand_fields(chosen)
+        self._check_aliases(chosen)
         for kind in chosen:
-            self._present_outermost[kind.full_name] = self._outermost(kind)
+            self._top_level_converters[kind.full_name] = self._outermost(kind)
 
     def decode(self, payload: bytes) -> Any:
         """Decode a payload to plain values, or raise ``Undecodable``."""
@@ -111,9 +111,11 @@ class ProtobufCodec:
                         "messages that have this many fields"
                     )
                 value.ParseFromString(payload)
-            return self._present_outermost[value.DESCRIPTOR.full_name](value)
+            return self._top_level_converters[value.DESCRIPTOR.full_name](value)
         except _REFUSALS as error:
-            raise Undecodable(str(error) if self._json else binary_fault(payload, error, is_framed=self._framed)) from error
+            raise Undecodable(
+                str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
+            ) from error
 
     def is_slow(self, payload: bytes) -> bool:
         """Return whether decoding this payload may block the event loop for too long."""
@@ -164,15 +166,15 @@ class ProtobufCodec:
         found = message_called(self._file, full_name) or message_called(self._file, name)
         if found is None:
             raise Undecodable(f"the value has message type {full_name!r}, which the schema does not define")
-        if found.full_name not in self._present_outermost:
+        if found.full_name not in self._top_level_converters:
             try:
-                self._present_outermost[found.full_name] = self._outermost(found)
+                self._top_level_converters[found.full_name] = self._outermost(found)
             except SchemaRefused as refused:
                 raise Undecodable(str(refused)) from None
         return found
 
     # -- field_aliases --------------------------------------------------------------------------------------------
-    def _demand_fields(self, kinds: list[descriptor.Descriptor]) -> None:
+    def _check_aliases(self, kinds: list[descriptor.Descriptor]) -> None:
         """Raise ``SchemaRefused`` if an alias refers to an unknown field or is itself the name of another field."""
         known = {name for kind in kinds for name in _by_name(kind)}
         for name in self._new_names:
@@ -199,7 +201,7 @@ class ProtobufCodec:
                 found[field.json_name] = found.pop(given)
         return found
 
-    def _outermost(self, kind: descriptor.Descriptor) -> Present:
+    def _outermost(self, kind: descriptor.Descriptor) -> Converter:
         if not self._new_names:
             return self._plain.of_type(kind)
         by_name = _by_name(kind)

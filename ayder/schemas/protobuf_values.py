@@ -20,9 +20,9 @@ from ayder.schemas.descriptors import WELL_KNOWN
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.single_precision import shortest_decimal
 
-__all__ = ["PlainMessages", "Present"]
+__all__ = ["Converter", "PlainMessages"]
 
-Present = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 """Converts a value from the Protobuf library to a plain value."""
 _MAX_VALUES: Final = 20_000
 """Maximum number of messages, items and defaults per payload, so that decoding does not block the event loop."""
@@ -57,11 +57,11 @@ class PlainMessages:
         self._valued = frozenset(valued)
         self._values = 0
         """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
-        self._present: dict[str, Present] = {}
+        self._convert: dict[str, Converter] = {}
         """Converters by full message name."""
         self._unfinished: list[Callable[[], None]] = []
         """Callbacks that add the fields to declared converters. A work list avoids recursing down long chains of references."""
-        self._enums: dict[str, Present] = {}
+        self._enums: dict[str, Converter] = {}
         self._json_names: dict[str, set[str]] = {}
 
     def begin_payload(self) -> None:
@@ -80,36 +80,36 @@ class PlainMessages:
             return [field.json_name]
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
-    def of_type(self, kind: descriptor.Descriptor) -> Present:
+    def of_type(self, kind: descriptor.Descriptor) -> Converter:
         """Return the converter for a message type. Each is built only once, which allows recursive types."""
-        present = self._declare(kind)
+        convert = self._declare(kind)
         while self._unfinished:
             self._unfinished.pop()()
-        return present
+        return convert
 
-    def _declare(self, kind: descriptor.Descriptor) -> Present:
+    def _declare(self, kind: descriptor.Descriptor) -> Converter:
         """Return the converter for a message type. It must not be called until ``_unfinished`` is empty."""
         name = kind.full_name
-        if name in self._present:
-            return self._present[name]
+        if name in self._convert:
+            return self._convert[name]
         if name in _WRAPPERS:
             inner = _scalar(kind.fields_by_name["value"])
             return lambda value: value.value if inner is None else inner(value.value)
         if name in _AS_JSON:
             return self._canonical
-        fields: dict[int, tuple[str, Present | None]] = {}
+        fields: dict[int, tuple[str, Converter | None]] = {}
         missing: list[tuple[str, Any]] = []
         second_names: list[tuple[str, str]] = []
 
-        def present(value: message.Message) -> dict[str, Any]:
+        def convert(value: message.Message) -> dict[str, Any]:
             self._count(1 + (len(missing) if self._apply_defaults else len(missing) // _SCALARS_PER_VALUE))
             plain: dict[str, Any] = {name: default() if callable(default) else default for name, default in missing}
             for field, one in value.ListFields():
                 if field.number not in fields:  # an extension, written as in canonical JSON
                     fields[field.number] = (f"[{field.full_name}]", self._field(field))
                     self.of_type(kind)  # finishes the types that the extension uses
-                field_name, present_field = fields[field.number]
-                plain[field_name] = one if present_field is None else present_field(one)
+                field_name, convert_field = fields[field.number]
+                plain[field_name] = one if convert_field is None else convert_field(one)
             for field_name, second in second_names:
                 if field_name in plain:
                     plain[second] = plain[field_name]
@@ -123,9 +123,9 @@ class PlainMessages:
                 if not field.has_presence and (self._apply_defaults or self._has_value(field)):
                     missing.append((field_name, _default(field, fields[field.number][1])))
 
-        self._present[name] = present
+        self._convert[name] = convert
         self._unfinished.append(add_fields)
-        return present
+        return convert
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
         """Return whether the request needs this scalar field even when it holds its default."""
@@ -145,20 +145,20 @@ class PlainMessages:
         if self._values > _MAX_VALUES:
             raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
 
-    def _field(self, field: descriptor.FieldDescriptor) -> Present | None:
+    def _field(self, field: descriptor.FieldDescriptor) -> Converter | None:
         """Return the converter for a field, or ``None`` if its values are already plain."""
         kind = field.message_type
         if kind is not None and kind.GetOptions().map_entry:
             key, value = kind.fields_by_name["key"], self._field(kind.fields_by_name["value"])
             text = _map_key(key)
 
-            def present_map(entries: Any) -> dict[str, Any]:
+            def convert_map(entries: Any) -> dict[str, Any]:
                 self._count(len(entries))
                 return {text(one): entries[one] if value is None else value(entries[one]) for one in entries}
 
-            return present_map
+            return convert_map
         if field.enum_type is not None:
-            each: Present | None = self._enum(field.enum_type)
+            each: Converter | None = self._enum(field.enum_type)
         else:
             each = _scalar(field) if kind is None else self._declare(kind)
         if not field.is_repeated:
@@ -166,13 +166,13 @@ class PlainMessages:
         if each is None:
             return self._scalars
 
-        def present(values: Any) -> list[Any]:
+        def convert(values: Any) -> list[Any]:
             self._count(len(values))
             return [each(one) for one in values]
 
-        return present
+        return convert
 
-    def _enum(self, enum: descriptor.EnumDescriptor) -> Present:
+    def _enum(self, enum: descriptor.EnumDescriptor) -> Converter:
         if enum.full_name == f"{WELL_KNOWN}NullValue":
             return lambda _: None
         if enum.full_name not in self._enums:
@@ -181,7 +181,7 @@ class PlainMessages:
         return self._enums[enum.full_name]
 
 
-def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
+def _scalar(field: descriptor.FieldDescriptor) -> Converter | None:
     """Return the converter for a scalar field, or ``None`` if its values are already plain."""
     if field.type == _Field.TYPE_BYTES:
         return lambda value: base64.b64encode(value).decode()
@@ -201,8 +201,8 @@ def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
     return (lambda one: "true" if one else "false") if key.type == _Field.TYPE_BOOL else str
 
 
-def _default(field: descriptor.FieldDescriptor, present: Present | None) -> Any:
+def _default(field: descriptor.FieldDescriptor, convert: Converter | None) -> Any:
     """Return the default of an unset field without presence, or a constructor if the default is a mutable container."""
     if field.is_repeated:
         return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
-    return field.default_value if present is None else present(field.default_value)
+    return field.default_value if convert is None else convert(field.default_value)

@@ -27,17 +27,17 @@ from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import compiled, made_from
+from ayder.schemas.codecs import compiled, run_schema_work
 from ayder.schemas.compatibility import Compatibility
 from ayder.schemas.decoding import Decode
 from ayder.schemas.descriptors import message_levels, own_file_of, size_of
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES, SchemaRefused
 from ayder.schemas.normal_forms import normal_digest
-from ayder.schemas.registry_codecs import codec_of, reasons_between
+from ayder.schemas.registry_codecs import codec_of, incompatibilities
 from ayder.schemas.schema_text import plain_schema_text
-from ayder.schemas.subjects import Directory, Registered, SchemaContent, VersionFacts, decode_content, encode_content
+from ayder.schemas.subjects import Directory, Registered, SchemaContent, VersionEntry, decode_content, encode_content
 
-__all__ = ["SCHEMAS", "Registration", "SchemaRegistry", "Verdict", "schemas_named"]
+__all__ = ["SCHEMAS", "CompatibilityResult", "Registration", "SchemaRegistry", "schemas_named"]
 
 SCHEMAS: Final = "_schemas"
 """The registry's KV namespace. Clients cannot access it, because their namespaces cannot start with an underscore."""
@@ -64,7 +64,7 @@ class Registration:
 
 
 @attrs.frozen
-class Verdict:
+class CompatibilityResult:
     """The result of checking whether a schema can become the next version."""
 
     reasons: tuple[str, ...]
@@ -89,7 +89,7 @@ class SchemaRegistry:
         """Revision of the key-value store when the directory was last read."""
         self.version = 0
         """KV version of the directory key, which changes with every registry change. 0 if nothing was ever registered."""
-        self._by_id: dict[int, tuple[str, VersionFacts]] = {}
+        self._by_id: dict[int, tuple[str, VersionEntry]] = {}
         self._contents: OrderedDict[bytes, SchemaContent] = OrderedDict()
         self._normal_digests: dict[bytes, bytes] = {}
         """Cached ``normal_digest`` of stored versions, by content key."""
@@ -113,8 +113,8 @@ class SchemaRegistry:
         subject = self.directory().subjects.get(name)
         if subject is None:
             return None
-        facts = subject.latest if version is None else subject.numbered(version)
-        return None if facts is None else self._registered(name, facts)
+        version_entry = subject.latest if version is None else subject.numbered(version)
+        return None if version_entry is None else self._registered(name, version_entry)
 
     def with_id(self, number: int) -> Registered | None:
         """Return the version with this id, or ``None``. Raises ``AyderError`` (storage_damaged)."""
@@ -122,19 +122,19 @@ class SchemaRegistry:
         found = self._by_id.get(number)
         return None if found is None else self._registered(*found)
 
-    def _registered(self, name: str, facts: VersionFacts) -> Registered:
-        return Registered(name, facts.version, facts.id, self._content(facts))
+    def _registered(self, name: str, version_entry: VersionEntry) -> Registered:
+        return Registered(name, version_entry.version, version_entry.id, self._content(version_entry))
 
-    def _content(self, facts: VersionFacts) -> SchemaContent:
-        found = self._contents.get(facts.key)
+    def _content(self, version_entry: VersionEntry) -> SchemaContent:
+        found = self._contents.get(version_entry.key)
         if found is None:
-            entry = self._get(_CONTENT + facts.key)
+            entry = self._get(_CONTENT + version_entry.key)
             if entry is None:
-                raise AyderError(ErrorCode.STORAGE_DAMAGED, f"the content of schema {facts.id} is missing")
-            found = self._contents[facts.key] = decode_content(entry[1])
+                raise AyderError(ErrorCode.STORAGE_DAMAGED, f"the content of schema {version_entry.id} is missing")
+            found = self._contents[version_entry.key] = decode_content(entry[1])
             if len(self._contents) > _CACHED_CONTENTS:
                 self._contents.popitem(last=False)
-        self._contents.move_to_end(facts.key)
+        self._contents.move_to_end(version_entry.key)
         return found
 
     def _get(self, key: bytes) -> tuple[int, bytes] | None:
@@ -152,39 +152,41 @@ class SchemaRegistry:
         try:
             text = plain_schema_text(text, kind)
             content = SchemaContent(kind, text, message, await compiled(text) if kind == "proto" else b"")
-            await made_from(partial(codec_of, Registered("", 0, 0, content), Decode(message=message), "binary"), text)
+            await run_schema_work(partial(codec_of, Registered("", 0, 0, content), Decode(message=message), "binary"), text)
         except SchemaRefused as refused:
             path = refused.path or "$"
             raise AyderError(ErrorCode.INVALID_SCHEMA, f"{path}: {refused.reason}", path=path, reason=refused.reason) from None
         return content
 
-    async def judge(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Verdict:
+    async def check_compatibility(
+        self, name: str, content: SchemaContent, compatibility: Compatibility | None
+    ) -> CompatibilityResult:
         """Check whether ``content`` can be the next version. The result is valid for the directory at the time of return.
 
         Raises ``AyderError``: storage_damaged, overloaded, or invalid_schema if it exceeds the limits for new schemas.
         """
         for _ in range(_MAX_ATTEMPTS):
             before = self.directory().subjects.get(name)
-            verdict = await self._compare(name, content, compatibility)
+            result = await self._compare(name, content, compatibility)
             if self.directory().subjects.get(name) == before:
-                return verdict
+                return result
         raise _contended()
 
-    async def _compare(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Verdict:
+    async def _compare(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> CompatibilityResult:
         same = await self._version_with(name, content)
         subject = self.directory().subjects.get(name)
         if same is None:
-            _demand_registrable(content)
+            _check_limits(content)
         if subject is None:
-            return Verdict((), compatibility or DEFAULT_COMPATIBILITY, None, None)
+            return CompatibilityResult((), compatibility or DEFAULT_COMPATIBILITY, None, None)
         rule = compatibility or subject.compatibility
         if same is not None:
-            return Verdict((), rule, subject.latest.version, same.version)
+            return CompatibilityResult((), rule, subject.latest.version, same.version)
         latest = self._content(subject.latest)
-        reasons = await made_from(partial(reasons_between, content, latest, rule), content.text, latest.text)
-        return Verdict(tuple(reasons[:_MAX_REASONS]), rule, subject.latest.version, None)
+        reasons = await run_schema_work(partial(incompatibilities, content, latest, rule), content.text, latest.text)
+        return CompatibilityResult(tuple(reasons[:_MAX_REASONS]), rule, subject.latest.version, None)
 
-    async def _version_with(self, name: str, content: SchemaContent) -> VersionFacts | None:
+    async def _version_with(self, name: str, content: SchemaContent) -> VersionEntry | None:
         """Return the existing version with identical text, or else the newest equivalent version, or ``None``."""
         digest = await _digest_of(content)
         while True:
@@ -229,31 +231,31 @@ class SchemaRegistry:
 
     async def _try_register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration | None:
         """Attempt the registration once. Return ``None`` if the directory changed concurrently."""
-        verdict = await self.judge(name, content, compatibility)
+        result = await self.check_compatibility(name, content, compatibility)
         before, version = self.directory(), self.version
-        if verdict.reasons:
+        if result.reasons:
             raise AyderError(
                 ErrorCode.SCHEMA_INCOMPATIBLE,
-                f"the schema was not registered because {name!r} requires {verdict.compatibility} compatibility: "
-                f"{verdict.reasons[0]}",
-                reasons=verdict.reasons,
-                compatibility=verdict.compatibility,
-                latest_version=verdict.latest_version,
+                f"the schema was not registered because {name!r} requires {result.compatibility} compatibility: "
+                f"{result.reasons[0]}",
+                reasons=result.reasons,
+                compatibility=result.compatibility,
+                latest_version=result.latest_version,
             )
-        if verdict.version is not None:
-            if before.subjects[name].compatibility != verdict.compatibility and not await self._replace(
-                before.with_compatibility(name, verdict.compatibility), version
+        if result.version is not None:
+            if before.subjects[name].compatibility != result.compatibility and not await self._replace(
+                before.with_compatibility(name, result.compatibility), version
             ):
                 return None
-            found = self.find(name, verdict.version)
+            found = self.find(name, result.version)
             return None if found is None else Registration(found, created=False)
         key = self._new_token()
-        after = before.with_version(name, verdict.compatibility, content.digest, key)
+        after = before.with_version(name, result.compatibility, content.digest, key)
         stored = _CONTENT + key, encode_content(content)
         if not await self._replace(after, version, content=stored):
             return None
-        facts = after.subjects[name].latest
-        return Registration(Registered(name, facts.version, facts.id, content), created=True)
+        version_entry = after.subjects[name].latest
+        return Registration(Registered(name, version_entry.version, version_entry.id, content), created=True)
 
     async def delete(self, name: str) -> list[int]:
         """Delete a subject and return its version numbers.
@@ -267,14 +269,14 @@ class SchemaRegistry:
                 subject = before.subjects.get(name)
                 if subject is None:
                     raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {name!r}", schema=name)
-                self._demand_unused(name)
+                self._require_unused(name)
                 if await self._replace(before.without(name), version):
-                    for facts in subject.versions:
-                        self._delete_content(facts.key)
-                    return [facts.version for facts in subject.versions]
+                    for version_entry in subject.versions:
+                        self._delete_content(version_entry.key)
+                    return [version_entry.version for version_entry in subject.versions]
         raise _contended()
 
-    def _demand_unused(self, name: str) -> None:
+    def _require_unused(self, name: str) -> None:
         """Raise ``AyderError`` (schema_in_use) if a topic or a continuous query uses the schema."""
         state = self._broker.state
         by_name = state.catalogue.by_name
@@ -329,10 +331,10 @@ class SchemaRegistry:
 
 
 async def _digest_of(content: SchemaContent) -> bytes:
-    return await made_from(partial(normal_digest, content), content.text)
+    return await run_schema_work(partial(normal_digest, content), content.text)
 
 
-def _demand_registrable(content: SchemaContent) -> None:
+def _check_limits(content: SchemaContent) -> None:
     """Raise ``AyderError`` (invalid_schema) if a Protobuf schema exceeds the limits for new versions.
 
     Existing versions may exceed them and keep working. Only nested definitions count towards the depth.

@@ -20,8 +20,15 @@ from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.subjects import Registered, SchemaContent
 
 __all__ = [
-    "CodecBySchemaId", "Schemas", "avro_codec", "codec_of", "demand_no_writer_schema", "is_slow", "protobuf_codec",
-    "reasons_between", "written_with",
+    "CodecBySchemaId",
+    "Schemas",
+    "avro_codec",
+    "codec_of",
+    "incompatibilities",
+    "is_slow",
+    "protobuf_codec",
+    "reject_writer_schema",
+    "written_with",
 ]  # fmt: skip
 
 _MAX_SCHEMA_IDS: Final = 64
@@ -90,7 +97,7 @@ def protobuf_codec(
 
     ``writer`` is the compiled schema that framed values were written with.
     """
-    demand_no_writer_schema(decode)
+    reject_writer_schema(decode)
     return ProtobufCodec(
         descriptor_set,
         message_name=message_name,
@@ -103,7 +110,7 @@ def protobuf_codec(
     )
 
 
-def demand_no_writer_schema(decode: Decode) -> None:
+def reject_writer_schema(decode: Decode) -> None:
     """Raise ``SchemaRefused`` if ``decode`` has a writer's schema, which only Avro supports."""
     if decode.writer_schema_text is not None:
         raise SchemaRefused("writer_schema_text applies only to Avro")
@@ -186,7 +193,7 @@ class CodecBySchemaId:
         return self._codecs[number]
 
 
-def reasons_between(new: SchemaContent, old: SchemaContent, rule: Compatibility) -> list[str]:
+def incompatibilities(new: SchemaContent, old: SchemaContent, rule: Compatibility) -> list[str]:
     """Return the reasons why ``new`` cannot follow ``old`` under a compatibility rule. Both schemas must be valid."""
     if rule == "none":
         return []

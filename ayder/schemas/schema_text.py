@@ -17,7 +17,7 @@ _MARK_AS_LATIN_1: Final = "\u00ef\u00bb\u00bf"
 """The byte-order mark of a UTF-8 file that was read as Latin-1."""
 _REPLACEMENT: Final = "\ufffd"
 """The character that programs substitute for bytes that are not valid UTF-8."""
-_MOST_ENCODINGS: Final = 3
+_MAX_ENCODINGS: Final = 3
 _ESCAPED: Final = re.compile(r'\s*(?:\\[nrt]|\s)*(?:[{\[](?:\\[nrt]|\s)*|syntax\s*=\s*)\\"')
 """Matches the start of an Avro or Protobuf schema that was escaped as a JSON string and then lost its quotes."""
 _decode_string: Final = msgspec.json.Decoder(str).decode
@@ -27,7 +27,7 @@ def plain_schema_text(text: str, kind: str) -> str:
     """Return the normalised text of an ``avro`` or ``proto`` schema, or raise ``SchemaRefused`` with the cause and position."""
     if not text.isascii() or "\0" in text:
         text = _without_mark(text)
-    for _ in range(_MOST_ENCODINGS):
+    for _ in range(_MAX_ENCODINGS):
         inner = _decoded_once(text, kind)
         if inner is None:
             break

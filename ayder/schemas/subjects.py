@@ -16,7 +16,7 @@ import msgspec
 
 from ayder.schemas.compatibility import Compatibility
 
-__all__ = ["Directory", "Registered", "SchemaContent", "Subject", "VersionFacts", "decode_content", "encode_content"]
+__all__ = ["Directory", "Registered", "SchemaContent", "Subject", "VersionEntry", "decode_content", "encode_content"]
 
 
 class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
@@ -46,7 +46,7 @@ class Registered:
     content: SchemaContent
 
 
-class VersionFacts(msgspec.Struct, array_like=True, frozen=True):
+class VersionEntry(msgspec.Struct, array_like=True, frozen=True):
     """The directory entry for one version. ``key`` identifies its stored content."""
 
     version: int
@@ -59,18 +59,18 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
     """A named schema with its versions, oldest first. There is always at least one version."""
 
     compatibility: Compatibility
-    versions: tuple[VersionFacts, ...]
+    versions: tuple[VersionEntry, ...]
 
     @property
-    def latest(self) -> VersionFacts:
+    def latest(self) -> VersionEntry:
         """The newest version."""
         return self.versions[-1]
 
-    def with_digest(self, digest: bytes) -> VersionFacts | None:
+    def with_digest(self, digest: bytes) -> VersionEntry | None:
         """Return the newest version with this digest, or ``None``."""
         return next((one for one in reversed(self.versions) if one.digest == digest), None)
 
-    def numbered(self, version: int) -> VersionFacts | None:
+    def numbered(self, version: int) -> VersionEntry | None:
         """Return the version with this number, or ``None``."""
         return next((one for one in self.versions if one.version == version), None)
 
@@ -85,8 +85,8 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         """Add a version under the next id."""
         subject = self.subjects.get(name)
         before = () if subject is None else subject.versions
-        facts = VersionFacts(before[-1].version + 1 if before else 1, self.next_id, digest, key)
-        return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, facts))})
+        entry = VersionEntry(before[-1].version + 1 if before else 1, self.next_id, digest, key)
+        return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, entry))})
 
     def with_compatibility(self, name: str, compatibility: Compatibility) -> Directory:
         """Change the compatibility rule of an existing subject."""
@@ -96,11 +96,11 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         """Remove a subject. Its ids are not reused."""
         return Directory(self.next_id, {each: subject for each, subject in self.subjects.items() if each != name})
 
-    def by_id(self) -> Iterator[tuple[int, tuple[str, VersionFacts]]]:
+    def by_id(self) -> Iterator[tuple[int, tuple[str, VersionEntry]]]:
         """Yield ``(id, (subject name, version entry))`` for every version."""
         for name, subject in self.subjects.items():
-            for facts in subject.versions:
-                yield facts.id, (name, facts)
+            for entry in subject.versions:
+                yield entry.id, (name, entry)
 
     def encode(self) -> bytes:
         """Encode the directory, keeping subjects in insertion order."""

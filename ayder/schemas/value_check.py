@@ -19,7 +19,7 @@ import trio
 
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import made_from
+from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.confluent import schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, Encoding, Framing
 from ayder.schemas.errors import SchemaRefused, Undecodable
@@ -77,7 +77,7 @@ class SchemaCheck:
         self.mismatches = 0
         """Number of requests rejected for an invalid value since the process started."""
 
-    def demand_usable(self, schema: TopicSchema) -> None:
+    def require_registered(self, schema: TopicSchema) -> None:
         """Raise ``AyderError`` (schema_not_found) unless the topic's schema is registered."""
         self._checker(schema, None)
 
@@ -124,7 +124,7 @@ class SchemaCheck:
             raise Undecodable(f"the value has {len(value)} bytes, but topics with a schema accept at most {MAX_VALUE_BYTES}")
         async with self._worker_lock:
             if checker.codec is None and len(value) <= SMALL_BYTES:
-                checker.codec = await made_from(checker.build, checker.registered.content.text)
+                checker.codec = await run_schema_work(checker.build, checker.registered.content.text)
             if not checker.is_cheap(value):
                 await trio.to_thread.run_sync(checker.check_in_worker, value)
                 return

@@ -18,8 +18,8 @@ from ayder.streams.continuous.steps import ContinuousMachine
 from ayder.streams.expressions import MISSING, getter
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import SourceDecoder
-from ayder.streams.moments import EARLY_1970, moment_of
-from ayder.streams.omissions import Omissions, shown
+from ayder.streams.moments import EARLY_1970, parse_timestamp
+from ayder.streams.omissions import Omissions, describe_value
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest, TimeUnit, Window
 from ayder.streams.windowed_join import LEFT, RIGHT
@@ -44,7 +44,7 @@ def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) 
     window = request.window
     if window is not None and window.time_field is not None:
         found += _about_times(
-            "window.time_field", window.time_field, window.time_unit, "time_unit", run.in_early_1970, run.timeless
+            "window.time_field", window.time_field, window.time_unit, "time_unit", run.in_early_1970, run.missing_time
         )
     for field, omitted in run.without_number.items():
         if omitted.count:
@@ -67,11 +67,11 @@ def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[boo
         found += _about_source(name, run.decoders[side])
         if has_more[side] and (request.left, request.right)[side].limit is None and run.stopped_by is None:
             found.append(_about_limit(name, run.scanned[side], "were joined"))
-        if run.keyless[side].count:
-            found.append(f"on.{name}_key: no join key in {_records(run.keyless[side])}: {_reason(run.keyless[side])}")
+        if run.missing_key[side].count:
+            found.append(f"on.{name}_key: no join key in {_records(run.missing_key[side])}: {_reason(run.missing_key[side])}")
         if time_field is not None:
             path, unit_name = f"window.{name}_time_field", f"{name}_time_unit"
-            found += _about_times(path, time_field, time_unit, unit_name, run.in_early_1970[side], run.timeless[side])
+            found += _about_times(path, time_field, time_unit, unit_name, run.in_early_1970[side], run.missing_time[side])
     return [*found, *_about_pairs(request, run)]
 
 
@@ -148,7 +148,7 @@ def _comparisons(conditions: Iterable[Condition]) -> Iterator[Condition]:
 def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> Iterator[str]:
     for one in _comparisons(conditions):
         if one.op in ("since", "before") and one.time_unit is None and one.field is not None:
-            time_ms = moment_of(getter(one.field)(record), None)
+            time_ms = parse_timestamp(getter(one.field)(record), None)
             if time_ms is not None and time_ms in EARLY_1970:
                 yield (
                     f"filter: read as milliseconds, {one.field!r} is in early 1970, at least in the first record. "
@@ -190,13 +190,13 @@ def _other_type(condition: Condition, held: Any) -> str | None:
     if compared is None:
         return None
     if condition.op in ("contains", "prefix"):
-        return None if isinstance(held, str) else f"{shown(held)}, but {condition.op} needs a string"
+        return None if isinstance(held, str) else f"{describe_value(held)}, but {condition.op} needs a string"
     wanted = comparable(value) if condition.op in ("eq", "gt", "ge", "lt", "le") else None
     if wanted is None or isinstance(compared, str) is isinstance(wanted, str):
         return None
-    are_times = moment_of(held, None) is not None and moment_of(value, None) is not None
-    said = f"{shown(held)}, but the filter value {shown(value)}; numbers and strings cannot be compared"
-    return f"{said}; use since or before to compare times" if are_times else said
+    are_times = parse_timestamp(held, None) is not None and parse_timestamp(value, None) is not None
+    message = f"{describe_value(held)}, but the filter value {describe_value(value)}; numbers and strings cannot be compared"
+    return f"{message}; use since or before to compare times" if are_times else message
 
 
 def _array_above(path: str, record: dict[str, Any]) -> str:
@@ -219,7 +219,7 @@ def _about_pairs(request: JoinRequest, run: JoinMachine) -> Iterator[str]:
         return
     for one, other in zip(run.join.key_parts(LEFT, 0), run.join.key_parts(RIGHT, 0), strict=True):
         if isinstance(one, str) is not isinstance(other, str):
-            keys = f"the first left key {shown(one)} but the first right key {shown(other)}"
+            keys = f"the first left key {describe_value(one)} but the first right key {describe_value(other)}"
             yield f"on: no records were joined: {keys}, and a number never equals a string"
 
 
@@ -234,8 +234,8 @@ def _about_seconds(path: str, field: str | None, unit: TimeUnit | None, unit_nam
 
 
 def _about_times(
-    path: str, field: str, unit: TimeUnit | None, unit_name: str, in_early_1970: int, timeless: Omissions
+    path: str, field: str, unit: TimeUnit | None, unit_name: str, in_early_1970: int, missing_time: Omissions
 ) -> Iterator[str]:
     yield from _about_seconds(path, field, unit, unit_name, in_early_1970)
-    if timeless.count:
-        yield f"{path}: no valid time in {_records(timeless)}: {_instead(timeless, '2026-12-01T08:00:00Z')}"
+    if missing_time.count:
+        yield f"{path}: no valid time in {_records(missing_time)}: {_instead(missing_time, '2026-12-01T08:00:00Z')}"

@@ -26,7 +26,16 @@ from msgspec import Struct
 from ayder.streams.expressions import MISSING, comparable
 from ayder.streams.spec import Measure
 
-__all__ = ["TAKE_NUMBERS", "Accumulator", "Distinct", "Percentile", "accumulator", "held_bytes", "maker", "number_of"]
+__all__ = [
+    "TAKE_NUMBERS",
+    "Accumulator",
+    "Distinct",
+    "Percentile",
+    "accumulator",
+    "accumulator_factory",
+    "held_bytes",
+    "number_of",
+]
 
 TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99"})
 """Measures that skip non-numeric values."""
@@ -73,10 +82,10 @@ class Accumulator(Protocol):
 
 def accumulator(measure: Measure) -> Accumulator:
     """Return an empty accumulator for a measure."""
-    return maker(measure)()
+    return accumulator_factory(measure)()
 
 
-def maker(measure: Measure) -> Callable[[], Accumulator]:
+def accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
     """Return the accumulator constructor for a measure, so that it is looked up once instead of once per group."""
     match measure.op:
         case "count":
@@ -355,7 +364,7 @@ class Distinct(Struct, gc=False):
     def result(self) -> int:
         return self.count
 
-    def forget(self) -> Iterator[None]:
+    def release(self) -> Iterator[None]:
         """Free the values incrementally, yielding where the caller may pause."""
         while self.tables:
             self.tables.pop()
@@ -420,7 +429,7 @@ class Percentile(Struct, gc=False):
             if len(unsorted) >= _CHUNK_NUMBERS:
                 self._sort(unsorted)
 
-    def forget(self) -> Iterator[None]:
+    def release(self) -> Iterator[None]:
         """Free the values incrementally, yielding where the caller may pause."""
         self.unsorted = None
         while self.chunks:

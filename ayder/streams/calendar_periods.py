@@ -15,9 +15,9 @@ Period = Literal["day", "week", "month"]
 PERIODS: Final = ("day", "week", "month")
 
 _DAY_MS: Final = 86_400_000
-_MOST_MS: Final = 250_000_000_000_000
+_MAX_TIME_MS: Final = 250_000_000_000_000
 """Outside ``_MIN_TIME_MS`` to ``_MAX_TIME_MS`` (roughly the years 1 to 9999), every period is a 24-hour day."""
-_LEAST_MS: Final = -62_000_000_000_000
+_MIN_TIME_MS: Final = -62_000_000_000_000
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 
@@ -50,7 +50,7 @@ class Periods:
         return first, end
 
     def _find(self, time_ms: int) -> tuple[int, int]:
-        if not _LEAST_MS < time_ms < _MOST_MS:
+        if not _MIN_TIME_MS < time_ms < _MAX_TIME_MS:
             first = time_ms - time_ms % _DAY_MS
             return first, first + _DAY_MS
         day = (_EPOCH + time_ms * _MILLISECOND).astimezone(self._zone).date()

@@ -18,7 +18,7 @@ __all__ = ["MAX_ELEMENTS", "elements_of"]
 
 MAX_ELEMENTS: Final = 1000
 """Maximum number of elements per record. A record is processed without pausing, so more would block the event loop."""
-_MOST_WORK: Final = 10_000
+_MAX_WORK: Final = 10_000
 """Maximum work per record, measured in values added to groups."""
 _GROUP_WORK: Final = 5
 """Cost of opening a group, in the unit of ``_MAX_WORK``."""
@@ -36,14 +36,14 @@ def elements_of(
     if path is None:
         return None
     windows = -(-window.size_ms // window.slide_ms) if window is not None and window.size_ms and window.slide_ms else 1
-    most = min(MAX_ELEMENTS, max(1, _MOST_WORK // (windows * (_GROUP_WORK + len(aggregate.measures)))))
+    limit = min(MAX_ELEMENTS, max(1, _MAX_WORK // (windows * (_GROUP_WORK + len(aggregate.measures)))))
     get, parts = getter(path, rules), segments(path)
 
     def find(found: dict[str, Any]) -> Iterator[dict[str, Any]]:
         value = get(found)
         array = value if isinstance(value, list) else [] if value is MISSING or value is None else [value]
-        if len(array) > most:
-            raise Undecodable(f"{path!r} has {len(array)} elements, but aggregate.each allows at most {most} in this query")
+        if len(array) > limit:
+            raise Undecodable(f"{path!r} has {len(array)} elements, but aggregate.each allows at most {limit} in this query")
         return (_with(found, parts, element) for element in array)
 
     return find

@@ -12,7 +12,7 @@ from typing import Any
 
 from ayder.streams.calendar_periods import Periods, zone_named
 from ayder.streams.expressions import getter
-from ayder.streams.moments import EARLY_1970, moment_of
+from ayder.streams.moments import EARLY_1970, parse_timestamp
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import TimeUnit, Window
 
@@ -33,7 +33,7 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
         return lambda _found, timestamp_ms: timestamp_ms
     get = getter(field, rules)
     zone = zone_named(time_zone)
-    return lambda found, _timestamp_ms: moment_of(get(found), unit, rules, zone)
+    return lambda found, _timestamp_ms: parse_timestamp(get(found), unit, rules, zone)
 
 
 def assigner(window: Window) -> Assigner:

@@ -19,7 +19,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
-from ayder.streams.moments import moment_of
+from ayder.streams.moments import parse_timestamp
 from ayder.streams.rules import FIRST, NEWEST, Rules
 from ayder.streams.spec import Condition, TimeUnit
 
@@ -205,11 +205,11 @@ def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Pred
 
 def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzinfo, *, wanted: bool) -> Predicate:
     """Return the predicate for ``since`` (``wanted`` is true) or ``before``. A field that is not a time matches neither."""
-    border_ms = moment_of(value, unit, zone=zone)
+    border_ms = parse_timestamp(value, unit, zone=zone)
     assert border_ms is not None, value
 
     def test(found: Any) -> bool:
-        time_ms = moment_of(get(found), unit, zone=zone)
+        time_ms = parse_timestamp(get(found), unit, zone=zone)
         return time_ms is not None and (time_ms >= border_ms) is wanted
 
     return test

@@ -22,14 +22,14 @@ from typing import Any, Final
 import attrs
 from msgspec import Struct
 
-from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, held_bytes, maker, number_of
+from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
 from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, getter
 from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 
-__all__ = ["Group", "Grouping", "group_key", "let_go"]
+__all__ = ["Group", "Grouping", "group_key", "release_group"]
 
 _GROUP_BYTES: Final = 400
 _ACCUMULATOR_BYTES: Final = 120
@@ -64,11 +64,11 @@ class Group(Struct, eq=False, gc=False):
         return (self.values, self.start_ms, self.end_ms, self.last_ms, self.count, accumulated)
 
 
-def let_go(group: Group) -> Iterator[None]:
+def release_group(group: Group) -> Iterator[None]:
     """Free a group's large accumulators incrementally, yielding where the caller may pause."""
     for one in group.accumulators:
         if isinstance(one, Distinct | Percentile):
-            yield from one.forget()
+            yield from one.release()
     yield
 
 
@@ -106,7 +106,7 @@ class Grouping:
     ) -> None:
         """With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear."""
         self._measures: list[Measure] = list(aggregate.measures)
-        self._makers = [maker(measure) for measure in self._measures]
+        self._makers = [accumulator_factory(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
         self.on_no_number: Callable[[str, Any], None] | None = None
@@ -180,11 +180,11 @@ class Grouping:
         """Return an iterator over all open groups."""
         return self._windows.open_groups()
 
-    def forget(self) -> Iterator[None]:
+    def release(self) -> Iterator[None]:
         """Free all open groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         if any(measure.op in _KEEP_VALUES for measure in self._measures):
             for group in self._windows.open_groups():
-                yield from let_go(group)
+                yield from release_group(group)
         for table in self._windows.tables():
             while table:
                 for _ in range(min(_FREED_AT_ONCE, len(table))):
@@ -219,7 +219,7 @@ class Grouping:
         group.last_ms, group.count = last_ms, count
         for accumulator, one in zip(group.accumulators, accumulated, strict=True):
             accumulator.load(one)
-        self._windows.put_back(key_of_values(values), group)
+        self._windows.reinsert(key_of_values(values), group)
         return group
 
 
@@ -242,7 +242,7 @@ class _Unwindowed:
             group = self._groups[key] = self._grouping.open_group(values, None, None)
         return (group,)
 
-    def put_back(self, key: Key, group: Group) -> None:
+    def reinsert(self, key: Key, group: Group) -> None:
         self._groups[key] = group
 
     def close(self, watermark_ms: int, at_most: int | None) -> list[Group]:
@@ -293,7 +293,7 @@ class _Aligned:
             heapq.heappush(self._windows, (start_ms, end_ms))
         return table
 
-    def put_back(self, key: Key, group: Group) -> None:
+    def reinsert(self, key: Key, group: Group) -> None:
         self._table(_start(group), _end(group))[key] = group
 
     def close(self, watermark_ms: int, at_most: int | None) -> list[Group]:
@@ -385,7 +385,7 @@ class _Sessions:
             self._grouping.changed.pop(other.number, None)
             self._grouping.absorbed.append(other.number)
 
-    def put_back(self, key: Key, group: Group) -> None:
+    def reinsert(self, key: Key, group: Group) -> None:
         sessions = self._sessions(key)
         insort(sessions, group, key=_start)
         self._keep(key, sessions)

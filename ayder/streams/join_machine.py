@@ -18,11 +18,11 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.event_time import EARLY_1970, time_of
 from ayder.streams.expressions import getter, projection
 from ayder.streams.group_keys import group_key
-from ayder.streams.json_rows import Pieces, encode_or_null, join_key_fields, join_row
+from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, join_key_fields, join_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
 from ayder.streams.omissions import Omissions
 from ayder.streams.spec import JoinRequest
-from ayder.streams.windowed_join import AT_ONCE, LEFT, RIGHT, WindowedJoin, join_key
+from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, WindowedJoin, join_key
 
 __all__ = ["JoinMachine", "SidePartition"]
 
@@ -38,15 +38,15 @@ class JoinMachine:
 
     def __init__(self, request: JoinRequest, left: Codec, right: Codec) -> None:
         self.stopped_by: str | None = None
-        self.rows = Pieces()
+        self.rows = JsonArrayChunks()
         self.scanned = [0, 0]
-        self.keyless = [Omissions(explain=request.explain) for _ in range(2)]
+        self.missing_key = [Omissions(explain=request.explain) for _ in range(2)]
         """Records without a key, by side."""
-        self.timeless = [Omissions(explain=request.explain) for _ in range(2)]
+        self.missing_time = [Omissions(explain=request.explain) for _ in range(2)]
         """Records without an event time, by side."""
         self.in_early_1970 = [0, 0]
         """Number of event times that fell in early 1970, and so were probably not milliseconds, by side."""
-        self.alone = [0, 0]
+        self.unmatched = [0, 0]
         """Number of rows for unmatched events, by side."""
         self.next_offsets: dict[SidePartition, int] = {}
         self.next_skip_rows = 0
@@ -78,13 +78,13 @@ class JoinMachine:
         """The driving event whose rows did not all fit."""
 
     def feed(self, batch: Batch) -> int:
-        side, join, is_over = batch.source, self.join, batch.is_over
+        side, join, slice_ended = batch.source, self.join, batch.slice_ended
         key_of, event_time, project = self._keys[side], self._times[side], self._projections[side]
         decoder = self.decoders[side]
         decode = decoder.codec.decode
         taken = 0
         for index, value in enumerate(batch.values):
-            if (taken and is_over()) or (join.unpaired is not None and not self._settle(is_over)):
+            if (taken and slice_ended()) or (join.unpaired is not None and not self._pair_pending(slice_ended)):
                 break
             if join.memory_bytes > MEMORY_BYTES or join.pairs > MAX_PAIRS:
                 self.stopped_by = "memory"
@@ -103,9 +103,9 @@ class JoinMachine:
             key = key_of(found)
             time_ms = event_time(found, batch.times[index])
             if key is None:
-                self._miss(self.keyless[side], self._key_paths[side], batch, index, found)
+                self._miss(self.missing_key[side], self._key_paths[side], batch, index, found)
             elif time_ms is None:
-                self._miss(self.timeless[side], self._time_paths[side], batch, index, found)
+                self._miss(self.missing_time[side], self._time_paths[side], batch, index, found)
             else:
                 if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
                     self.in_early_1970[side] += 1
@@ -120,11 +120,11 @@ class JoinMachine:
         path, value = next((each for each in values if group_key(each[1]) is None), values[0])
         omitted.add_value(batch.partition, batch.first_offset + index, path, value)
 
-    def _settle(self, is_over: Callable[[], bool]) -> bool:
+    def _pair_pending(self, slice_ended: Callable[[], bool]) -> bool:
         """Pair the newest event with its partners. Return false if the time slice ended first."""
         while self.join.unpaired is not None:
-            self.join.settle()
-            if is_over():
+            self.join.pair_pending()
+            if slice_ended():
                 return False
         return True
 
@@ -132,7 +132,7 @@ class JoinMachine:
     def emit(self) -> Iterator[None]:
         """Fill ``rows`` up to the response limits, yielding where the caller may pause."""
         while self.join.unpaired is not None:
-            self.join.settle()
+            self.join.pair_pending()
             yield
         to_skip = self._request.emit.skip_rows
         position = 0
@@ -153,7 +153,7 @@ class JoinMachine:
             return False
         self.rows.add(row)
         if left is None or right is None:
-            self.alone[RIGHT if left is None else LEFT] += 1
+            self.unmatched[RIGHT if left is None else LEFT] += 1
         return True
 
     def _all_rows(self) -> Iterator[tuple[int | None, int | None, int] | None]:
@@ -172,7 +172,7 @@ class JoinMachine:
             elif event % _EVENTS_AT_ONCE == 0:
                 yield None
         if self._full:
-            for event in join.alone(RIGHT):
+            for event in join.unmatched(RIGHT):
                 yield None, event, 0
 
     def _is_full(self, row: bytes) -> bool:
@@ -216,7 +216,7 @@ class JoinMachine:
                 self._read_again((driver, own.partitions[event]), own.offsets[event])
                 for count, partner in enumerate(partners, 1):
                     self._read_again((other, others.partitions[partner]), others.offsets[partner])
-                    if count % AT_ONCE == 0:
+                    if count % PARTNERS_PER_CALL == 0:
                         yield
             yield
 

@@ -13,7 +13,7 @@ from ayder.streams.rules import FIRST, NEWEST, Rules
 
 __all__ = [
     "JoinedRecord",
-    "Pieces",
+    "JsonArrayChunks",
     "encode",
     "encode_or_null",
     "group_key_parts",
@@ -89,7 +89,7 @@ def join_row(key_fields: bytes, left: JoinedRecord | None, right: JoinedRecord |
     return b'{%b,"left_ts_ms":%d,"right_ts_ms":%d,"left":%b,"right":%b}' % (key_fields, left[0], right[0], left[1], right[1])
 
 
-class Pieces:
+class JsonArrayChunks:
     """Collects the items of a JSON array and joins them into chunks of about 64 KiB as they arrive."""
 
     def __init__(self) -> None:

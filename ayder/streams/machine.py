@@ -41,7 +41,7 @@ class Batch:
     values: list[bytes]
     times: list[int]
     """Record timestamps, in Unix milliseconds."""
-    is_over: Callable[[], bool] = bool
+    slice_ended: Callable[[], bool] = bool
     """Returns whether the time slice has ended, and is called after each record. By default it never ends."""
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""

@@ -116,7 +116,7 @@ class Merge:
                 cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
         self._without_chunk.clear()
 
-    def take(self, is_over: Callable[[], bool] = bool) -> Batch | None:
+    def take(self, slice_ended: Callable[[], bool] = bool) -> Batch | None:
         """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next."""
         assert not self._without_chunk
         while self._heap:
@@ -134,7 +134,7 @@ class Merge:
             self._taken_from = number
             values, times = chunk.values[first:last], chunk.times[first:last]
             keys = None if chunk.keys is None else chunk.keys[first:last]
-            return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, is_over, keys)
+            return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys)
         return None
 
     def consumed(self, count: int) -> None:

@@ -17,7 +17,7 @@ from ayder.schemas.decoding import INT64_MAX
 from ayder.streams.comparisons import comparable
 from ayder.streams.rules import FIRST, NEWEST, Rules
 
-__all__ = ["EARLY_1970", "TimeUnit", "moment_of"]
+__all__ = ["EARLY_1970", "TimeUnit", "parse_timestamp"]
 
 TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
 """Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
@@ -38,7 +38,7 @@ _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?
 _EXACT: Final = Context(prec=100, traps=[])
 
 
-def moment_of(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
+def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
     """Return a value as Unix milliseconds, or ``None`` if it is not a time. ``zone`` applies if the value has no zone."""
     if unit is None and rules == FIRST:
         unit = "ms"
@@ -85,10 +85,10 @@ def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
     text = _UTC.sub("Z", text)
     time_ms = _parsed(text, zone)
     date = _DATE.fullmatch(text) if time_ms is None else None
-    return time_ms if date is None else _time_in_sheet(date, zone)
+    return time_ms if date is None else _parse_spreadsheet_date(date, zone)
 
 
-def _time_in_sheet(date: re.Match[str], zone: datetime.tzinfo) -> int | None:
+def _parse_spreadsheet_date(date: re.Match[str], zone: datetime.tzinfo) -> int | None:
     """Parse a ``_DATE`` match. Return ``None`` for forms such as ``1/3/2026``, where day and month are ambiguous."""
     first, sign, month, last, time = date.groups("00:00")
     if len(first) < 4 and sign != ".":

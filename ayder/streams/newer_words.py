@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ["newer_words"]
+__all__ = ["gated_features"]
 
 _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 _FRAMED_JSON: Final = ("json", "confluent")
-_ANY_TEXT: Final = frozenset({"decode", "value"})
+_OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
 
 
-def newer_words(definition: Any) -> Iterator[str]:
+def gated_features(definition: Any) -> Iterator[str]:
     """Yield the keywords and wildcard paths in a specification that release 0.1.0 does not support, possibly repeated."""
     if isinstance(definition, dict):
         for name, value in definition.items():
@@ -26,10 +26,10 @@ def newer_words(definition: Any) -> Iterator[str]:
                 name == "decode" and isinstance(value, dict) and (value.get("type", "json"), value.get("framing")) == _FRAMED_JSON
             ):
                 yield "framing"
-            elif name not in _ANY_TEXT:
-                yield from newer_words(value)
+            elif name not in _OPAQUE_FIELDS:
+                yield from gated_features(value)
     elif isinstance(definition, list):
         for one in definition:
-            yield from newer_words(one)
+            yield from gated_features(one)
     elif isinstance(definition, str) and "*" in definition.split("."):
         yield definition

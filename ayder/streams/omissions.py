@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from ayder.streams.expressions import MISSING
 
-__all__ = ["MAX_EXPLAINED", "Omissions", "shown"]
+__all__ = ["MAX_EXPLAINED", "Omissions", "describe_value"]
 
 MAX_EXPLAINED: Final = 100
 _MAX_REASON_CHARACTERS: Final = 300
@@ -16,10 +16,10 @@ _MAX_SHOWN_CHARACTERS: Final = 40
 class Omissions:
     """The records skipped for one cause. Keeps the first one, or the first ``MAX_EXPLAINED`` if ``explain`` is set."""
 
-    __slots__ = ("_most", "count", "known")
+    __slots__ = ("_limit", "count", "known")
 
     def __init__(self, *, explain: bool) -> None:
-        self._most = MAX_EXPLAINED if explain else 1
+        self._limit = MAX_EXPLAINED if explain else 1
         self.count = 0
         self.known: list[dict[str, Any]] = []
         """Partition, offset and reason of each example."""
@@ -27,15 +27,15 @@ class Omissions:
     def add(self, partition: int, offset: int, reason: str) -> None:
         """Count a skipped record."""
         self.count += 1
-        if len(self.known) < self._most:
+        if len(self.known) < self._limit:
             self.known.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})
 
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
         """Count a record that was skipped because of the value of ``field``."""
-        self.add(partition, offset, f"{field!r} {shown(value)}" if len(self.known) < self._most else "")
+        self.add(partition, offset, f"{field!r} {describe_value(value)}" if len(self.known) < self._limit else "")
 
 
-def shown(value: Any) -> str:
+def describe_value(value: Any) -> str:
     """Describe a field's value for a message, for example ``is missing`` or ``is the string "12,50"``."""
     if value is MISSING or value is None:
         return "is missing" if value is MISSING else "is null"

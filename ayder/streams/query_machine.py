@@ -18,8 +18,8 @@ from ayder.streams.elements import elements_of
 from ayder.streams.event_time import EARLY_1970, Watermark, time_of
 from ayder.streams.expressions import getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
-from ayder.streams.grouping import Group, Grouping, let_go
-from ayder.streams.json_rows import Pieces, encode_or_null, group_row
+from ayder.streams.grouping import Group, Grouping, release_group
+from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
 from ayder.streams.omissions import Omissions
 from ayder.streams.rules import NEWEST
@@ -42,13 +42,13 @@ class QueryMachine:
 
     def __init__(self, request: QueryRequest, codec: Codec) -> None:
         self.stopped_by: str | None = None
-        self.rows = Pieces()
-        self.aggregates = Pieces()
+        self.rows = JsonArrayChunks()
+        self.aggregates = JsonArrayChunks()
         """Encoded group rows."""
         self.decoder = SourceDecoder(codec, is_json=request.source.decode.is_plain_json, explain=request.explain)
         self.scanned = self.matched = self.late = 0
         self.first_object: dict[str, Any] | None = None
-        self.timeless = Omissions(explain=request.explain)
+        self.missing_time = Omissions(explain=request.explain)
         """Records without an event time."""
         self.in_early_1970 = 0
         """Number of event times that fell in early 1970, and so were probably not milliseconds."""
@@ -88,7 +88,7 @@ class QueryMachine:
     @property
     def without_time(self) -> int:
         """Number of records without an event time."""
-        return self.timeless.count
+        return self.missing_time.count
 
     @property
     def groups(self) -> int:
@@ -97,15 +97,15 @@ class QueryMachine:
 
     def feed(self, batch: Batch) -> int:
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
-        is_over, group_bytes, elements = batch.is_over, self._group_bytes, self._elements
-        room = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
+        slice_ended, group_bytes, elements = batch.slice_ended, self._group_bytes, self._elements
+        bytes_left = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
         taken = 0
         for index, value in enumerate(batch.values):
             if grouping is not None:
                 if grouping.memory_bytes > MEMORY_BYTES:
                     self.stopped_by = "memory"
                     break
-                if grouping.groups * group_bytes + grouping.shown_bytes > room and (taken or self.scanned):
+                if grouping.groups * group_bytes + grouping.shown_bytes > bytes_left and (taken or self.scanned):
                     self.stopped_by = "max_bytes"
                     break
             if value is ERASED:
@@ -133,7 +133,7 @@ class QueryMachine:
                     for one in grouped:
                         self._group(grouping, one, batch.times[index])
             taken += 1
-            if is_over():
+            if slice_ended():
                 break
         self.scanned += taken
         self._take_closed()
@@ -184,7 +184,7 @@ class QueryMachine:
     def _miss_time(self, found: dict[str, Any]) -> None:
         assert self._request.window is not None and self._request.window.time_field is not None
         field = self._request.window.time_field
-        self.timeless.add_value(*self._place, field, getter(field)(found))
+        self.missing_time.add_value(*self._place, field, getter(field)(found))
 
     def _leave_out(self, field: str, value: Any) -> None:
         self.without_number[field].add_value(*self._place, field, value)
@@ -214,9 +214,9 @@ class QueryMachine:
                 )
             yield
 
-    def forget(self) -> Iterator[None]:
+    def release(self) -> Iterator[None]:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         while self._closed:
-            yield from let_go(self._closed.pop())
+            yield from release_group(self._closed.pop())
         if self._grouping is not None:
-            yield from self._grouping.forget()
+            yield from self._grouping.release()

@@ -22,14 +22,14 @@ from ayder.schemas.decoding import Codec
 from ayder.streams.machine import Batch, Machine
 from ayder.streams.merge import Merge
 
-__all__ = ["MAX_RUNNING", "MAX_WAITING", "Turns", "drain", "execute", "node_turns"]
+__all__ = ["MAX_RUNNING", "MAX_WAITING", "QueryScheduler", "drain", "execute", "node_scheduler"]
 
 SLICE_S: Final = 0.001
 MAX_RUNNING: Final = 4
 MAX_WAITING: Final = 64
 
 
-class Turns:
+class QueryScheduler:
     """Admits query requests and grants them time slices. Each node has one instance."""
 
     def __init__(self) -> None:
@@ -58,22 +58,22 @@ class Turns:
             self._admitted -= 1
 
     @asynccontextmanager
-    async def turn(self) -> AsyncIterator[float]:
+    async def time_slice(self) -> AsyncIterator[float]:
         """Acquire a time slice and yield its end time, on the ``time.perf_counter`` clock."""
         async with self._slice:
             yield time.perf_counter() + SLICE_S
 
 
-_turns: trio.lowlevel.RunVar[Turns] = trio.lowlevel.RunVar("ayder_query_turns")
+_scheduler: trio.lowlevel.RunVar[QueryScheduler] = trio.lowlevel.RunVar("ayder_query_turns")
 
 
-def node_turns() -> Turns:
+def node_scheduler() -> QueryScheduler:
     """Return the scheduler of the current event loop, and hence of this node."""
     try:
-        return _turns.get()
+        return _scheduler.get()
     except LookupError:
-        _turns.set(turns := Turns())
-        return turns
+        _scheduler.set(scheduler := QueryScheduler())
+        return scheduler
 
 
 def _overloaded() -> AyderError:
@@ -84,7 +84,9 @@ def _overloaded() -> AyderError:
     )
 
 
-async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float, codecs: Sequence[Codec] = ()) -> None:
+async def execute(
+    machine: Machine, merge: Merge, scheduler: QueryScheduler, deadline: float, codecs: Sequence[Codec] = ()
+) -> None:
     """Feed the operator until the records run out, it stops, or the deadline (``trio.current_time``) passes.
 
     ``codecs`` are the operator's codecs, by source. Values that are slow to decode are decoded in a thread between slices.
@@ -93,7 +95,7 @@ async def execute(machine: Machine, merge: Merge, turns: Turns, deadline: float,
     while True:
         if merge.needs_data:
             await merge.fill()
-        async with turns.turn() as until:
+        async with scheduler.time_slice() as until:
             ended = _feed_until(machine, merge, until, slow_codecs)
         if isinstance(ended, Batch):  # skip the deadline check until the value is fed, so every call makes progress
             await slow_codecs[ended.source].prepare(ended.values[0])
@@ -111,11 +113,11 @@ def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mappi
     """
     clock, has_fed = time.perf_counter, False
 
-    def is_over() -> bool:
+    def slice_ended() -> bool:
         return clock() >= until
 
     while not merge.needs_data:
-        batch = merge.take(is_over)
+        batch = merge.take(slice_ended)
         if batch is None:
             return True
         if slow_codecs and (codec := slow_codecs.get(batch.source)) is not None:
@@ -129,16 +131,16 @@ def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mappi
         has_fed = True
         if machine.stopped_by is not None:
             return True
-        if is_over():
+        if slice_ended():
             return False
     return False
 
 
-async def drain(steps: Iterator[None], turns: Turns) -> None:
+async def drain(steps: Iterator[None], scheduler: QueryScheduler) -> None:
     """Exhaust an iterator, one time slice at a time."""
     done = False
     while not done:
-        async with turns.turn() as until:
+        async with scheduler.time_slice() as until:
             done = _advance_until(steps, until)
 
 

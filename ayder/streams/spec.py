@@ -17,7 +17,7 @@ from ayder.model.records import TOPIC_NAME
 from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 from ayder.streams.calendar_periods import PERIODS, zone_named
-from ayder.streams.moments import TimeUnit, moment_of
+from ayder.streams.moments import TimeUnit, parse_timestamp
 from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
 
 __all__ = [
@@ -391,7 +391,7 @@ def _comparison(condition: Condition, path: str) -> Iterator[Mistake]:
         elif any(isinstance(each, dict | list) for each in value):
             yield Mistake(f"{path}.value", "must contain only numbers, strings and booleans")
     elif op in ("since", "before"):
-        if moment_of(value, condition.time_unit) is None:
+        if parse_timestamp(value, condition.time_unit) is None:
             yield Mistake(f"{path}.value", "must be a time, such as 2026-12-01T08:00:00Z, or 2026-12-01 for midnight UTC")
     elif op == "prefix":
         if not isinstance(value, str):

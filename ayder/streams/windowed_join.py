@@ -25,7 +25,7 @@ from ayder.streams.expressions import getter
 from ayder.streams.group_keys import group_key
 from ayder.streams.rules import NEWEST, Rules
 
-__all__ = ["AT_ONCE", "LEFT", "RIGHT", "Column", "JoinKey", "Position", "Side", "WindowedJoin", "join_key", "key_parts"]
+__all__ = ["LEFT", "PARTNERS_PER_CALL", "RIGHT", "Column", "JoinKey", "Position", "Side", "WindowedJoin", "join_key", "key_parts"]
 
 LEFT: Final = 0
 RIGHT: Final = 1
@@ -38,7 +38,7 @@ _EVENT_BYTES: Final = 90
 _KEY_BYTES: Final = 280
 _PAIR_BYTES: Final = 8
 _FREED_AT_ONCE: Final = 500
-AT_ONCE: Final = 1000
+PARTNERS_PER_CALL: Final = 1000
 """Maximum number of partners that an event is paired with in one call."""
 _TABLES: Final = 16
 _CHUNK_BITS: Final = 9
@@ -280,18 +280,18 @@ class WindowedJoin:
         partners = other.near(number, time_ms, self._size_ms)
         if partners is not None:
             self._newest, self.unpaired = (side, event), partners
-            self.settle()
+            self.pair_pending()
         return True
 
-    def settle(self) -> None:
-        """Pair the newest event with the next ``AT_ONCE`` of its partners."""
+    def pair_pending(self) -> None:
+        """Pair the newest event with the next ``PARTNERS_PER_CALL`` of its partners."""
         partners = self.unpaired
         if partners is None:
             return
         side, event = self._newest
         some, self.unpaired = partners, None
-        if len(partners) > AT_ONCE:
-            some, self.unpaired = partners[:AT_ONCE], partners[AT_ONCE:]
+        if len(partners) > PARTNERS_PER_CALL:
+            some, self.unpaired = partners[:PARTNERS_PER_CALL], partners[PARTNERS_PER_CALL:]
         if self._once:
             own = self.sides[side]
             some = self._in_order(side, own.times[event], own.offsets[event], some)
@@ -323,7 +323,7 @@ class WindowedJoin:
         """Return the partners of an event on the driving side."""
         return self.sides[self.driver].partners(number)
 
-    def alone(self, side: int) -> Iterator[int]:
+    def unmatched(self, side: int) -> Iterator[int]:
         """Yield a side's unmatched events in arrival order."""
         matched = self.matched[side]
         event = matched.find(0)
@@ -331,7 +331,7 @@ class WindowedJoin:
             yield event
             event = matched.find(0, event + 1)
 
-    def forget(self) -> Iterator[None]:
+    def release(self) -> Iterator[None]:
         """Free all events incrementally, because freeing 100,000 objects at once would block the event loop."""
         for column in chain((self._keys,), *(side.columns() for side in self.sides)):
             while column.chunks:

@@ -1,8 +1,7 @@
-"""Avro schemas, values and evolutions drawn by Hypothesis.
+"""Hypothesis strategies for Avro schemas, values and schema evolution.
 
-Owns: what is drawn. Must not know: how it is read. A drawn schema is one that ``checked_schema`` takes: no recursion, no items
-without bytes; and one that Apache's library reads as the specification says: no empty namespace within another, no reference
-from a namespace to a name without one.
+Generated schemas pass ``checked_schema`` (no recursion, no zero-byte items). They also avoid the cases where Apache's library
+departs from the specification: an empty namespace inside another, and references from a namespace to a name without one.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ TEXTS = st.text(st.characters(exclude_categories=["Cs"]), max_size=4)
 
 @attrs.define
 class _Names:
-    """Gives unused names, and keeps the full names of the types that may be referred to."""
+    """Generates unused names and tracks the full names of the types that can be referenced."""
 
     plain: bool
     used: int = 0
@@ -68,7 +67,7 @@ def schemas(draw: st.DrawFn, *, plain: bool = False) -> Any:
     schema = draw(_types(_Names(plain), "", 3))
     try:
         official_schema(schema)
-    except avro.errors.SchemaParseException:  # a branch went that defined what another refers to
+    except avro.errors.SchemaParseException:  # a removed branch defined a type that another branch refers to
         reject()
     return schema
 
@@ -156,7 +155,7 @@ def _unions(draw: st.DrawFn, names: _Names, space: str, depth: int) -> Any:
 
 
 def one_of_a_kind(branches: list[Any]) -> list[Any]:
-    """The branches without those that a union may not have beside the ones before them."""
+    """Drop the branches that would duplicate an earlier branch of the union."""
     kept: dict[str, Any] = {}
     for branch in branches:
         kind = branch if isinstance(branch, str) else branch["type"]
@@ -175,7 +174,7 @@ def _decimals(schema: Any, size: int) -> st.SearchStrategy[Any]:
 
 
 def values(schema: Any) -> st.SearchStrategy[Any]:
-    """What the official writer takes, with ``Tagged`` branches. ``schema`` as the library parsed it."""
+    """Generate a value for Apache's writer, with ``Tagged`` branches. ``schema`` is in the library's parsed form."""
     match schema.type:
         case "union":
             branches = enumerate(schema.schemas)
@@ -266,7 +265,7 @@ ONLY_OURS: list[tuple[Any, Any]] = [(["null", "string"], "s"), ("double", 3), ("
 
 @st.composite
 def evolutions(draw: st.DrawFn, writer: Any) -> Evolved:
-    """A reader's schema for ``writer``, which was drawn ``plain``: with compatible and incompatible changes."""
+    """Generate a reader's schema with compatible and incompatible changes from ``writer``, which must be ``plain``."""
     evolved = Evolved()
     evolved.reader = _evolve(draw, writer, evolved)
     return evolved

@@ -1,8 +1,7 @@
-"""Writes and reads Avro with Apache's own library, as the reference for ours.
+"""Writes and reads Avro with Apache's library, as the reference implementation.
 
-Owns: the use of the ``avro`` package, and how its values look as ours. Must not know: schemas that are drawn (``drawn_avro.py``).
-The library chooses a union's branch by looking at a value, and forgets it when it reads; both are told and kept here, because
-two branches of one Python type (``bytes`` and a ``uuid`` of 16 bytes) look different afterwards.
+The library infers a union's branch from the value when writing and discards it when reading. This module keeps the branch
+explicit, because two branches with one Python type (``bytes`` and a 16-byte ``uuid``) have different plain forms.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ class NotRead(Exception):
 
 @attrs.frozen
 class Tagged:
-    """A union's value: of the branch with this number."""
+    """A union value with the index of its branch."""
 
     branch: int
     value: Any
@@ -86,7 +85,7 @@ def read(payload: bytes, writer: Any, reader: Any) -> Any:
 
 
 def plain(value: Any, schema: Any) -> Any:
-    """A value of the library in the plain form of ours. A default has no branch: it belongs to the first."""
+    """Convert a library value to ayder's plain form. A default has no branch and belongs to the first one."""
     if isinstance(schema, avro.schema.UnionSchema):
         tagged = value if isinstance(value, Tagged) else Tagged(0, value)
         return plain(tagged.value, schema.schemas[tagged.branch])
@@ -113,7 +112,7 @@ def _logical(value: Any, schema: Any) -> Any:
             return value.isoformat()
         case uuid.UUID():
             return str(value)
-        case bytes() if schema.type == "fixed" and schema.get_prop("logicalType") == "uuid":  # younger than the library
+        case bytes() if schema.type == "fixed" and schema.get_prop("logicalType") == "uuid":  # newer than the library
             return str(uuid.UUID(bytes=value))
         case bytes():
             return base64.b64encode(value).decode()

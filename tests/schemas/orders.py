@@ -1,4 +1,4 @@
-"""Versions of one schema in Avro and Protobuf, and the call that registers them."""
+"""Versions of an example schema in Avro and Protobuf, and a helper to register them."""
 
 from __future__ import annotations
 

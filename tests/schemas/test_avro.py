@@ -33,7 +33,7 @@ def binary(schema: str | Any, value: Any) -> bytes:
     return out.getvalue()
 
 
-def test_a_record_with_everything_plain() -> None:
+def test_a_record_with_every_plain_type() -> None:
     schema = record(
         ("id", "long"),
         ("name", "string"),
@@ -93,7 +93,7 @@ def _without(schema: Any) -> Any:
     return schema
 
 
-def test_a_writer_of_last_year_is_read_by_todays_schema() -> None:
+def test_data_of_an_old_schema_is_read_with_the_current_one() -> None:
     """Promotion, aliases, defaults (of bytes and of an enum too), a removed symbol, a removed field."""
     writer = record(("a", "int"), ("old", "string"), ("e", {"type": "enum", "name": "E", "symbols": ["A", "GONE"]}), ("x", "int"))
     reader = json.dumps(
@@ -137,13 +137,13 @@ def test_branches_of_one_name_in_two_namespaces_are_told_apart() -> None:
     assert moved.decode(b"\x0a") == {"user": 5}, "where no branch has the whole name, the last part of it is enough"
 
 
-def test_a_reader_that_cannot_read_says_so() -> None:
+def test_an_incompatible_reader_reports_why() -> None:
     codec = AvroCodec(record(("a", "int")), writer_schema_text=record(("a", "string")))
     with pytest.raises(Undecodable):
         codec.decode(binary(record(("a", "string")), {"a": "x"}))
 
 
-def test_unions_as_specified_and_plainly() -> None:
+def test_unions_in_tagged_and_bare_form() -> None:
     inner = {"type": "record", "name": "In", "namespace": "n.s", "fields": [{"name": "b", "type": "bytes"}]}
     codec = AvroCodec(record(("u", ["null", "string", "long", inner])), encoding="json")
     for written, read in [
@@ -151,11 +151,11 @@ def test_unions_as_specified_and_plainly() -> None:
         ({"n.s.In": {"b": "a"}}, {"b": "YQ=="}), ({"In": {"b": "a"}}, {"b": "YQ=="}), ({"b": "a"}, {"b": "YQ=="}),
     ]:  # fmt: skip
         assert codec.decode(json.dumps({"u": written}).encode()) == {"u": read}
-    with pytest.raises(Undecodable, match=r"\$\.u: a boolean fits no branch"):
+    with pytest.raises(Undecodable, match=r"\$\.u: a boolean matches no branch"):
         codec.decode(b'{"u":true}')
 
 
-def test_branches_of_one_kind_that_look_different_are_told_apart_by_name() -> None:
+def test_branches_of_one_kind_are_distinguished_by_name() -> None:
     day = {"type": "record", "name": "Day", "fields": [{"name": "v", "type": {"type": "int", "logicalType": "date"}}]}
     raw = {"type": "record", "name": "Raw", "fields": [{"name": "v", "type": "int"}]}
     money = {"type": "fixed", "name": "Money", "size": 2, "logicalType": "decimal", "precision": 4, "scale": 2}
@@ -179,7 +179,7 @@ def test_branches_of_one_python_type_are_told_apart() -> None:
     assert [as_json.decode(text) for text in (b'{"int":5}', b'{"long":5}', b"5")] == [5, "1970-01-01T00:00:00.005Z", 5]
 
 
-def test_an_enum_or_fixed_that_a_branch_names_is_a_plain_value_beside_branches_that_are_told_apart() -> None:
+def test_enum_and_fixed_references_in_tagged_unions_are_plain_values() -> None:
     schema = record(
         ("e", {"type": "enum", "name": "E", "symbols": ["A", "B"]}),
         ("f", {"type": "fixed", "name": "F", "size": 1}),
@@ -210,7 +210,7 @@ DEFAULTS = [
 
 
 @pytest.mark.parametrize(("kind", "default", "plain"), DEFAULTS)
-def test_defaults_look_like_what_is_read(kind: Any, default: Any, plain: Any) -> None:
+def test_defaults_have_the_same_form_as_decoded_values(kind: Any, default: Any, plain: Any) -> None:
     """In their plain form, and the same each time: a record that takes a default must not change it."""
     empty = {"type": "record", "name": "R", "fields": []}
     reader = {**empty, "fields": [{"name": "a", "type": kind, "default": default}]}
@@ -233,7 +233,7 @@ def test_defaults_look_like_what_is_read(kind: Any, default: Any, plain: Any) ->
         ({"type": "int", "logicalType": "date"}, 10**9),
     ],
 )
-def test_a_default_of_another_type_is_a_mistake_of_the_schema(kind: Any, default: Any) -> None:
+def test_a_default_of_the_wrong_type_is_a_schema_error(kind: Any, default: Any) -> None:
     schema = json.dumps({"type": "record", "name": "R", "fields": [{"name": "a", "type": kind, "default": default}]})
     with pytest.raises(SchemaRefused, match="default"):
         AvroCodec(schema, writer_schema_text='{"type":"record","name":"R","fields":[]}')
@@ -269,30 +269,30 @@ BYTE = {"type": "record", "name": "Z", "fields": [{"name": "v", "type": "int", "
     [
         (doubling(14, NOTHING), "values that take no bytes"),
         (referring(60, NOTHING), "values that take no bytes"),
-        (referring(200, BYTE), "deep by references"),
+        (referring(200, BYTE), "deep through references"),
         ({"type": "array", "items": doubling(10, {**NOTHING, "fields": [{"name": "n", "type": "null"}]})}, "take no bytes"),
-        ({"type": "map", "values": record_of_nulls(100)}, "more parts that take no bytes"),
+        ({"type": "map", "values": record_of_nulls(100)}, "more zero-byte parts"),
         (referring(40, BYTE, default={}), "fields are missing"),
     ],
 )
-def test_a_few_bytes_do_not_stand_for_millions_of_values(schema: Any, said: str) -> None:
-    """fastavro would build all of them, for hours, and hold the interpreter's lock."""
+def test_a_few_bytes_cannot_expand_to_millions_of_values(schema: Any, said: str) -> None:
+    """fastavro would spend hours building them while holding the GIL."""
     with pytest.raises(SchemaRefused, match=said):
         AvroCodec(json.dumps(schema))
 
 
-def test_a_byte_of_an_array_does_not_stand_for_a_long_default() -> None:
+def test_one_byte_array_items_cannot_expand_to_long_defaults() -> None:
     writer = {"type": "array", "items": {"type": "record", "name": "R", "fields": [{"name": "a", "type": "int"}]}}
     long = {"name": "b", "type": "string", "default": "x" * 20_000}
     reader = {"type": "array", "items": {**writer["items"], "fields": [*writer["items"]["fields"], long]}}  # type: ignore[dict-item, index]
     codec = AvroCodec(json.dumps(reader), writer_schema_text=json.dumps(writer))
     assert len(codec.decode(binary(writer, [{"a": 1}] * 50))) == 50
     for _ in range(2):
-        with pytest.raises(Undecodable, match="defaults take more than"):
+        with pytest.raises(Undecodable, match="default values exceed"):
             codec.decode(binary(writer, [{"a": 1}] * 60))
 
 
-def test_defaults_count_in_json_only_when_asked_for() -> None:
+def test_defaults_apply_to_json_only_with_apply_defaults() -> None:
     schema = json.dumps({"type": "record", "name": "R", "fields": [{"name": "a", "type": "int", "default": 3}]})
     with pytest.raises(Undecodable, match=r"\$\.a: the field is missing"):
         AvroCodec(schema, encoding="json").decode(b"{}")
@@ -309,13 +309,13 @@ def test_defaults_count_in_json_only_when_asked_for() -> None:
         ({"type": "map", "values": ["null", {"type": "record", "name": "R", "fields": []}]}, b"\x02\x02a\x01\x00"),
     ],
 )
-def test_a_symbol_or_branch_below_zero_is_not_one_from_the_end(schema: Any, payload: bytes) -> None:
+def test_a_negative_symbol_or_branch_index_is_rejected(schema: Any, payload: bytes) -> None:
     codec = AvroCodec(json.dumps(schema))
     with pytest.raises(Undecodable):
         codec.decode(payload)
 
 
-def test_a_schema_is_not_read_anew_for_each_value(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_schema_is_not_parsed_again_for_each_value(monkeypatch: pytest.MonkeyPatch) -> None:
     """Parsing a union of 900 named types takes 45 ms."""
     codec = AvroCodec(json.dumps(["null", "int"]))
     seen = list[Any]()
@@ -352,7 +352,7 @@ def test_confluent_framing() -> None:
         b"\xfe\xff\xff\xff\xff\xff\xff\xff\xff\x01",
     ],
 )
-def test_bytes_that_are_no_string(payload: bytes) -> None:
+def test_an_invalid_string_is_undecodable(payload: bytes) -> None:
     with pytest.raises(Undecodable):
         AvroCodec('"string"').decode(payload)
 
@@ -362,7 +362,7 @@ def test_bytes_that_are_no_string(payload: bytes) -> None:
     [
         ("{", "not JSON"),
         ("3", r"\$"),
-        ('"lang"', "no type is named"),
+        ('"lang"', "unknown type"),
         ('{"type":"object","properties":{}}', "this looks like JSON Schema"),
         ("[]", "union without"),
         ('["int","int"]', r"\$\[1\]"),
@@ -378,17 +378,17 @@ def test_bytes_that_are_no_string(payload: bytes) -> None:
         ('{"type":"enum","name":"E","symbols":[]}', "symbols"),
         ('{"type":"enum","name":"E","symbols":["A","A"]}', "twice"),
         ('{"type":"enum","name":"E","symbols":["A"],"default":"B"}', "default"),
-        ('{"type":"record","name":"1R","fields":[]}', "not a name"),
+        ('{"type":"record","name":"1R","fields":[]}', "not a valid name"),
         ('{"type":"record","name":"R"}', "fields"),
         ('{"type":"record","name":"R","fields":[{"name":"a","type":"int"},{"name":"a","type":"int"}]}', "taken"),
         ('{"type":"record","name":"R","fields":[{"name":"a","type":"int","default":"x"}]}', "R.a: its default"),
-        ('{"type":{"type":{"type":{}}}}', "a type is a name"),
+        ('{"type":{"type":{"type":{}}}}', "a type must be a name"),
         ("[" * 5_000, "JSON"),
         (json.dumps({"type": "string", "doc": "d" * 70_000}), "65536 bytes"),
         (json.dumps(["null", {"type": "enum", "name": "E", "symbols": [f"S{n}" for n in range(2_000)]}]), "2000"),
     ],
 )
-def test_schemas_that_are_refused_with_a_reason(schema: str, where: str) -> None:
+def test_invalid_schemas_are_rejected_with_a_reason(schema: str, where: str) -> None:
     with pytest.raises(SchemaRefused, match=where):
         AvroCodec(schema)
 
@@ -401,13 +401,13 @@ def test_depth_is_bounded() -> None:
         AvroCodec(json.dumps(schema))
 
 
-def test_a_moment_beyond_the_calendar_is_no_crash() -> None:
+def test_an_out_of_range_timestamp_is_undecodable() -> None:
     schema = '{"type":"long","logicalType":"timestamp-millis"}'
-    with pytest.raises(Undecodable, match="no such value"):
+    with pytest.raises(Undecodable, match="out of range for its type"):
         AvroCodec(schema).decode(binary({"type": "long"}, 2**62))
 
 
-def test_a_float_of_four_bytes_is_the_decimal_that_was_meant() -> None:
+def test_a_float_is_decoded_as_its_shortest_decimal() -> None:
     """Otherwise no filter for 0.1 finds it, and the same record in JSON has another number."""
     schema = record(("a", "float"), ("many", {"type": "array", "items": ["null", "float"]}), ("b", {"type": "float"}))
     value = {"a": 0.1, "many": [12.35, None, 16777215.0], "b": 3.4028235e38}
@@ -460,7 +460,7 @@ def schemas_with_values(draw: st.DrawFn, depth: int = 0, counter: list[int] | No
 
 @drawn(300)
 @given(schemas_with_values())
-def test_what_the_library_wrote_is_what_is_read(drawn: tuple[Any, Any]) -> None:
+def test_values_written_by_the_library_round_trip(drawn: tuple[Any, Any]) -> None:
     schema, value = drawn
     text = json.dumps(schema)
     assert AvroCodec(text).decode(binary(text, value)) == value

@@ -58,7 +58,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_a_reference_means_what_fastavro_makes_of_it(case: str) -> None:
+def test_references_resolve_as_in_fastavro(case: str) -> None:
     schema, value = CASES[case]
     as_text = json.loads(json.dumps(value, default=lambda one: base64.b64encode(one).decode()))
     payload = written(schema, value)
@@ -68,7 +68,7 @@ def test_a_reference_means_what_fastavro_makes_of_it(case: str) -> None:
     assert AvroCodec(json.dumps(schema), encoding="json").decode(in_json.encode()) == as_text
 
 
-def test_a_name_without_namespace_is_found_from_within_one_unless_a_later_type_has_it() -> None:
+def test_a_reference_falls_back_to_the_null_namespace_and_ignores_later_types() -> None:
     """``F`` is read where only the outer one is defined; ``n.F`` comes later and changes nothing."""
     schema = record("R", ("f", fixed("F", 2)), ("inner", record("n.I", ("f", "F"), ("g", fixed("F", 4)), ("h", "F"))))
     assert AvroCodec(json.dumps(schema)).decode(b"ab" + b"cd" + b"efgh" + b"ijkl") == {
@@ -78,13 +78,13 @@ def test_a_name_without_namespace_is_found_from_within_one_unless_a_later_type_h
 
 
 @pytest.mark.parametrize("name", ["array", "map", "record", "enum", "fixed", "union"])
-def test_names_of_complex_types_may_be_names(name: str) -> None:
+def test_complex_type_keywords_are_valid_names(name: str) -> None:
     schema = record("R", ("a", fixed(name, 2)), ("b", name), ("c", {"type": "array", "items": name}))
     codec = AvroCodec(json.dumps(schema))
     assert codec.decode(b"abcd" + b"\x02ef\x00") == {"a": "YWI=", "b": "Y2Q=", "c": ["ZWY="]}
 
 
-def test_all_names_are_in_full_afterwards() -> None:
+def test_checked_schema_qualifies_all_names() -> None:
     schema = record("a.R", ("f", fixed("F", 2, aliases=["G", "x.H"])), ("g", ["null", "F"]), aliases=["Old"])
     found = checked_schema(json.dumps(schema))
     assert definitions(found).keys() == {"a.R", "a.F"}
@@ -101,7 +101,7 @@ def test_all_names_are_in_full_afterwards() -> None:
         ([record("c.New", ("c", "int"), aliases=["R"]), record("b.R", ("b", "int"))], "b"),
     ],
 )
-def test_of_several_branches_the_one_with_the_written_name_reads(branches: list[Any], name: str) -> None:
+def test_the_union_branch_with_the_writers_name_is_chosen(branches: list[Any], name: str) -> None:
     """By its full name, then by a full alias, then without namespaces."""
     written_field = {"name": "w", "type": "int"}
     writer = {**record("a.R"), "fields": [written_field]}
@@ -116,8 +116,8 @@ def test_of_several_branches_the_one_with_the_written_name_reads(branches: list[
     [
         (["null", fixed("a.F", 2), fixed("b.F", 2)], None),
         ([fixed("F", 2, namespace="a"), fixed("a.F", 4)], "defined twice"),
-        (record("n.R", ("f", fixed("F", 2)), ("u", ["F", "n.F"])), "two branches are n.F"),
-        (record("n.R", ("f", "m.F")), "no type is named 'm.F'"),
+        (record("n.R", ("f", fixed("F", 2)), ("u", ["F", "n.F"])), "two branches of type n.F"),
+        (record("n.R", ("f", "m.F")), "unknown type 'm.F'"),
     ],
 )
 def test_branches_are_told_apart_by_full_names(schema: Any, said: str | None) -> None:

@@ -1,4 +1,4 @@
-"""Codecs from plug-ins: found by name, made with the ``decode`` of a request, refused like the built-in ones."""
+"""Codec plug-ins: lookup by name, construction from ``decode``, and error reporting."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ async def test_a_codec_is_found_by_its_name() -> None:
     assert codec.decode(b"1,2") == {"a": "1", "b": "2"}
 
 
-async def test_what_it_refuses_is_told_with_its_place() -> None:
+async def test_a_plug_in_error_is_reported_with_its_path() -> None:
     with pytest.raises(SpecRefused, match=r"source\.decode schema_text: the names"):
         await build_codec(Decode(type="csv"), "source.decode")
     with pytest.raises(SpecRefused, match="must be one of avro, csv, json, proto"):
         await build_codec(Decode(type="xml"), "source.decode")
 
 
-def test_the_errors_are_where_they_were_before() -> None:
+def test_errors_are_importable_from_their_old_path() -> None:
     from ayder.streams import schemas
 
     assert (schemas.SchemaRefused, schemas.Undecodable) == (SchemaRefused, Undecodable)

@@ -1,4 +1,4 @@
-"""Schema compatibility: by a table, and against what the codecs really read."""
+"""Schema compatibility, checked against a table of cases and against what the codecs actually read."""
 
 from __future__ import annotations
 
@@ -41,43 +41,43 @@ F4, F8 = ({"type": "fixed", "name": "F", "size": size} for size in (4, 8))
     ("reader", "writer", "reason"),
     [
         ("long", "int", None),
-        ("int", "long", "int does not read long"),
+        ("int", "long", "int cannot read long"),
         ("double", "float", None),
         ("bytes", "string", None),
-        ("string", "int", "string does not read int"),
+        ("string", "int", "string cannot read int"),
         (["null", "long"], "int", None),
-        ("int", ["null", "int"], "int does not read null"),
-        (["null", "string"], "int", "no branch reads int"),
+        ("int", ["null", "int"], "int cannot read null"),
+        (["null", "string"], "int", "no branch of the union can read int"),
         (record(("a", "int"), ("b", "int", 3)), record(("a", "int")), None),
         (record(("a", "int"), ("b", "int")), record(("a", "int")), r"\$\.b: the field is new and has no default"),
         (record(("a", "int")), record(("a", "int"), ("b", "int")), None),
-        (record(("a", "string")), record(("a", "int")), r"\$\.a: string does not read int"),
-        (record(("a", "int"), name="S"), record(("a", "int")), "S does not read R"),
+        (record(("a", "string")), record(("a", "int")), r"\$\.a: string cannot read int"),
+        (record(("a", "int"), name="S"), record(("a", "int")), "S cannot read R"),
         (record(("a", "int"), name="S", aliases=["x.R"]), record(("a", "int")), None),
         ({"type": "record", "name": "R", "fields": [{"name": "n", "type": "int", "aliases": ["o"]}]}, record(("o", "int")), None),
         (E_A, E_AB, "no symbol 'B', and no default"),
         ({**E_A, "default": "A"}, E_AB, None),
         (E_AB, E_A, None),
-        (F4, F8, "fixed of 4 bytes does not read 8"),
+        (F4, F8, "fixed of 4 bytes cannot read one of 8"),
         ({"type": "array", "items": "long"}, {"type": "array", "items": "int"}, None),
         ({"type": "map", "values": "int"}, {"type": "map", "values": "long"}, r"\$\.values"),
         (record(("a", F4), ("b", "F")), record(("a", F8), ("b", "F")), r"\$\.b: fixed"),
         (record(("a", {"type": {"type": "int"}})), record(("a", "int")), None),
         (decimal(9, 2), decimal(9, 2), None),
-        (decimal(9, 3), decimal(9, 2), r"\$: decimal\(9, 3\) does not read decimal\(9, 2\)"),
-        (decimal(12, 2), decimal(9, 2), r"decimal\(12, 2\) does not read decimal\(9, 2\)"),
-        (decimal(9, 2), "bytes", r"decimal\(9, 2\) does not read bytes"),
+        (decimal(9, 3), decimal(9, 2), r"\$: decimal\(9, 3\) cannot read decimal\(9, 2\)"),
+        (decimal(12, 2), decimal(9, 2), r"decimal\(12, 2\) cannot read decimal\(9, 2\)"),
+        (decimal(9, 2), "bytes", r"decimal\(9, 2\) cannot read bytes"),
         (
             logical("long", "timestamp-micros"),
             logical("long", "timestamp-millis"),
-            "timestamp-micros does not read timestamp-millis",
+            "timestamp-micros cannot read timestamp-millis",
         ),
-        (logical("long", "timestamp-millis"), logical("long", "local-timestamp-millis"), "does not read local-timestamp-millis"),
-        ("int", logical("int", "date"), "int does not read date"),
-        ("long", logical("int", "date"), "long does not read date"),
-        (logical("int", "date"), "int", "date does not read int"),
-        (["null", logical("long", "time-micros")], logical("int", "time-millis"), "time-micros does not read time-millis"),
-        (record(("a", logical("int", "date"))), record(("a", "int")), r"\$\.a: date does not read int"),
+        (logical("long", "timestamp-millis"), logical("long", "local-timestamp-millis"), "cannot read local-timestamp-millis"),
+        ("int", logical("int", "date"), "int cannot read date"),
+        ("long", logical("int", "date"), "long cannot read date"),
+        (logical("int", "date"), "int", "date cannot read int"),
+        (["null", logical("long", "time-micros")], logical("int", "time-millis"), "time-micros cannot read time-millis"),
+        (record(("a", logical("int", "date"))), record(("a", "int")), r"\$\.a: date cannot read int"),
         ([record(("a", "string"), name="b.R"), record(("a", "int"), name="a.R")], record(("a", "int"), name="a.R"), None),
         (
             [record(("a", "string"), name="b.R"), record(("a", "int"), name="c.R")],
@@ -126,7 +126,7 @@ def values_of(draw: st.DrawFn, schema: Any) -> Any:
 
 @drawn(400)
 @given(st.data())
-def test_what_is_called_compatible_is_read_and_the_rest_fails_for_some_value(data: st.DataObject) -> None:
+def test_compatible_schemas_read_every_value_and_others_fail_on_some(data: st.DataObject) -> None:
     """If a schema is called compatible, the reader reads each payload of the writer."""
     kinds = st.sampled_from(FIELD_TYPES)
     reader, writer = record(("f", data.draw(kinds))), record(("f", data.draw(kinds)))
@@ -141,7 +141,7 @@ def test_what_is_called_compatible_is_read_and_the_rest_fails_for_some_value(dat
         assert reasons, "what cannot be read was called compatible"
 
 
-def test_each_pair_of_records_is_judged_once() -> None:
+def test_each_pair_of_records_is_compared_once() -> None:
     """Sixty definitions, each with two fields of the one before: without that the walk would take 2**60 steps."""
     fields: list[Any] = [{"name": "z", "type": record(("v", "int"), name="D0")}]
     for level in range(1, 60):
@@ -149,7 +149,7 @@ def test_each_pair_of_records_is_judged_once() -> None:
     schema = {"type": "record", "name": "Outer", "fields": fields}
     changed = json.loads(json.dumps(schema).replace('"v", "type": "int"', '"v", "type": "string"'))
     assert avro_reasons(checked_schema(json.dumps(schema)), checked_schema(json.dumps(schema))) == []
-    assert "string does not read int" in avro_reasons(checked_schema(json.dumps(changed)), checked_schema(json.dumps(schema)))[0]
+    assert "string cannot read int" in avro_reasons(checked_schema(json.dumps(changed)), checked_schema(json.dumps(schema)))[0]
 
 
 PROTO = """
@@ -172,8 +172,8 @@ enum E { Z = 0; }
         (("int32 a = 1", "sint32 a = 1"), "p.A.a: number 1 was varint, and is zigzag"),
         (("int32 a = 1", "string a = 1"), "was varint, and is bytes"),
         (("B inner = 3", "A inner = 3"), r"was \.p\.B, and is \.p\.A"),
-        (("repeated int32 many", "int32 many"), "between one and many"),
-        (("message B { int32 x = 1; }", "message C { int32 x = 1; }"), "p.B: the message is gone"),
+        (("repeated int32 many", "int32 many"), "between singular and repeated"),
+        (("message B { int32 x = 1; }", "message C { int32 x = 1; }"), "p.B: the message was removed"),
         (("map<string, int32> m = 5;", ""), None),
         (("map<string, int32> m = 5;", "map<string, int64> renamed = 5;"), None),
         (

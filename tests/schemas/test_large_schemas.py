@@ -132,7 +132,7 @@ async def test_a_long_map_key_is_not_copied_for_each_item_below_it():
         assert len(codec.decode(value)) == 1
 
 
-def test_the_fields_that_unions_try_in_vain_are_limited():
+def test_fields_read_in_failed_union_branches_are_limited():
     wide = record("W", *["int"] * 300)
     branches = [record(f"R{at}", wide if at == 0 else "W", "string") for at in range(250)]
     value = {"f0": {f"f{at}": 0 for at in range(300)}, "f1": 0}
@@ -146,7 +146,7 @@ def test_a_namespace_cannot_multiply_the_size_of_a_schema(memory_peak):
         checked_schema(text)
 
 
-def test_the_reasons_against_a_union_are_limited():
+def test_the_incompatibilities_listed_for_a_union_are_limited():
     reader = checked_schema(compact(record("W", *["int"] * 100)))
     writer = checked_schema(compact([record(f"n{at}.W") for at in range(500)]))
     assert len(avro_reasons(reader, writer)) == 100

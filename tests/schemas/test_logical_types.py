@@ -1,4 +1,4 @@
-"""Logical types of Avro: those that count, and values that were written with another one."""
+"""Avro logical types: which are valid, and reading values written with a different one."""
 
 from __future__ import annotations
 
@@ -90,5 +90,5 @@ def test_an_invalid_logical_type_is_ignored(schema: Any, payload: bytes, value: 
         (logical("int", "date"), "int", varint(5), "1970-01-06"),
     ],
 )
-def test_a_value_is_the_number_or_moment_that_was_written(reader: Any, writer: Any, payload: bytes, value: Any) -> None:
+def test_the_writers_logical_type_determines_the_value(reader: Any, writer: Any, payload: bytes, value: Any) -> None:
     assert AvroCodec(json.dumps(reader), writer_schema_text=json.dumps(writer)).decode(payload) == value

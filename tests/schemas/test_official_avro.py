@@ -1,7 +1,8 @@
-"""Avro against Apache's own library, on drawn schemas, unions, values and evolutions.
+"""Compares the Avro codec with Apache's library on generated schemas, unions, values and evolutions.
 
-Where the library lacks a rule of the specification 1.12 (aliases, an enum's default, promotion of items and between bytes and
-text, defaults for other branches than the first), its refusal says nothing; what it reads is read the same by ours, always.
+The library lacks some rules of specification 1.12 (aliases, enum defaults, promotion of items and between bytes and strings,
+defaults for branches other than the first), so its failures there prove nothing. Whatever it can read must decode
+identically.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ def our_codec(reader: Any, writer: Any = None, **more: Any) -> AvroCodec:
     try:
         return AvroCodec(json.dumps(reader), writer_schema_text=None if writer is None else json.dumps(writer), **more)
     except SchemaRefused as refused:
-        assert any(words in refused.reason for words in ("two branches are", "take no bytes")), refused
+        assert any(words in refused.reason for words in ("two branches of type", "take no bytes")), refused
         assume(False)
         raise
 
@@ -57,7 +58,7 @@ LONG_AS_FLOAT = AvroCodec('"float"', writer_schema_text='"long"')
 
 @DRAWN
 @given(st.data())
-def test_what_the_library_wrote_is_read_as_it_reads_it(data: st.DataObject) -> None:
+def test_decoding_matches_the_reference_library(data: st.DataObject) -> None:
     schema = data.draw(schemas())
     codec = our_codec(schema)
     value = data.draw(values(official_schema(schema)))
@@ -81,7 +82,7 @@ def test_logical_types_and_branches_of_one_python_type(schema: Any, data: st.Dat
 
 @DRAWN
 @given(st.data())
-def test_the_json_encoding_says_the_same_as_the_binary_one(data: st.DataObject) -> None:
+def test_json_and_binary_encodings_decode_identically(data: st.DataObject) -> None:
     schema = data.draw(schemas(plain=True))
     parsed = official_schema(schema)
     value = data.draw(values(parsed))
@@ -94,8 +95,8 @@ def test_the_json_encoding_says_the_same_as_the_binary_one(data: st.DataObject) 
 
 @DRAWN
 @given(st.data())
-def test_resolution_and_the_judgement_of_it(data: st.DataObject) -> None:
-    """Ours reads what the library reads. Of compatible schemas both read every value, of others both refuse some."""
+def test_resolution_agrees_with_the_compatibility_check(data: st.DataObject) -> None:
+    """The codec reads whatever the library reads. Both read every value of compatible schemas, and fail on some otherwise."""
     writer = data.draw(schemas(plain=True))
     evolved = data.draw(evolutions(writer))
     codec = our_codec(evolved.reader, writer)
@@ -109,7 +110,7 @@ def test_resolution_and_the_judgement_of_it(data: st.DataObject) -> None:
             ours = codec.decode(payload)
         except Undecodable as refused:
             if "utf-8" in str(refused):
-                continue  # bytes that are no text: compatible all the same
+                continue  # invalid UTF-8, although the schemas are compatible
             refused_by_ours.append(str(refused))
         try:
             theirs = read(payload, writer, evolved.reader)

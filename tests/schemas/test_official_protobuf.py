@@ -1,7 +1,7 @@
-"""Protobuf against Google's own canonical JSON, on drawn proto3 texts and messages, both ways.
+"""Compares the Protobuf codec with Google's canonical JSON, in both directions, on generated proto3 schemas and messages.
 
-A text is compiled once and holds several messages; each is filled by its descriptor, written by the library, read by ours.
-What ours shows is the library's JSON with 64-bit integers as integers, and the library reads it back to the same message.
+Each schema is compiled once and has several messages, which are filled from their descriptors and encoded by the library. The
+codec's output must equal the library's JSON with 64-bit integers as integers, and must parse back to the same message.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ WELL_KNOWN = {
     "FieldMask": "field_mask",
     "Empty": "empty",
     "Any": "any",
-    **dict.fromkeys(("Struct", "Value", "ListValue"), "struct"),  # its own NullValue in a list or map the library cannot read
+    **dict.fromkeys(("Struct", "Value", "ListValue"), "struct"),  # the library cannot read its own NullValue in a list or map
 }
 NAMES = ["a", "snake_name", "camelName", "with_1", "Upper", "_lead", "x__y", "json", "f9_z"]
 PREFIX = "google.protobuf."
@@ -128,7 +128,7 @@ class Filling:
             self._fill(getattr(value, field.name), depth)
 
 
-# Of the largest one the library writes a text that it does not read.
+# The library cannot parse its own output for the largest value.
 _FLOATS = st.floats(width=32).filter(lambda one: not 3.4028234e38 < abs(one) < float("inf"))
 
 
@@ -196,7 +196,7 @@ def as_json(value: Any) -> str:
 # -- the tests ----------------------------------------------------------------------------------------------------
 @DRAWN
 @given(texts(), st.data())
-def test_ours_is_the_canonical_json_in_both_encodings_and_back(text: str, data: st.DataObject) -> None:
+def test_both_encodings_decode_to_canonical_json_and_round_trip(text: str, data: st.DataObject) -> None:
     descriptors = trio.run(ProtoCompiler().descriptor_set, text)
     package = descriptor_pb2.FileDescriptorSet.FromString(descriptors).file[-1].package
     filling = Filling(data.draw, descriptors)
@@ -218,7 +218,7 @@ def test_ours_is_the_canonical_json_in_both_encodings_and_back(text: str, data: 
 
 @DRAWN
 @given(texts(), st.data())
-def test_defaults_are_those_of_the_canonical_json(text: str, data: st.DataObject) -> None:
+def test_defaults_match_canonical_json(text: str, data: st.DataObject) -> None:
     descriptors = trio.run(ProtoCompiler().descriptor_set, text)
     package = descriptor_pb2.FileDescriptorSet.FromString(descriptors).file[-1].package
     filling = Filling(data.draw, descriptors)

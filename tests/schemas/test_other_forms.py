@@ -1,4 +1,4 @@
-"""Values that are Avro in another form than the query says: the reason names the form."""
+"""When Avro values use a different encoding or framing than the query specifies, the error names it."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SCHEMA = {"type": "record", "name": "Order", "fields": [{"name": "id", "type": "
 ORDER = {"id": 7, "item": "Käse"}
 
 
-async def test_the_reason_names_the_form() -> None:
+async def test_the_error_names_the_actual_format() -> None:
     codec = await build_codec(Decode(type="avro", schema_text=json.dumps(SCHEMA)), "decode")
     file, value = io.BytesIO(), io.BytesIO()
     fastavro.writer(file, SCHEMA, [ORDER])

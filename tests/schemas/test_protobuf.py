@@ -86,7 +86,7 @@ async def test_everything_in_both_encodings() -> None:
     assert as_json.decode(by_field_names.encode()) == EVERYTHING
 
 
-async def test_a_float_of_four_bytes_is_the_shortest_decimal_that_means_it() -> None:
+async def test_a_float_is_decoded_as_its_shortest_decimal() -> None:
     """As canonical JSON shows it: 0.1, not 0.10000000149011612."""
     descriptors = await compile_text('syntax = "proto3"; message A { float f = 1; repeated float many = 2; }')
     written = message_of(descriptors, "A", {"f": 0.1, "many": [1.4013e-45, 16777216.0, 0.333, 3.4028234663852886e38]})
@@ -95,7 +95,7 @@ async def test_a_float_of_four_bytes_is_the_shortest_decimal_that_means_it() -> 
     assert ProtobufCodec(descriptors, encoding="json").decode(b'{"f":0.1}') == {"f": 0.1}
 
 
-async def test_what_is_not_set_is_left_out_or_defaulted() -> None:
+async def test_unset_fields_are_omitted_or_defaulted() -> None:
     descriptors = await compile_text(TEXT)
     assert ProtobufCodec(descriptors).decode(b"") == {}
     codec = ProtobufCodec(descriptors, apply_defaults=True)
@@ -121,7 +121,7 @@ async def test_aliases_rename_the_outermost_fields_by_either_name() -> None:
 @pytest.mark.parametrize(
     ("aliases", "twice"), [({"order_id": "x", "placedAt": "x"}, "x"), ({"order_id": "placedAt"}, "placedAt")]
 )
-async def test_no_two_fields_get_one_name(aliases: dict[str, str], twice: str) -> None:
+async def test_aliases_cannot_give_two_fields_the_same_name(aliases: dict[str, str], twice: str) -> None:
     """Otherwise the later field would replace the other one."""
     with pytest.raises(SchemaRefused, match=f"2 fields of shop.v1.Order would be called '{twice}'"):
         ProtobufCodec(await compile_text(TEXT), field_aliases=aliases)
@@ -145,7 +145,7 @@ async def test_extensions_are_written_as_in_canonical_json() -> None:
         'syntax = "proto3"; package google.protobuf; enum NullValue { X = 0; } message A { NullValue a = 1; }',
     ],
 )
-async def test_nobody_defines_well_known_types_of_his_own(text: str) -> None:
+async def test_a_schema_cannot_define_well_known_types(text: str) -> None:
     """The library cannot convert such types."""
     with pytest.raises(SchemaRefused, match="well-known types"):
         ProtobufCodec(await compile_text(text))
@@ -210,7 +210,7 @@ message City { string name = 1; bool capital = 3; }"""
 
 
 @pytest.mark.parametrize("package", ["package p;", "package q;", ""])
-async def test_message_indexes_count_in_the_schema_of_the_writer(package: str) -> None:
+async def test_message_indexes_refer_to_the_writers_schema(package: str) -> None:
     writer, reader = await compile_text(WRITER), await compile_text(READER % package)
     names = ProtobufCodec(reader, framing="confluent", writer_descriptor_set=writer, apply_defaults=True)
     for indexes, payload, value in (
@@ -223,7 +223,7 @@ async def test_message_indexes_count_in_the_schema_of_the_writer(package: str) -
     ):
         assert names.decode(b"\0\0\0\0\x01" + indexes + payload) == value
     for indexes, said in (
-        (b"\x02\x04", "it is a message 'p.Gone', which the schema does not have"),
+        (b"\x02\x04", "the value has message type 'p.Gone', which the schema does not define"),
         (b"\x02\x06", r"no message has the indexes \[3\]: there are 3"),
         (b"\x04\x02\x02", r"no message has the indexes \[1, 1\]: there are 1 in Person"),
     ):
@@ -244,7 +244,7 @@ async def test_two_schemas_may_use_the_same_names() -> None:
         ("", "messages"),
         ("syntax", "schema.proto:1"),
         ('syntax = "proto3"; message A { int32 a = 1; string b = 1; }', "schema.proto"),
-        ('syntax = "proto3"; import "other.proto"; message A {}', "put other definitions into this text"),
+        ('syntax = "proto3"; import "other.proto"; message A {}', "copy other definitions into this schema"),
         ('syntax = "proto3"; import "/etc/passwd"; message A {}', "/etc/passwd"),
         ('syntax = "proto3"; import "../secret.proto"; message A {}', "secret.proto"),
         ('syntax = "proto3"; message A { Missing m = 1; }', "Missing"),
@@ -255,14 +255,14 @@ async def test_two_schemas_may_use_the_same_names() -> None:
         ('syntax = "proto3";' + "".join(f"message M{n} {{}}" for n in range(2_100)), ""),
     ],
 )
-async def test_schemas_that_are_refused_with_a_reason(text: str, said: str) -> None:
+async def test_invalid_schemas_are_rejected_with_a_reason(text: str, said: str) -> None:
     with pytest.raises(SchemaRefused) as refused:
         ProtobufCodec(await ProtoCompiler().descriptor_set(text))
     assert said in str(refused.value)
     assert "ayder-proto" not in str(refused.value), "no path of this machine"
 
 
-async def test_a_compiler_that_hangs_is_given_up(tmp_path: Any, autojump_clock: Any) -> None:
+async def test_a_hanging_compiler_times_out(tmp_path: Any, autojump_clock: Any) -> None:
     slow = tmp_path / "protoc"
     slow.write_text("#!/bin/sh\nexec sleep 60\n")
     slow.chmod(0o755)
@@ -278,7 +278,7 @@ async def test_a_text_is_compiled_once(tmp_path: Any) -> None:
 
 
 @pytest.mark.parametrize("payload", [b"\x08", b"\x0a\xff\x01", b"\x12\x02\xff\xff", b"\x7b" * 2_000, b"\xff" * 20])
-async def test_bytes_that_are_no_order(payload: bytes) -> None:
+async def test_invalid_binary_payloads_are_undecodable(payload: bytes) -> None:
     with pytest.raises(Undecodable):
         ProtobufCodec(await compile_text(TEXT)).decode(payload)
 
@@ -287,12 +287,12 @@ async def test_bytes_that_are_no_order(payload: bytes) -> None:
     "payload",
     [b"", b"{", b"[]", b'{"nix":1}', b'{"orderId":"x"}', b'{"orderId":1e30}', b'{"parent":' * 200 + b"{}" + b"}" * 200, b"\xff"],
 )
-async def test_json_that_is_no_order(payload: bytes) -> None:
+async def test_invalid_json_payloads_are_undecodable(payload: bytes) -> None:
     with pytest.raises(Undecodable):
         ProtobufCodec(await compile_text(TEXT), encoding="json").decode(payload)
 
 
-async def test_two_bytes_do_not_stand_for_a_thousand_defaults() -> None:
+async def test_two_bytes_cannot_expand_to_a_thousand_defaults() -> None:
     fields = " ".join(f"int32 f{at} = {at + 2};" for at in range(1_000))
     descriptors = await compile_text(f'syntax = "proto3"; message A {{ repeated A many = 1; {fields} }}')
     codec = ProtobufCodec(descriptors, apply_defaults=True)
@@ -300,7 +300,7 @@ async def test_two_bytes_do_not_stand_for_a_thousand_defaults() -> None:
     for _ in range(2):
         with pytest.raises(Undecodable, match="messages, items and defaults"):
             codec.decode(b"\x0a\x00" * 30)
-    with pytest.raises(Undecodable, match="messages this wide"):
+    with pytest.raises(Undecodable, match="this many fields"):
         ProtobufCodec(descriptors).decode(b"\x0a\x00" * 30_000)  # it took 250 MB
     narrow = await compile_text('syntax = "proto3"; message A { repeated A many = 1; }')
     with pytest.raises(Undecodable, match="messages, items and defaults"):
@@ -321,8 +321,8 @@ async def test_any_bytes_are_read_or_refused() -> None:
     read()
 
 
-async def test_what_the_library_wrote_is_what_its_canonical_json_says() -> None:
-    """Random orders: ours equals the library's JSON once that JSON's 64-bit integers are integers again."""
+async def test_library_output_decodes_to_its_canonical_json() -> None:
+    """For random orders, the result equals the library's JSON with 64-bit integers converted back to integers."""
     descriptors = await compile_text(TEXT)
     codec = ProtobufCodec(descriptors)
     line = st.fixed_dictionaries({}, optional={"sku": st.text(max_size=4), "count": st.integers(0, 2**32 - 1)})

@@ -25,7 +25,7 @@ PROTO_REUSED = 'syntax = "proto3"; message Order { string id = 1; string item = 
 
 
 # -- versions and ids ---------------------------------------------------------------------------------------------
-async def test_versions_count_by_name_and_ids_over_all_names() -> None:
+async def test_versions_are_numbered_per_subject_and_ids_globally() -> None:
     async with running() as client:
         assert await client.get("/schemas") == {"ok": True, "schemas": [], "next_after": None}
         assert await put(client, "order", V1) == {"ok": True, "name": "order", "version": 1, "id": 1, "created": True}
@@ -49,7 +49,7 @@ async def test_versions_count_by_name_and_ids_over_all_names() -> None:
         assert local["as_of_index"] == client.node.broker.applied_index
 
 
-async def test_ids_are_never_given_again() -> None:
+async def test_ids_are_never_reused() -> None:
     async with running() as client:
         await put(client, "order", V1)
         await put(client, "order", V2)
@@ -91,7 +91,7 @@ message Order { // one
     ],
     ids=["avro", "proto"],
 )
-async def test_a_schema_with_other_spaces_keys_and_comments_is_the_same_one(kind: str, first: str, others: list[str]) -> None:
+async def test_whitespace_key_order_and_comments_do_not_create_a_version(kind: str, first: str, others: list[str]) -> None:
     async with running() as client:
         await put(client, "s", first, kind=kind)
         for other in others:
@@ -110,14 +110,14 @@ async def test_a_schema_with_other_spaces_keys_and_comments_is_the_same_one(kind
         ("proto", PROTO, PROTO.replace("item", "items")),
     ],
 )
-async def test_everything_else_makes_a_new_version(kind: str, first: str, other: str) -> None:
+async def test_any_other_change_creates_a_version(kind: str, first: str, other: str) -> None:
     async with running() as client:
         await put(client, "s", first, kind=kind)
         assert (await put(client, "s", other, kind=kind))["version"] == 2
         assert (await put(client, "s", first, kind=kind))["version"] == 1
 
 
-async def test_of_versions_that_mean_the_same_the_one_with_the_same_text_counts() -> None:
+async def test_identical_text_is_preferred_among_equivalent_versions() -> None:
     """Release 0.1.0 made a version of every text."""
     async with running() as client:
         for number in range(3):
@@ -129,14 +129,16 @@ async def test_of_versions_that_mean_the_same_the_one_with_the_same_text_counts(
 
 
 # -- compatibility ------------------------------------------------------------------------------------------------
-async def test_a_version_that_cannot_read_the_one_before_is_refused_with_reasons() -> None:
+async def test_a_backward_incompatible_version_is_rejected_with_reasons() -> None:
     async with running() as client:
         await put(client, "order", V1)
         said = await put(client, "order", BROKEN, ok=409)
         assert (said["error"], said["outcome"], said["latest_version"]) == ("schema_incompatible", "not_applied", 1)
         assert said["reasons"] == ["$.price: the field is new and has no default"] and said["compatibility"] == "backward"
         assert (await client.get("/schemas/order"))["version"] == 1
-        assert (await put(client, "order", PROTO, kind="proto", ok=409))["reasons"] == ["$: avro cannot become proto"]
+        assert (await put(client, "order", PROTO, kind="proto", ok=409))["reasons"] == [
+            "$: the schema type cannot change from avro to proto"
+        ]
         assert (await put(client, "order", BROKEN, compatibility="forward"))["version"] == 2
         assert (await client.get("/schemas/order"))["compatibility"] == "forward", "kept per name"
         assert (await put(client, "order", record(("id", "long")), ok=409))["reasons"]
@@ -151,7 +153,7 @@ async def test_full_says_which_side_cannot_read() -> None:
         assert (await put(client, "order", V2))["version"] == 2
 
 
-async def test_protobuf_is_judged_by_numbers() -> None:
+async def test_protobuf_compatibility_uses_field_numbers() -> None:
     async with running() as client:
         await put(client, "order", PROTO, kind="proto")
         assert (await put(client, "order", PROTO_2, kind="proto"))["version"] == 2
@@ -178,7 +180,7 @@ async def test_check_changes_nothing() -> None:
 
 # -- races --------------------------------------------------------------------------------------------------------
 async def test_racing_registrations_get_different_versions() -> None:
-    """Through several registries at once, as with two nodes that both believe to lead: the compare-and-set decides."""
+    """Uses several registries at once, as if two nodes both believed they were leader. The compare-and-set decides."""
     async with running() as client:
         node, taken = client.node, []
         tokens = iter(range(10_000))
@@ -253,7 +255,7 @@ HOSTILE = [
 
 
 @pytest.mark.parametrize(("kind", "schema", "path"), HOSTILE, ids=range(len(HOSTILE)))
-async def test_a_schema_that_cannot_be_used_is_refused_with_its_path(kind: str, schema: str, path: str | None) -> None:
+async def test_an_invalid_schema_is_rejected_with_its_path(kind: str, schema: str, path: str | None) -> None:
     async with running() as client:
         said = await put(client, "s", schema, kind=kind, ok=422)
         assert (said["error"], said["outcome"]) == ("invalid_schema", "not_applied") and said["reason"]
@@ -264,8 +266,8 @@ async def test_a_schema_that_cannot_be_used_is_refused_with_its_path(kind: str, 
         assert client.node.broker.state.kv.keys == 0
 
 
-async def test_a_schema_beyond_the_limits_that_was_registered_before_goes_on_working() -> None:
-    """Release 0.1.0 did not hold them for Protobuf."""
+async def test_an_existing_schema_beyond_the_limits_keeps_working() -> None:
+    """Release 0.1.0 did not enforce these limits for Protobuf."""
     text = nested_messages(20)
     async with running() as client:
         assert (await put(client, "fits", nested_messages(16), kind="proto"))["version"] == 1
@@ -278,7 +280,7 @@ async def test_a_schema_beyond_the_limits_that_was_registered_before_goes_on_wor
         await client.call("POST", "/broker/topics/t/produce", b'{"a":1}', ok=200)
 
 
-async def test_requests_that_are_wrong() -> None:
+async def test_invalid_requests() -> None:
     async with running() as client:
         for body in ({"type": "json", "schema": V1}, {"type": "avro"}, {"type": "avro", "schema": V1, "compatibility": "some"}):
             assert (await client.call("PUT", "/schemas/s", body, ok=400)).json()["error"] in ("invalid_request", "missing_fields")
@@ -289,7 +291,7 @@ async def test_requests_that_are_wrong() -> None:
         assert (await put(client, "ids", V1, ok=404))["error"] == "not_found", "no name: its path is that of the ids"
 
 
-async def test_the_registry_is_out_of_reach_of_kv() -> None:
+async def test_the_registry_is_not_accessible_through_the_kv_api() -> None:
     async with running() as client:
         await put(client, "order", V1)
         for target in ("/kv/_schemas", "/kv/_schemas/directory", "/kv/%5fschemas/directory", "/kv/_schema%f3/x"):
@@ -330,8 +332,8 @@ async def test_a_query_names_only_schemas_that_its_token_may_read() -> None:
             await client.holding("sees").call(method, target, body, ok=200)
 
 
-# -- what lasts ---------------------------------------------------------------------------------------------------
-async def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
+# -- durability ---------------------------------------------------------------------------------------------------
+async def test_the_registry_survives_a_restart(tmp_path: Path) -> None:
     disk = partial(running, storage__log="aof", storage__data_dir=tmp_path)
     async with disk() as client:
         await put(client, "order", V1)
@@ -342,7 +344,7 @@ async def test_everything_is_there_after_a_restart(tmp_path: Path) -> None:
         assert (await put(client, "order", V2))["id"] == 3
 
 
-async def test_a_directory_that_outgrew_a_value_is_refused_and_leaves_nothing(tmp_path: Path) -> None:
+async def test_an_oversized_directory_is_rejected_without_leftovers(tmp_path: Path) -> None:
     async with running(kv__max_value_bytes=4096) as client:
         for number in range(200):
             reply = await client.call("PUT", f"/schemas/{'n' * 60}{number}", {"type": "avro", "schema": '"int"'})
@@ -354,8 +356,8 @@ async def test_a_directory_that_outgrew_a_value_is_refused_and_leaves_nothing(tm
         assert client.node.broker.state.kv.keys == number + 1
 
 
-async def test_a_directory_of_another_release_is_not_guessed_at() -> None:
-    with pytest.raises(ValueError, match="does not read"):
+async def test_an_unknown_directory_format_is_rejected() -> None:
+    with pytest.raises(ValueError, match="cannot read"):
         Directory.decode(b"\x02" + msgspec.msgpack.encode(Directory()))
     assert Directory.decode(Directory().encode()) == Directory()
 
@@ -368,7 +370,7 @@ async def test_metrics() -> None:
         assert "\nayder_schemas 1.0\n" in text and "\nayder_schema_versions 2.0\n" in text
 
 
-async def test_a_lost_content_is_damage_and_not_an_empty_schema() -> None:
+async def test_missing_content_is_reported_as_damage() -> None:
     async with running() as client:
         await put(client, "order", V1)
         registry = SchemaRegistry(client.node.broker, client_kv(client), new_token=lambda: b"t")

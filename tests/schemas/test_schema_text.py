@@ -30,7 +30,7 @@ def test_a_schema_may_be_encoded_as_json_more_than_once(kind: str, text: str) ->
 @pytest.mark.parametrize(
     "text", ["string", '"string"', '"a.Name"', '["null","string"]', "{", "", '"', '{"type":"string","doc":"\\\\"}']
 )
-def test_other_texts_stay_as_they_are(text: str) -> None:
+def test_other_texts_are_unchanged(text: str) -> None:
     assert plain_schema_text(text, "avro") == text
 
 
@@ -44,7 +44,7 @@ def test_other_texts_stay_as_they_are(text: str) -> None:
         (b'{"a":' * 901 + b"1" + b"}" * 901, "ascii", "nests deeper than 900 levels"),
     ],
 )
-def test_what_cannot_be_meant_is_refused_with_the_cause(data: bytes, read_as: str, said: str) -> None:
+def test_corrupted_text_is_rejected_with_the_cause(data: bytes, read_as: str, said: str) -> None:
     with pytest.raises(SchemaRefused, match=said):
         plain_schema_text(data.decode(read_as, "replace"), "avro")
 
@@ -67,7 +67,7 @@ async def test_a_body_may_be_a_file_that_a_shell_saved(encoding: str, text: str)
         assert (await client.call("POST", "/broker/query", asked, ok=200)).json()["rows"] == [{"id": 1, "item": "x"}]
 
 
-async def test_latin_1_is_refused_with_the_place() -> None:
+async def test_latin_1_is_rejected_with_the_position() -> None:
     async with running() as client:
         body = json.dumps({"type": "avro", "schema": NOTED}, ensure_ascii=False, indent=2).encode("latin-1")
         said = (await client.call("PUT", "/schemas/order", body, ok=400)).json()
@@ -75,7 +75,7 @@ async def test_latin_1_is_refused_with_the_place() -> None:
 
 
 @pytest.mark.parametrize(("kind", "text"), [("avro", V1), ("proto", PROTO)])
-async def test_the_registry_takes_them_too_and_stores_the_schema_itself(kind: str, text: str) -> None:
+async def test_the_registry_stores_the_normalised_text(kind: str, text: str) -> None:
     async with running() as client:
         assert (await put(client, "s", json.dumps(text), kind=kind))["version"] == 1
         assert (await client.get("/schemas/s"))["schema"] == text

@@ -82,7 +82,7 @@ async def test_one_record(storage: str) -> None:
         assert await stored(client) == 2
 
 
-async def test_a_retry_gets_its_first_answer_whatever_the_schema_is_by_now() -> None:
+async def test_a_retry_gets_its_original_response_after_a_schema_change() -> None:
     """An accepted record is never reported as refused later; and a key counts only in its own partition."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
@@ -100,7 +100,7 @@ async def test_a_retry_gets_its_first_answer_whatever_the_schema_is_by_now() -> 
         assert await stored(client) == 2
 
 
-async def test_a_batch_that_chose_its_partition_itself_is_known_again_too() -> None:
+async def test_a_retry_of_an_automatically_partitioned_batch_is_recognised() -> None:
     """By its idempotency key, whatever else the query says; a typed batch by the partition of its first record."""
     typed = {b"content-type": b"application/vnd.ayder.records+ndjson"}
     async with running() as client:
@@ -117,7 +117,7 @@ async def test_a_batch_that_chose_its_partition_itself_is_known_again_too() -> N
 
 
 @STORAGES
-async def test_a_batch_is_taken_whole_or_not_at_all(storage: str) -> None:
+async def test_a_batch_is_accepted_whole_or_not_at_all(storage: str) -> None:
     async with running() as client:
         await begin(client, storage)
         said = await refused(client, "produce-ndjson?partition=0", b"\n".join([GOOD, GOOD, BAD, GOOD]))
@@ -156,7 +156,7 @@ async def test_large_values_and_long_batches_are_checked_too() -> None:
         assert (await client.post("/broker/topics/t/produce-ndjson", many + b"\n" + large))["count"] == 3001
 
 
-async def test_a_batch_that_is_checked_lets_others_in() -> None:
+async def test_validating_a_batch_yields_to_other_tasks() -> None:
     async with running() as client:
         await begin(client)
         order: list[str] = []
@@ -178,7 +178,7 @@ async def test_a_batch_that_is_checked_lets_others_in() -> None:
 
 
 # -- encodings ----------------------------------------------------------------------------------------------------
-async def test_json_may_leave_out_what_has_a_default() -> None:
+async def test_json_may_omit_fields_with_defaults() -> None:
     async with running() as client:
         await begin(client)
         await put(client, "order", V2)
@@ -205,7 +205,7 @@ async def test_binary_avro() -> None:
         assert await stored(client) == 1
 
 
-async def test_confluent_framing_takes_the_versions_of_the_name() -> None:
+async def test_confluent_framing_accepts_the_versions_of_the_subject() -> None:
     async with running() as client:
         await begin(client, encoding="binary", framing="confluent")
         await put(client, "order", V2)
@@ -263,7 +263,7 @@ async def test_a_schema_is_set_shown_and_cleared() -> None:
         assert "schema" not in await client.get("/broker/topics/t")
 
 
-async def test_what_is_not_there() -> None:
+async def test_unknown_topics_and_schemas() -> None:
     async with running() as client:
         await put(client, "order", V1)
         for schema in ({"name": "none"}, {"name": "order", "version": 2}):
@@ -284,7 +284,7 @@ async def test_a_schema_in_use_is_not_deleted() -> None:
         await client.call("DELETE", "/schemas/order", ok=200)
 
 
-async def test_a_topic_whose_schema_went_takes_nothing() -> None:
+async def test_a_topic_whose_schema_was_deleted_rejects_records() -> None:
     """A schema may be deleted while a topic is set to it; then the topic refuses records until that is changed."""
     async with running() as client:
         await begin(client)
@@ -303,7 +303,7 @@ async def test_mismatches_are_counted() -> None:
 
 
 # -- state --------------------------------------------------------------------------------------------------------
-async def test_the_check_is_there_after_a_restart(tmp_path: Path) -> None:
+async def test_validation_survives_a_restart(tmp_path: Path) -> None:
     disk = partial(running, storage__log="aof", storage__data_dir=tmp_path)
     async with disk() as client:
         await begin(client)
@@ -341,7 +341,7 @@ def test_a_checkpoint_has_version_4_only_where_a_topic_has_a_schema() -> None:
     assert len({state.state_hash for state in states}) == 4
 
 
-async def test_who_leads_next_checks_the_same() -> None:
+async def test_the_next_leader_validates_too() -> None:
     async with three_nodes() as cluster:
         first = cluster.leader
         await begin(first)

@@ -1,4 +1,4 @@
-"""Runs queries and joins over records in memory as a node does: merged by log time, fed in batches."""
+"""Runs queries and joins over in-memory records the way a node does: merged by log time and fed in batches."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.merge import Budget, Chunk, Cursor, Merge
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.scheduler import Turns, drain, execute
+from ayder.streams.scheduler import QueryScheduler, drain, execute
 from ayder.streams.spec import read_join, read_query
 
 __all__ = ["Log", "joined", "queried", "rows_of"]
@@ -24,13 +24,12 @@ FAR = 1e9
 
 @attrs.frozen
 class Log:
-    """One partition: (log time, value) by offset; values that are no bytes are stored as JSON."""
+    """A partition of ``(log time, value)`` pairs. Values other than bytes are stored as JSON."""
 
     records: Sequence[tuple[int, Any]]
     read_at_once: int = 1000
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
-        """See ``RecordSource``."""
         await trio.lowlevel.checkpoint()
         part = self.records[offset : offset + min(max_records, self.read_at_once)]
         values = [value if isinstance(value, bytes) else json.dumps(value, default=str).encode() for _, value in part]
@@ -49,12 +48,12 @@ def rows_of(pieces: list[bytes]) -> list[Any]:
 async def queried(
     body: dict[str, Any], logs: Mapping[int, Log], starts: Mapping[int, int] | None = None
 ) -> tuple[QueryMachine, Any, Any, Any]:
-    """The machine, its rows, its groups, and the next offset of each partition."""
+    """Run a query and return the operator, its rows, its groups and each partition's next offset."""
     source = {"topic": "t", "partitions": "all", "limit": 100_000}
     request = read_query({"source": source, **body})
     run, budget = QueryMachine(request, JsonCodec(Decode())), Budget(body.get("source", source)["limit"])
     cursors = [log.cursor(0, number, (starts or {}).get(number, 0), budget) for number, log in logs.items()]
-    turns = Turns()
+    turns = QueryScheduler()
     await execute(run, Merge(cursors), turns, FAR)
     await drain(run.render_groups(), turns)
     return run, rows_of(run.rows.all()), rows_of(run.aggregates.all()), {one.partition: one.next_offset for one in cursors}
@@ -63,7 +62,7 @@ async def queried(
 async def joined(
     body: dict[str, Any], left: Mapping[int, Log], right: Mapping[int, Log], starts: Mapping[tuple[int, int], int] | None = None
 ) -> tuple[JoinMachine, list[Any]]:
-    """The machine and its rows."""
+    """Run a join and return the operator and its rows."""
     source = {"topic": "t", "partitions": "all", "limit": 100_000}
     request = read_join({"left": source, "right": source, **body})
     run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
@@ -72,7 +71,7 @@ async def joined(
         budget = Budget(100_000)
         cursors += [log.cursor(side, number, (starts or {}).get((side, number), 0), budget) for number, log in logs.items()]
     begins = {(one.source, one.partition): one.next_offset for one in cursors}
-    turns = Turns()
+    turns = QueryScheduler()
     await execute(run, Merge(cursors), turns, FAR)
     await drain(run.emit(), turns)
     await drain(run.find_next(begins, {(one.source, one.partition): one.next_offset for one in cursors}), turns)

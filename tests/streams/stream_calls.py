@@ -1,4 +1,4 @@
-"""Two continuous queries, and the calls that start, feed and read them."""
+"""Two example continuous queries, and request helpers to start, feed and read them."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ async def produce(client: Client, topic: str, *values: Any, partition: int = 0) 
 
 
 async def records(client: Client, topic: str) -> list[Any]:
-    """All records of a topic that were not erased, those of a partition in order."""
+    """Return all records of a topic that were not erased, in order within each partition."""
     found = []
     for partition in (await client.get(f"/broker/topics/{topic}"))["partitions"]:
         page = await client.get(f"/broker/topics/{topic}/{partition['partition']}/records?offset=-1&limit=10000")
@@ -37,7 +37,7 @@ async def put(client: Client, name: str, body: Any, *, ok: int = 200, query: str
 
 
 async def until_read(client: Client, name: str, done: Callable[[Any], bool] = lambda _status: True) -> Any:
-    """Its status once it has read everything and satisfies ``done``."""
+    """Wait until the query has read all input and satisfies ``done``, and return its status."""
     with trio.fail_after(20):
         while True:
             status = await client.get(f"/streams/{name}")

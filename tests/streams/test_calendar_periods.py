@@ -1,4 +1,4 @@
-"""Days, weeks and months where the clocks are changed, compared with the calendar of the time zone."""
+"""Calendar days, weeks and months across daylight saving changes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def at(text: str, zone: str) -> int:
         ("Asia/Kolkata", "1969-12-31", 24),
     ],
 )
-def test_a_day_is_as_long_as_its_hours(zone: str, day: str, hours: float) -> None:
+def test_day_length_follows_daylight_saving(zone: str, day: str, hours: float) -> None:
     periods = Periods("day", zone)
     first, end = periods.around(at(f"{day}T12:00", zone))
     assert (end - first) / HOUR_MS == hours
@@ -50,13 +50,13 @@ def test_weeks_begin_on_monday_and_months_on_the_first() -> None:
     assert Periods("month", zone).around(december) == (at("2026-12-01T00:00", zone), at("2027-01-01T00:00", zone))
 
 
-def test_times_that_no_calendar_has_are_in_days_too() -> None:
+def test_times_outside_the_calendar_fall_into_24_hour_days() -> None:
     for time_ms in (-(1 << 62), (1 << 62) - 1, -62_135_596_800_000, 253_402_300_799_999):
         first, end = Periods("month", "Europe/Berlin").around(time_ms)
         assert first <= time_ms < end
 
 
 @pytest.mark.parametrize("name", ["Berlin", "", "../../etc/passwd", "/etc/passwd", "Europe", "a\0b"])
-def test_what_is_no_time_zone_is_refused(name: str) -> None:
-    with pytest.raises(ValueError, match="write it as Europe/Berlin"):
+def test_an_unknown_time_zone_is_rejected(name: str) -> None:
+    with pytest.raises(ValueError, match="such as Europe/Berlin"):
         zone_named(name)

@@ -1,4 +1,4 @@
-"""Continuous machines without a log: wherever steps end and restarts happen, the rows are those of one query over the records."""
+"""Continuous operators without a log: their rows match a batch query regardless of step boundaries and restarts."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ Event = tuple[int, dict[str, Any]]
 
 
 class World:
-    """The applied effects of all steps: what remains when the machine is lost."""
+    """The applied effects of all steps, which survive the loss of the operator."""
 
     def __init__(self, fresh: Callable[[], ContinuousMachine]) -> None:
         self._fresh = fresh
@@ -51,7 +51,7 @@ class World:
             self.machine.resume(unpack(self.facts))
 
     def step(self, events: Sequence[Event], *, lost: bool) -> None:
-        """Take these records; ``lost``: the node fails before the step is applied."""
+        """Consume these records. With ``lost``, the node fails before the step is applied."""
         at = self.at
         for source, value in events:
             batch = Batch(source, 0, at, [json.dumps(value).encode()], [value.get("ts", 0)])
@@ -61,7 +61,7 @@ class World:
         if lost:
             self.begin_anew()
             return
-        self.at, self.facts = at, pack(self.machine.facts())
+        self.at, self.facts = at, pack(self.machine.step_metadata())
         self.do(effects)
 
     def do(self, effects: Effects) -> None:
@@ -79,7 +79,7 @@ class World:
 
 
 def live(world: World, events: Sequence[Event], cuts: Sequence[tuple[int, bool]]) -> None:
-    """Feed all events in steps of these sizes; the records of a lost step come again."""
+    """Feed all events in steps of these sizes, repeating the records of lost steps."""
     for size, lost in cuts:
         world.step(events[world.at : world.at + size], lost=lost)
     while world.at < len(events):
@@ -109,7 +109,7 @@ WINDOWS: list[Any] = [
 @pytest.mark.parametrize("window", WINDOWS, ids=lambda window: window["type"])
 @drawn(60)
 @given(values=st.lists(records, max_size=40), steps=cuts, lateness=st.integers(0, 20))
-def test_windows_are_those_of_a_batch_each_once(window: Any, values: list[Any], steps: Any, lateness: int) -> None:
+def test_windows_match_a_batch_query_and_are_emitted_once(window: Any, values: list[Any], steps: Any, lateness: int) -> None:
     body = {
         "source": {"topic": "t", "partition": 0},
         "window": {**window, "time_field": "at", "allowed_lateness_ms": lateness},
@@ -140,7 +140,7 @@ def batch_of(request: QueryRequest, values: Sequence[Any]) -> list[Any]:
 
 @drawn(60)
 @given(values=st.lists(records, max_size=40), steps=cuts)
-def test_groups_without_windows_are_as_of_the_last_record(values: list[Any], steps: Any) -> None:
+def test_unwindowed_groups_reflect_the_last_record(values: list[Any], steps: Any) -> None:
     body = {"source": {"topic": "t", "partition": 0}, "aggregate": {"group_by": ["k"], "measures": [{"op": "sum", "field": "n"}]}}
     spec = read_stream({**body, "into": {"topic": "o", "kv": "t"}})
     assert isinstance(spec, StreamQuery)
@@ -162,7 +162,7 @@ END = [(side, {"k": f"end{side}", "at": at}) for at in (10_000, 20_000) for side
     lateness=st.integers(0, 20),
     once=st.booleans(),
 )
-def test_rows_of_a_join_are_those_of_a_batch_each_once(
+def test_join_rows_match_a_batch_join_and_are_emitted_once(
     kind: str, events: list[Event], steps: Any, lateness: int, once: bool
 ) -> None:
     body = {
@@ -191,10 +191,10 @@ def test_rows_of_a_join_are_those_of_a_batch_each_once(
     lost=st.lists(st.booleans(), max_size=30),
     once=st.booleans(),
 )
-def test_a_record_with_more_partners_than_a_step_has_rows_is_paired_over_several(
+def test_a_record_with_many_partners_is_paired_over_several_steps(
     kind: str, events: list[Event], lost: list[bool], once: bool
 ) -> None:
-    """Pairing it with all of them in one step would hold the event loop, and exceed the size of a step."""
+    """Pairing it in a single step would block the event loop and exceed the step size."""
     body = {
         "left": {"topic": "l", "partition": 0},
         "right": {"topic": "r", "partition": 0},
@@ -223,9 +223,9 @@ def test_a_record_with_more_partners_than_a_step_has_rows_is_paired_over_several
             if next(dies, False):
                 world.begin_anew()
             else:
-                at, world.facts = taken, pack(world.machine.facts())
+                at, world.facts = taken, pack(world.machine.step_metadata())
                 world.do(effects)
-            world.machine.pass_time(0, [False, False])
+            world.machine.advance_clock(0, [False, False])
     found = [row for row in world.rows if not row["key"].startswith("end")]
     assert canonical(found) == canonical(joined(read_join(body), everything))
 
@@ -254,12 +254,12 @@ values = st.recursive(
 
 @drawn(100)
 @given(values)
-def test_what_is_packed_comes_back_as_it_went(value: Any) -> None:
+def test_state_codec_round_trips(value: Any) -> None:
     back = unpack(pack(value))
     assert repr(back) == repr(value)
 
 
-def test_composite_keys_have_a_row_each_in_a_table() -> None:
+def test_distinct_composite_keys_have_distinct_table_rows() -> None:
     """A bar in the value of one field must not make its key equal to that of other values."""
     pairs = [("x|b=y", "z"), ("x", "y|b=z"), ("x|", "y"), ("x", "|y"), ("x\\", "y"), ("x", "\\y")]
     values = [json.dumps({"a": a, "b": b}).encode() for a, b in pairs]
@@ -278,7 +278,7 @@ def test_composite_keys_have_a_row_each_in_a_table() -> None:
         assert len(effects.table) == len({row.key for row in effects.rows}) == len(pairs)
 
 
-def test_numbers_that_are_equal_have_one_row_in_a_table() -> None:
+def test_equal_numbers_share_one_table_row() -> None:
     """Where a column has gaps, pandas writes the customer 7 as 7.0."""
     source, into = {"topic": "t", "partition": 0}, {"kv": "n", "topic": "o"}
     on = {"left_key": "a", "right_key": "a"}
@@ -297,32 +297,32 @@ def test_numbers_that_are_equal_have_one_row_in_a_table() -> None:
             assert list(effects.table) == [key] and {row.key for row in effects.rows} <= {key}
 
 
-def test_time_goes_on_when_all_are_silent_and_does_not_wait_for_one_that_is() -> None:
+def test_watermark_ignores_idle_sources_and_advances_when_all_are_idle() -> None:
     clock = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
-    clock.pass_time(1000, [True, True])
+    clock.advance_clock(1000, [True, True])
     clock.observe(0, 50)
-    clock.heard(0, 1000)
+    clock.mark_active(0, 1000)
     assert clock.dump()[2] is None
-    clock.heard(0, 1090)
-    clock.pass_time(1101, [True, True])
+    clock.mark_active(0, 1090)
+    clock.advance_clock(1101, [True, True])
     assert clock.value == 45  # the other side had nothing for more than 100 ms
     clock.observe(1, 20)
-    clock.heard(1, 1110)
-    assert clock.value == 45  # never back
-    clock.pass_time(1300, [True, True])
+    clock.mark_active(1, 1110)
+    assert clock.value == 45  # never decreases
+    clock.advance_clock(1300, [True, True])
     assert clock.value == 50 + (1300 - 1110 - 100) - 5
     again = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
     again.load(unpack(pack(clock.dump())))
-    again.pass_time(1300, [True, True])
+    again.advance_clock(1300, [True, True])
     assert again.value == clock.value
 
 
-def test_a_source_with_records_to_be_read_is_not_silent() -> None:
+def test_a_source_with_unread_records_is_not_idle() -> None:
     clock = CombinedWatermark(2, lateness_ms=0, idle_ms=100)
     clock.observe(0, 50)
-    clock.heard(0, 1000)
-    clock.heard(1, 1000)
-    clock.pass_time(9000, [True, False])
+    clock.mark_active(0, 1000)
+    clock.mark_active(1, 1000)
+    clock.advance_clock(9000, [True, False])
     assert clock.value is None
 
 
@@ -338,14 +338,14 @@ def test_a_source_with_records_to_be_read_is_not_silent() -> None:
         ([], ""),
     ],
 )
-def test_mistakes_have_their_place(body: Any, path: str) -> None:
+def test_validation_errors_have_paths(body: Any, path: str) -> None:
     with pytest.raises(SpecRefused) as refused:
         read_stream(body)
     assert path in [mistake.path for mistake in refused.value.mistakes], refused.value.mistakes
 
 
 @pytest.mark.parametrize("ended", [1, WINDOWS_AT_ONCE, 3 * WINDOWS_AT_ONCE + 1])
-def test_windows_that_end_at_once_are_put_out_in_steps_until_none_is_left(ended: int) -> None:
+def test_windows_that_close_together_are_emitted_over_several_steps(ended: int) -> None:
     body = {
         "source": {"topic": "t", "partition": 0},
         "window": {"type": "session", "gap_ms": 10, "time_field": "at"},

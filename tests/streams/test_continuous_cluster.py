@@ -1,4 +1,4 @@
-"""Continuous queries in a cluster: the leader runs them, the next leader continues, and every window is put out once."""
+"""Continuous queries in a cluster: the leader runs them, the next leader resumes them, and each window is emitted once."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ COUNT: dict[str, Any] = {
 
 
 class Producing:
-    """Produces clicks in order of time to the leader; a batch without an answer is sent again with its idempotency key."""
+    """Produces clicks to the leader in time order, retrying unanswered batches with the same idempotency key."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -70,7 +70,7 @@ def leads(cluster: Cluster) -> bool:
 
 
 @pytest.mark.slow
-async def test_every_window_once_whoever_leads(tmp_path: Any) -> None:
+async def test_each_window_is_emitted_once_across_leader_changes(tmp_path: Any) -> None:
     async with three_nodes(tmp_path) as cluster, trio.open_nursery() as nursery:
         leader = cluster.leader
         for topic in ("clicks", "counts"):
@@ -108,7 +108,7 @@ async def until_all_is_read(cluster: Cluster) -> None:
             await trio.sleep(0.05)
 
 
-async def test_only_the_leader_runs_them_and_followers_know_how_far_they_are() -> None:
+async def test_only_the_leader_runs_queries_and_followers_report_progress() -> None:
     async with three_nodes() as cluster:
         leader = cluster.leader
         await leader.post("/broker/topics", {"name": "clicks", "partitions": 1})

@@ -1,4 +1,4 @@
-"""``/streams`` over HTTP: results are those of a query over the same records, each once; status, pause, dry run, refusals."""
+"""``/streams`` over HTTP: exactly-once results that match a batch query, status, pausing, dry runs and errors."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def clicks(*users: str, at: int = 0, every: int = 10) -> list[Any]:
     return [{"user": user, "at": at + number * every} for number, user in enumerate(users)]
 
 
-async def test_windows_are_put_out_once_when_they_end_and_are_in_the_table_before() -> None:
+async def test_windows_are_in_the_table_while_open_and_emitted_once_when_closed() -> None:
     async with running() as client:
         await produce(client, "clicks", *clicks("a", "b", "a", at=0), {"user": "a", "at": 120}, {"user": "a", "at": 5})
         assert (await put(client, "c", COUNT))["created"] is True
@@ -46,7 +46,7 @@ async def test_rows_pass_a_filter_in_order_with_their_key() -> None:
         assert await table(client, "last") == {"x": {"n": 4}}
 
 
-async def test_a_silent_source_ends_its_windows() -> None:
+async def test_an_idle_source_closes_its_windows() -> None:
     async with running() as client:
         await produce(client, "clicks", *clicks("a", "a"))
         await put(client, "c", {**COUNT, "idle_ms": 200})
@@ -54,7 +54,7 @@ async def test_a_silent_source_ends_its_windows() -> None:
         assert [row["count"] for row in await records(client, "counts")] == [2]
 
 
-async def test_a_join_pairs_as_records_come_and_an_idle_side_does_not_hold_it_up() -> None:
+async def test_a_join_emits_pairs_as_records_arrive_despite_an_idle_side() -> None:
     async with running() as client:
         await produce(client, "l", {"k": "a", "n": 1, "at": 0}, {"k": "b", "n": 2, "at": 10})
         await produce(client, "r", {"k": "a", "n": 3, "at": 20})
@@ -67,7 +67,7 @@ async def test_a_join_pairs_as_records_come_and_an_idle_side_does_not_hold_it_up
         assert [(row["key"], row["left_ts_ms"]) for row in alone] == [("b", 10)]
 
 
-async def test_a_source_is_all_partitions_unless_it_says_which() -> None:
+async def test_a_source_reads_all_partitions_by_default() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         await put(client, "s", {"source": {"topic": "t"}, "into": {"topic": "out"}})
@@ -93,12 +93,12 @@ async def test_pause_resume_delete() -> None:
         assert (await put(client, "s", {**body, "into": {"topic": "other"}}, ok=409))["error"] == "stream_exists"
         assert (await client.call("DELETE", "/streams/s", ok=200)).json() == {"ok": True, "stream": "s", "deleted": True}
         assert (await client.get("/streams/s", ok=404))["error"] == "stream_not_found"
-        await put(client, "s", body)  # another life: from the beginning
+        await put(client, "s", body)  # a new incarnation starts from the beginning
         await until_read(client, "s")
         assert await records(client, "out") == [{"n": 0}, {"n": 1}, {"n": 0}, {"n": 1}]
 
 
-async def test_what_is_remembered_goes_with_the_query() -> None:
+async def test_deleting_a_query_deletes_its_state() -> None:
     async with running() as client:
         await produce(client, "clicks", *clicks("a", "b"))
         await put(client, "c", {**COUNT, "into": {"topic": "counts"}})
@@ -111,7 +111,7 @@ async def test_what_is_remembered_goes_with_the_query() -> None:
                 await trio.sleep(0.02)
 
 
-async def test_a_dry_run_shows_and_stores_nothing() -> None:
+async def test_a_dry_run_returns_rows_and_stores_nothing() -> None:
     async with running() as client:
         await produce(client, "clicks", *clicks("a", "b", "a"), {"user": "z", "at": 500})
         reply = await put(client, "c", {**COUNT, "into": {"topic": "nowhere", "kv": "ns"}}, query="?dry_run=1")
@@ -123,8 +123,8 @@ async def test_a_dry_run_shows_and_stores_nothing() -> None:
         await client.get("/broker/topics/nowhere", ok=404)
 
 
-async def test_a_dry_run_says_when_it_does_not_show_all() -> None:
-    """Also where one record has more partners than there are rows in the answer."""
+async def test_a_dry_run_reports_truncation() -> None:
+    """This includes one record having more partners than fit in the response."""
     on = {"left_key": "user", "right_key": "user"}
     sides = {"left": {"topic": "one", "partition": 0}, "right": {"topic": "many", "partition": 0}}
     body: dict[str, Any] = {**sides, "on": on, "into": {"topic": "pairs"}}
@@ -139,7 +139,7 @@ async def test_a_dry_run_says_when_it_does_not_show_all() -> None:
         assert (len(reply["rows"]), reply["truncated"]) == (7, True)
 
 
-async def test_what_can_not_run_is_refused_or_fails_with_a_reason() -> None:
+async def test_a_query_that_cannot_run_is_rejected_or_fails_with_a_reason() -> None:
     async with running() as client:
         body = {"source": {"topic": "t", "partition": 0}, "into": {"topic": "out"}}
         assert (await put(client, "s", body, ok=404))["error"] == "topic_not_found"
@@ -163,7 +163,7 @@ async def failed(client: Client, name: str) -> Any:
     return status
 
 
-async def test_records_that_retention_took_are_not_passed_over_in_silence() -> None:
+async def test_records_deleted_by_retention_are_not_silently_skipped() -> None:
     async with running() as client:
         body = {"source": {"topic": "t", "partition": 0}, "into": {"topic": "out"}}
         await produce(client, "t", {"n": 0})
@@ -179,7 +179,7 @@ async def test_records_that_retention_took_are_not_passed_over_in_silence() -> N
         assert await records(client, "out") == [{"n": 0}, {"n": 2}]
 
 
-async def test_a_token_needs_what_the_query_needs() -> None:
+async def test_a_token_needs_every_scope_that_the_query_uses() -> None:
     tokens = scoped_tokens(reader="consume:t", both="consume:t,produce:out")
     async with running(tokens) as client:
         await produce(client, "t", {"n": 0})

@@ -1,4 +1,4 @@
-"""Continuous queries and schemas: rows match the schema of the output topic or are not written; schemas in use stay."""
+"""Continuous queries and schemas: only rows that match the output schema are written, and schemas in use are kept."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ OPTIONAL_ITEM = record(("id", "long"), ("item", "string", ""))
 
 
 async def checked(client: Client, topic: str, schema: str, *, kind: str = "avro", **more: object) -> None:
-    """A topic of one partition whose values are of this schema."""
+    """Create a single-partition topic with this schema."""
     await register(client, topic, schema, kind=kind)
     await client.post("/broker/topics", {"name": topic, "partitions": 1, "schema": {"name": topic, **more}})
 
@@ -45,7 +45,7 @@ async def until_failed(client: Client, name: str = "s") -> Any:
 
 
 # -- at PUT ---------------------------------------------------------------------------------------------------------
-async def test_rows_that_fit_are_written() -> None:
+async def test_matching_rows_are_written() -> None:
     async with running() as client:
         await checked(client, "counts", COUNTS)
         await produce(client, "clicks", {"user": "a", "at": 0}, {"user": "a", "at": 200})
@@ -58,7 +58,11 @@ async def test_rows_that_fit_are_written() -> None:
     ("schema", "path", "reason"),
     [
         (record(("key", "string"), ("count", "long")), "$", "unknown field 'group'"),
-        (COUNTS.replace('"name":"count","type":"long"', '"name":"count","type":"string"'), "$.count", "a number where a string"),
+        (
+            COUNTS.replace('"name":"count","type":"long"', '"name":"count","type":"string"'),
+            "$.count",
+            "expected a string, got a number",
+        ),
         (
             COUNTS.replace('"name":"end_ms","type":"long"', '"name":"end_ms","type":"boolean"'),
             "$.window.end_ms",
@@ -68,7 +72,7 @@ async def test_rows_that_fit_are_written() -> None:
     ],
     ids=["unknown-field", "count", "window", "missing-field"],
 )
-async def test_a_definition_no_row_of_which_could_pass_is_refused(schema: str, path: str, reason: str) -> None:
+async def test_a_query_whose_rows_can_never_match_is_rejected(schema: str, path: str, reason: str) -> None:
     async with running() as client:
         await checked(client, "counts", schema)
         await produce(client, "clicks", {"user": "a", "at": 0})
@@ -79,7 +83,7 @@ async def test_a_definition_no_row_of_which_could_pass_is_refused(schema: str, p
         assert (await client.get("/streams"))["streams"] == []
 
 
-async def test_rows_are_json_and_neither_binary_nor_framed() -> None:
+async def test_an_output_topic_with_binary_or_framed_values_is_rejected() -> None:
     async with running() as client:
         await produce(client, "t", {"id": 1})
         for number, more in enumerate(({"encoding": "binary"}, {"framing": "confluent"})):
@@ -88,7 +92,7 @@ async def test_rows_are_json_and_neither_binary_nor_framed() -> None:
             assert said["path"] == "$" and "plain JSON" in said["reason"]
 
 
-async def test_protobuf_says_no_to_a_field_it_does_not_know() -> None:
+async def test_a_protobuf_schema_rejects_an_unknown_output_field() -> None:
     async with running() as client:
         await checked(client, "counts", PROTO, kind="proto")
         await produce(client, "clicks", {"user": "a", "at": 0})
@@ -98,7 +102,7 @@ async def test_protobuf_says_no_to_a_field_it_does_not_know() -> None:
         await put(client, "s", {**PASS, "into": {"topic": "counts"}})
 
 
-async def test_a_join_has_the_fields_that_it_has() -> None:
+async def test_join_row_fields_are_checked_against_the_schema() -> None:
     fields = [("key", "string"), ("key_parts", {"type": "array", "items": "string"}), ("left_ts_ms", "long")]
     side = {"type": "record", "name": "S", "fields": [{"name": "n", "type": "long"}]}
     pair = [*fields, ("right_ts_ms", ["null", "long"]), ("left", side), ("right", ["null", "S"])]
@@ -124,7 +128,7 @@ async def test_a_join_has_the_fields_that_it_has() -> None:
     ],
     ids=["enum", "union", "default"],
 )
-async def test_what_only_values_decide_is_not_refused(schema: str) -> None:
+async def test_value_dependent_mismatches_are_not_rejected_at_creation(schema: str) -> None:
     async with running() as client:
         await checked(client, "out", schema)
         await produce(client, "t", {"id": 1, "item": "bread", "more": 1})
@@ -134,7 +138,7 @@ async def test_what_only_values_decide_is_not_refused(schema: str) -> None:
 
 
 # -- while it runs ----------------------------------------------------------------------------------------------------
-async def test_a_row_that_does_not_fit_fails_the_query_and_nothing_of_its_step_is_written() -> None:
+async def test_an_invalid_row_fails_the_query_and_its_step_is_not_written() -> None:
     async with running() as client:
         await checked(client, "out", V1)
         await produce(client, "t", {"id": 1, "item": "bread"}, {"id": 2, "item": "milk"})
@@ -142,12 +146,12 @@ async def test_a_row_that_does_not_fit_fails_the_query_and_nothing_of_its_step_i
         before = await until_read(client, "s")
         await produce(client, "t", {"id": 3, "item": "salt"}, {"id": "four", "item": "oil"})
         status = await until_failed(client)
-        assert "schema 'out' of topic 'out'" in status["reason"] and "$.id: a string where an integer" in status["reason"]
+        assert "schema 'out' of topic 'out'" in status["reason"] and "$.id: expected an integer" in status["reason"]
         assert (status["steps"], status["records_in"], status["lag"]) == (before["steps"], 2, 2)
         assert [row["id"] for row in await records(client, "out")] == [1, 2]
         assert (await table(client, "last")).keys() == {"bread", "milk"}, "the table belongs to the step too"
         with trio.fail_after(30):
-            while client.node.streams.running:  # its task ends after the entry that says so
+            while client.node.streams.running:  # the task exits after the failure is committed
                 await trio.sleep(0.01)
         assert (await client.post("/streams/s/resume"))["changed"] is True
         await until_failed(client)
@@ -157,7 +161,7 @@ async def test_a_row_that_does_not_fit_fails_the_query_and_nothing_of_its_step_i
         assert [row["id"] for row in await records(client, "out")] == [1, 2, 3, "four"]
 
 
-async def test_a_schema_set_later_holds_from_then_on() -> None:
+async def test_a_schema_set_later_applies_to_later_rows() -> None:
     async with running() as client:
         await produce(client, "t", {"id": "one"})
         await put(client, "s", PASS)
@@ -172,7 +176,7 @@ async def test_a_schema_set_later_holds_from_then_on() -> None:
         assert (await put(client, "s", PASS))["created"] is False, "what exists is not judged again"
 
 
-async def test_a_dry_run_shows_which_row_would_not_fit() -> None:
+async def test_a_dry_run_reports_the_invalid_row() -> None:
     async with running() as client:
         await checked(client, "out", V1)
         await produce(client, "t", {"id": 1, "item": "bread"}, {"id": 2})
@@ -180,7 +184,7 @@ async def test_a_dry_run_shows_which_row_would_not_fit() -> None:
         assert (said["record"], said["path"]) == (1, "$.item")
 
 
-async def test_calls_of_producers_that_were_refused_are_counted_apart() -> None:
+async def test_invalid_rows_are_not_counted_as_produce_mismatches() -> None:
     async with running() as client:
         await checked(client, "out", V1)
         await produce(client, "t", {"id": 2})
@@ -191,7 +195,7 @@ async def test_calls_of_producers_that_were_refused_are_counted_apart() -> None:
 
 
 # -- schemas in use ---------------------------------------------------------------------------------------------------
-async def test_a_schema_that_a_query_reads_with_is_not_deleted() -> None:
+async def test_a_schema_used_by_a_query_cannot_be_deleted() -> None:
     async with running() as client:
         await register(client, "order", V1)
         await register(client, "other", V1)

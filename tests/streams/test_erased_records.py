@@ -1,4 +1,4 @@
-"""Queries and joins pass over erased records: they are no records for them, whatever decodes their empty value."""
+"""Queries and joins skip erased records, even with codecs that can decode an empty value."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ async def client(tmp_path: Path) -> AsyncIterator[Client]:
 
 
 async def store(client: Client, topic: str, **values: bytes) -> None:
-    """A record for each key, of which that of ann is erased then."""
+    """Produce one record per key, then erase the key ann."""
     for key, value in values.items():
         await client.call("POST", f"/broker/topics/{topic}/produce?partition=0&key={key}", value, ok=200)
     await client.post("/broker/erase", {"keys": ["ann"], "topics": [topic]})
@@ -37,7 +37,7 @@ async def store(client: Client, topic: str, **values: bytes) -> None:
     ],
     ids=["json", "proto", "avro"],
 )
-async def test_a_query_counts_what_remains(client: Client, decode: dict[str, Any], value: bytes) -> None:
+async def test_a_query_skips_erased_records(client: Client, decode: dict[str, Any], value: bytes) -> None:
     await store(client, "t", ann=value, bob=value)
     await client.call("POST", "/broker/topics/t/produce?partition=0", value, ok=200)  # an empty value that was not erased
     source = {"topic": "t", "partition": 0, "decode": decode}
@@ -49,7 +49,7 @@ async def test_a_query_counts_what_remains(client: Client, decode: dict[str, Any
     assert status["undecodable"] == 0 and [row["n"] for row in await records(client, "out")] == [2]
 
 
-async def test_joins_pair_what_remains(client: Client) -> None:
+async def test_joins_skip_erased_records(client: Client) -> None:
     for topic in "lr":
         await store(client, topic, ann=b'{"k":"a","n":1,"at":0}', bob=b'{"k":"b","n":2,"at":0}')
     sides = {side: {**JOIN[side], "decode": {"type": "json"}} for side in ("left", "right")}

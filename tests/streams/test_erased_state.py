@@ -1,4 +1,4 @@
-"""After an erasure nothing that a continuous query remembers or has in its table names the erased key, in memory and in files."""
+"""An erasure removes the key from a continuous query's state and table, both in memory and on disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import trio
 from ayder.broker import eraser
 from ayder.model.erasing import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous.erased_state import StateSearch, _Names, _without
+from ayder.streams.continuous.erased_state import StateEraser, _ErasedKeys, _without
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamQuery, read_stream
 from ayder.streams.machine import Batch
@@ -54,7 +54,7 @@ async def erase(client: Client, *topics: str) -> int:
     return number
 
 
-async def test_groups_and_rows_of_an_erased_key_are_gone_and_all_others_go_on(client: Client, tmp_path: Path) -> None:
+async def test_erasure_deletes_only_the_groups_and_rows_of_the_erased_key(client: Client, tmp_path: Path) -> None:
     await clicks(client, ANN, "bob", at=10)
     await put(client, "c", COUNT)
     await clicks(client, ANN, "bob", "bob", at=120)  # the first window is closed, the second one open
@@ -74,7 +74,7 @@ async def test_groups_and_rows_of_an_erased_key_are_gone_and_all_others_go_on(cl
 
 
 @pytest.mark.parametrize("state", ["paused", "failed"])
-async def test_a_query_that_does_not_run_forgets_too(client: Client, tmp_path: Path, state: str) -> None:
+async def test_erasure_applies_to_a_query_that_is_not_running(client: Client, tmp_path: Path, state: str) -> None:
     await clicks(client, ANN, "bob", at=10)
     await put(client, "c", COUNT)
     await until_read(client, "c")
@@ -96,7 +96,7 @@ async def test_a_query_that_does_not_run_forgets_too(client: Client, tmp_path: P
         assert [(row["key"], row["count"]) for row in await records(client, "counts")] == [("user=bob", 1)]
 
 
-async def test_a_join_forgets_by_record_key_and_by_join_key(client: Client, tmp_path: Path) -> None:
+async def test_join_events_are_erased_by_record_key_and_by_join_key(client: Client, tmp_path: Path) -> None:
     await produce_keyed(client, "l", ANN, {"k": 1, "n": WHERE, "at": 0})
     await produce_keyed(client, "l", "bob", {"k": 2, "n": "b", "at": 0})
     await produce_keyed(client, "l", "eve", {"k": ANN, "n": "e", "at": 0})
@@ -112,10 +112,8 @@ async def test_a_join_forgets_by_record_key_and_by_join_key(client: Client, tmp_
     )
 
 
-async def test_a_record_that_is_being_paired_goes_on_with_the_right_partner(
-    client: Client, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """More partners than a step has rows; some are erased between two steps, some of these were paired already."""
+async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The record has more partners than fit in a step. Some, including ones already paired, are erased between steps."""
     monkeypatch.setattr("ayder.streams.continuous.join.MAX_STEP_CHANGES", 4)
     monkeypatch.setattr("ayder.streams.continuous.runner.MAX_STEP_CHANGES", 4)
     names = [ANN if number % 3 == 0 else f"u{number}" for number in range(30)]
@@ -148,7 +146,7 @@ async def test_a_record_that_is_being_paired_goes_on_with_the_right_partner(
     assert found == expected
 
 
-async def test_every_member_forgets(tmp_path: Path) -> None:
+async def test_erasure_reaches_every_member(tmp_path: Path) -> None:
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         leader = await cluster.settle()
         await clicks(leader, ANN, "bob", at=10)
@@ -161,15 +159,15 @@ async def test_every_member_forgets(tmp_path: Path) -> None:
         assert len({(state.applied_index, state.state_hash, state.kv.state_hash) for state in states}) == 1
 
 
-async def test_a_query_forgets_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node ended between the erasure and the search; from its checkpoint the query comes back as it was."""
+async def test_a_pending_erasure_is_applied_after_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The node stops between the erasure and the state scan, and restores the unmodified query from its checkpoint."""
     with monkeypatch.context() as patched:
         async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
             await clicks(client, ANN, "bob", at=10)
             await put(client, "c", COUNT)
             await until_read(client, "c")
             await client.post("/admin/snapshot")
-            patched.setattr(StateSearch, "run", lambda _self: trio.sleep_forever())
+            patched.setattr(StateEraser, "run", lambda _self: trio.sleep_forever())
             number = await erase(client, "clicks")
             assert f"user={ANN}@0" in await table(client, "counts")
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
@@ -180,7 +178,7 @@ async def test_a_query_forgets_after_a_restart(tmp_path: Path, monkeypatch: pyte
         assert [(row["key"], row["count"]) for row in await records(client, "counts")] == [("user=bob", 1)]
 
 
-def test_values_that_equal_an_erased_key_leave_the_groups_of_others() -> None:
+def test_values_equal_to_an_erased_key_are_removed_from_other_groups() -> None:
     salt, ops = b"s" * 16, ("count", "sum", "distinct", "first", "last", "min", "max", "p50")
     measures = [{"op": op, "field": "v"} for op in ops]
     body = {"source": {"topic": "t", "partition": 0}, "aggregate": {"group_by": ["g"], "measures": measures}}
@@ -192,7 +190,7 @@ def test_values_that_equal_an_erased_key_leave_the_groups_of_others() -> None:
         machine.feed(Batch(0, 0, 0, [json.dumps({"g": 1, "v": value}).encode() for value in values], [*range(len(values))]))
         return unpack(next(filter(None, machine.take().state.values())))[-1]
 
-    names = _Names([Erasure(1, 1, salt, (digest_of(salt, b"ann"), digest_of(salt, b"7")), {})])
+    names = _ErasedKeys([Erasure(1, 1, salt, (digest_of(salt, b"ann"), digest_of(salt, b"7")), {})])
     left = {op: _without(op, state, names) for op, state in zip(ops, state_after("ann", 3, "bob", True, 7), strict=True)}
     assert left["distinct"] == (3, "bob", (True,)) and left["count"] == 5 and left["sum"] == (2, 10, None)
     assert left["first"] == left["last"] == (None, None)

@@ -108,7 +108,7 @@ def test_comparisons(field: str, op: str, value: Any, expected: bool) -> None:
     assert holds({"not": compared(field, op, value)}) is not expected
 
 
-def test_any_all_not_and_nothing() -> None:
+def test_any_all_not_and_the_empty_filter() -> None:
     yes, no = compared("n", "eq", 10), compared("n", "eq", 11)
     assert holds() and holds(yes) and not holds(yes, no) and holds(yes, yes, yes)
     assert holds({"any": [no, yes]}) and not holds({"any": [no, no]}) and not holds({"any": []})
@@ -121,8 +121,8 @@ NUMBERS = st.integers(-(1 << 70), 1 << 70) | st.decimals(allow_nan=False, allow_
 
 @drawn(100)
 @given(one=NUMBERS, other=NUMBERS, as_text=st.booleans())
-def test_numbers_compare_as_fractions_do(one: Any, other: Any, as_text: bool) -> None:
-    """Without rounding, whatever the type, and also where a number is written as text."""
+def test_numbers_compare_exactly(one: Any, other: Any, as_text: bool) -> None:
+    """There is no rounding for any type, including numbers written as strings."""
     exact, constant = Fraction(one), Fraction(other)
     stored = str(one) if as_text and "E" not in str(one) else one
     expected = {
@@ -137,7 +137,7 @@ def test_numbers_compare_as_fractions_do(one: Any, other: Any, as_text: bool) ->
         assert test is not None and test({"n": stored}) is answer, (op, stored, other)
 
 
-def test_projection_keeps_what_is_there_under_its_name() -> None:
+def test_projection_keeps_present_fields_under_their_names() -> None:
     for path in ("a\\.b", "a.b"):
         shown = projection(["inner.a", "none", "missing", path, "list.0"])(FOUND)
         assert shown == {"inner.a": {"b": 5}, "none": None, "a.b": "dotted", "list.0": 1}
@@ -157,7 +157,7 @@ def test_projection_keeps_what_is_there_under_its_name() -> None:
     ],
 )
 def test_a_path_also_finds_a_field_whose_name_has_dots(found: Any, expected: Any) -> None:
-    """A nested field goes first, as it always did; a running query of the first rules finds only those."""
+    """Nested fields take precedence. Version 1 of the rules matches only nested fields."""
     assert getter("http.method")(found) == expected
     assert getter("http.method", FIRST)(found) == (
         "GET" if isinstance(found.get("http"), dict) and "method" in found["http"] else MISSING
@@ -181,7 +181,7 @@ def test_names_in_results() -> None:
     assert measure_names(sums) == ["sum_a.b", "a\\.b"]
 
 
-def test_too_many_conditions_and_too_deep_ones_are_refused() -> None:
+def test_too_many_or_too_deeply_nested_conditions_are_rejected() -> None:
     one = compared("n", "eq", 1)
     with pytest.raises(SpecRefused, match="more than 256"):
         holds({"any": [one] * 130}, {"any": [one] * 130})
@@ -246,7 +246,7 @@ OPS = ["count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", 
 @pytest.mark.parametrize("op", OPS)
 @drawn(100)
 @given(values=VALUES, cut=st.integers(0, 30))
-def test_a_measure_is_what_its_definition_says_also_when_merged(op: str, values: list[Any], cut: int) -> None:
+def test_measures_match_their_definitions_including_after_a_merge(op: str, values: list[Any], cut: int) -> None:
     whole, left, right = (accumulator(Measure(op=op, field="v")) for _ in range(3))  # type: ignore[arg-type]
     for at, value in enumerate(values):
         whole.add(value, at, at)
@@ -272,7 +272,7 @@ def test_percentiles_over_many_chunks(values: list[int]) -> None:
         assert one.result() == oracle(op, values) and grown >= 8 * len(values)
 
 
-def test_nan_is_no_value_among_others() -> None:
+def test_distinct_ignores_nan() -> None:
     """NaN is not equal to itself, so each would count as another value."""
     one = accumulator(Measure(op="distinct", field="v"))
     for value in (math.nan, 1.5, math.nan, Decimal("1.5"), float("nan")):
@@ -280,7 +280,7 @@ def test_nan_is_no_value_among_others() -> None:
     assert one.result() == 1
 
 
-def test_first_and_last_go_by_event_time_then_by_arrival() -> None:
+def test_first_and_last_order_by_event_time_then_arrival() -> None:
     first, last = (accumulator(Measure(op=op, field="v")) for op in ("first", "last"))
     for arrival, (time_ms, value) in enumerate([(5, "a"), (3, "b"), (9, "c"), (3, "d"), (9, "e")]):
         first.add(value, time_ms, arrival)

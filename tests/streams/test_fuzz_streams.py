@@ -1,7 +1,7 @@
-"""Fuzzed and hostile queries, joins, schemas and payloads over HTTP: always a documented answer, soon, in bounded memory.
+"""Fuzzed and hostile queries, joins, schemas and payloads over HTTP get a documented response in bounded time and memory.
 
-How long the event loop was held is processor time of its thread, between two steps of the scheduler, so that other programs on
-the machine decide nothing; what is over the bound is asked again, because the collector of garbage may choose any moment.
+Event-loop stalls are measured as the thread's CPU time between scheduler steps, so other programs do not affect the result. A
+request that exceeds the limit is retried, because garbage collection can happen at any time.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ DRAWN = drawn(60, suppress=tuple(HealthCheck))
 
 
 class Stalls(trio.abc.Instrument):
-    """The longest step of any task since ``longest`` was set to zero, in seconds of this thread's processor time."""
+    """Tracks the longest task step since ``longest`` was reset, in seconds of this thread's CPU time."""
 
     longest = 0.0
     _began = 0.0
@@ -41,7 +41,7 @@ class Stalls(trio.abc.Instrument):
 
 
 async def ask(client: Client, target: str, body: object) -> tuple[int, Any]:
-    """Status and answer; a streamed one is put together."""
+    """Return the status and body, reassembling a streamed body."""
     response = await client.ask("POST", target, body)
     pieces = [response.body]
 
@@ -56,7 +56,7 @@ async def ask(client: Client, target: str, body: object) -> tuple[int, Any]:
     return response.status, answer
 
 
-# -- drawn specs --------------------------------------------------------------------------------------------------
+# -- generated specifications -------------------------------------------------------------------------------------
 NUMBERS = st.one_of(
     st.integers(), st.integers(-(2**70), 2**70), st.floats(allow_nan=False, allow_infinity=False), st.sampled_from([0, -1, 1])
 )
@@ -138,7 +138,7 @@ async def prepared(client: Client) -> None:
 
 
 async def run_examples(test: Any) -> None:
-    """Run a Hypothesis test from inside Trio: it draws in a thread, its examples run here, one by one, on one node."""
+    """Run a Hypothesis test from Trio. Examples are generated in a thread and run here, one at a time, on one node."""
     inner = test.hypothesis.inner_test
     test.hypothesis.inner_test = lambda **drawn: trio.from_thread.run(partial(inner, **drawn))
     await trio.to_thread.run_sync(test)
@@ -172,7 +172,7 @@ async def test_any_body_is_answered_or_refused() -> None:
         await run_examples(attack)
 
 
-# -- drawn requests that are nearly right, on drawn records -------------------------------------------------------
+# -- nearly valid requests on generated records -------------------------------------------------------------------
 SOURCE = {"topic": "t", "partition": 0}
 ANY_JSON = st.recursive(
     st.none() | st.booleans() | st.integers(-(1 << 65), 1 << 65) | st.floats(allow_nan=False) | st.text(max_size=8),
@@ -238,8 +238,8 @@ RECORDS = st.lists(VALUE.map(lambda one: json.dumps(one).encode()) | st.binary(m
 
 
 @pytest.mark.parametrize("target", ["query", "join"])
-async def test_no_request_and_no_record_is_the_servers_fault(target: str) -> None:
-    """Fuzz: 200 with valid JSON, or 4xx that says where; the node answers the next call."""
+async def test_no_request_or_record_causes_a_server_error(target: str) -> None:
+    """The response is 200 with valid JSON or a 4xx that locates the error, and the node keeps serving."""
     async with running() as client:
 
         @given(
@@ -262,7 +262,7 @@ async def test_no_request_and_no_record_is_the_servers_fault(target: str) -> Non
         await run_examples(attack)
 
 
-# -- made to hurt -------------------------------------------------------------------------------------------------
+# -- hostile input ------------------------------------------------------------------------------------------------
 def union(count: int) -> list[Any]:
     return [{"type": "fixed", "name": f"F{at}", "size": at % 7 + 1} for at in range(count)]
 
@@ -286,7 +286,7 @@ CHAIN["fields"] += [
     for at in range(1, 50)
 ]
 CHAIN["fields"].append({"name": "all", "type": {"type": "array", "items": "C49"}})
-"""Each item takes one byte and stands for fifty nested records."""
+"""Each item is one byte and expands to fifty nested records."""
 
 
 def counted(count: int) -> bytes:
@@ -375,7 +375,7 @@ def hostile_query(decode: dict[str, Any]) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-async def test_what_is_made_to_hurt_holds_the_loop_and_the_memory_briefly(name: str) -> None:
+async def test_hostile_input_blocks_the_event_loop_only_briefly(name: str) -> None:
     decode, payload = HOSTILE[name]
     stalls = Stalls()
     async with running() as client:
@@ -384,7 +384,7 @@ async def test_what_is_made_to_hurt_holds_the_loop_and_the_memory_briefly(name: 
         await ask(client, "/broker/query", {"source": {"topic": "t", "partition": 0}})  # imports, first pages
         query = hostile_query(decode)
         trio.lowlevel.add_instrument(stalls)
-        await trio.lowlevel.checkpoint()  # the step in which it was added has no beginning
+        await trio.lowlevel.checkpoint()  # the step that added the instrument has no start time
         longest = []
         for _ in range(3):
             stalls.longest = 0.0
@@ -414,7 +414,7 @@ async def test_what_is_made_to_hurt_holds_the_loop_and_the_memory_briefly(name: 
         "a mebibyte of objects",
     ],
 )
-async def test_what_is_made_to_hurt_takes_bounded_memory(name: str) -> None:
+async def test_hostile_input_uses_bounded_memory(name: str) -> None:
     decode, payload = HOSTILE[name]
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})

@@ -21,7 +21,7 @@ RECORDS = st.lists(st.fixed_dictionaries({"k": KEYS, "v": st.integers(-5, 5), "a
 DENSE = st.lists(
     st.fixed_dictionaries({"k": st.sampled_from(["a", 1]), "v": st.integers(-5, 5), "at": st.integers(-5, 25)}), max_size=14
 )
-"""Few keys and times, so that records meet at the very ends of windows."""
+"""Few keys and times, so that records land exactly on window boundaries."""
 LATENESS = st.none() | st.integers(0, 40)
 MEASURES = [{"op": "sum", "field": "v"}, {"op": "min", "field": "v"}, {"op": "first", "field": "v"}, {"op": "p50", "field": "v"}]
 
@@ -93,7 +93,7 @@ def sessions(records: list[Any], gap: int, lateness: int | None) -> tuple[list[G
 
 
 def measured(groups: list[Group]) -> list[Any]:
-    """The expected results of the measures, but for ``first``, in any order."""
+    """Return the expected results of all measures except ``first``, in any order."""
     rows = []
     for key, start, end, values in groups:
         ranked = sorted(values)
@@ -154,15 +154,13 @@ async def test_sessions(records: list[Any], gap: int, lateness: int | None, read
     lateness=LATENESS,
 )
 @drawn(80)
-async def test_the_way_records_are_batched_changes_nothing(
-    records: list[Any], window: dict[str, Any], lateness: int | None
-) -> None:
+async def test_results_do_not_depend_on_batching(records: list[Any], window: dict[str, Any], lateness: int | None) -> None:
     logs = [Log([(0, one) for one in records], at_once) for at_once in (1, 1000)]
     one, other = [said((await queried(windowed(window, lateness), {0: log}))[2]) for log in logs]
     assert one == other
 
 
-async def test_a_session_ends_when_its_gap_is_over() -> None:
+async def test_a_session_closes_after_its_gap() -> None:
     log = Log([(0, {"at": at}) for at in (0, 5, 11, 20, 16, 24, 29)])
     body = {"window": {"type": "session", "gap_ms": 5, "time_field": "at"}}
     _, _, aggregates, _ = await queried(body, {0: log})
@@ -184,7 +182,7 @@ async def test_several_fields_and_missing_ones() -> None:
     assert [one["key"] for one in aggregates] == ["a=x|y|b.c=1", "a=x|b.c=y", "a=null|b.c=null"]
 
 
-def test_closed_windows_are_forgotten() -> None:
+def test_closed_windows_are_released() -> None:
     grouping = Grouping(Aggregate(group_by=["k"]), Window(type="tumbling", size_ms=10))
     for at in range(100):
         assert grouping.feed({"k": at % 2}, at, None)
@@ -196,7 +194,7 @@ def test_closed_windows_are_forgotten() -> None:
     assert {one.start_ms for one in grouping.finish()} == {50, 60, 70, 80, 90}
 
 
-async def test_memory_stops_a_query_before_the_record_that_is_too_much(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_query_stops_before_the_record_that_would_exceed_its_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ayder.streams.query_machine.MEMORY_BYTES", 20_000)
     log = Log([(0, {"k": "x" * 100, "v": f"{at:0200}"}) for at in range(1000)])
     run, _, aggregates, offsets = await queried({"aggregate": {"measures": [{"op": "distinct", "field": "v"}]}}, {0: log})
@@ -258,11 +256,11 @@ MAY_2026 = 1_777_593_600_000
     ],
 )
 def test_units_of_event_times(unit: Any, value: Any, expected: int | None) -> None:
-    """No calendar has a time beyond the year 9999: such a number counts microseconds or nanoseconds."""
+    """A number that would be after the year 9999 as milliseconds is read as microseconds or nanoseconds."""
     assert time_of("at", unit)({"at": value}, 7) == expected
 
 
-def test_a_running_query_goes_on_reading_milliseconds() -> None:
+def test_version_1_rules_read_all_numbers_as_milliseconds() -> None:
     assert time_of("at", None, FIRST)({"at": MAY_2026 * 1000}, 7) == MAY_2026 * 1000
     assert time_of("at", None, FIRST)({"at": "2016-12-31T23:59:60Z"}, 7) is None
     assert time_of("at")({"at": "2016-12-31T23:59:60Z"}, 7) == 1_483_228_800_000

@@ -1,6 +1,6 @@
-"""Extreme values in every place where a machine uses one: no exception, and the answer is JSON.
+"""Operators accept extreme values in every position without raising, and produce valid JSON.
 
-What a machine raises ends a request with 500, or a continuous query for good.
+An exception in an operator would fail a request with 500, or a continuous query permanently.
 """
 
 from __future__ import annotations
@@ -76,7 +76,7 @@ def checked(pieces: list[bytes]) -> list[Any]:
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
 @pytest.mark.parametrize("window", WINDOWS, ids=lambda one: "none" if one is None else one["type"])
-def test_a_query_takes_any_value_anywhere(codec: Any, text: str, window: Any) -> None:
+def test_a_query_accepts_any_value_anywhere(codec: Any, text: str, window: Any) -> None:
     for aggregate in (AGGREGATE, TOTAL):
         spec = {"source": SOURCE, "aggregate": aggregate, "transform": {"emit_rows": 100, "left_fields": ["v"]}}
         run = QueryMachine(read_query({**spec, "window": window}), codec)
@@ -88,7 +88,7 @@ def test_a_query_takes_any_value_anywhere(codec: Any, text: str, window: Any) ->
 
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
-def test_a_filter_takes_any_value_on_either_side(codec: Any, text: str) -> None:
+def test_a_filter_accepts_any_value_on_either_side(codec: Any, text: str) -> None:
     constants = [msgspec.json.Decoder(float_hook=Decimal).decode(each) for each in VALUES if each[0] not in "[{"]
     for constant, op in itertools.product(constants, ("eq", "ne", "lt", "ge", "in", "contains")):
         condition = {"field": "v", "op": op, "value": [constant] if op == "in" else constant}
@@ -98,7 +98,7 @@ def test_a_filter_takes_any_value_on_either_side(codec: Any, text: str) -> None:
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
 @pytest.mark.parametrize("keys", [["v"], ["v", "v"]])
-def test_a_join_takes_any_value_as_key_and_time(codec: Any, text: str, keys: list[str]) -> None:
+def test_a_join_accepts_any_value_as_key_and_time(codec: Any, text: str, keys: list[str]) -> None:
     on = {"left_keys": keys, "right_keys": keys}
     emit = {"left_fields": ["v"], "max_rows": 1000}
     for window in ({}, {"left_time_field": "v", "right_time_field": "v"}):
@@ -112,7 +112,7 @@ def test_a_join_takes_any_value_as_key_and_time(codec: Any, text: str, keys: lis
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
 @pytest.mark.parametrize("window", WINDOWS, ids=lambda one: "none" if one is None else one["type"])
-def test_a_continuous_query_takes_and_remembers_any_value(codec: Any, text: str, window: Any) -> None:
+def test_a_continuous_query_accepts_and_restores_any_value(codec: Any, text: str, window: Any) -> None:
     for aggregate in (AGGREGATE, TOTAL):
         body = {"source": SOURCE, "aggregate": aggregate, "window": window, "into": {"topic": "o", "kv": "n"}, "idle_ms": 0}
         spec: Any = read_stream(body)
@@ -124,13 +124,13 @@ def test_a_continuous_query_takes_and_remembers_any_value(codec: Any, text: str,
         for number, remembered in effects.state.items():
             if remembered is not None:
                 following.load(number, remembered)
-        following.resume(unpack(pack(machine.facts())))
+        following.resume(unpack(pack(machine.step_metadata())))
         assert following.feed(batch(0, text)) == machine.feed(batch(0, text)) == 3
         assert following.take() == machine.take()
 
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
-def test_a_continuous_join_takes_and_remembers_any_value(codec: Any, text: str) -> None:
+def test_a_continuous_join_accepts_and_restores_any_value(codec: Any, text: str) -> None:
     on, into = {"left_key": "v", "right_key": "v"}, {"topic": "o", "kv": "n"}
     for window in ({}, {"left_time_field": "v", "right_time_field": "v"}):
         spec: Any = read_stream(
@@ -144,7 +144,7 @@ def test_a_continuous_join_takes_and_remembers_any_value(codec: Any, text: str) 
         for number, remembered in effects.state.items():
             if remembered is not None:
                 following.load(number, remembered)
-        following.resume(unpack(pack(machine.facts())))
+        following.resume(unpack(pack(machine.step_metadata())))
         assert following.feed(batch(0, text)) == machine.feed(batch(0, text)) == 3
         assert following.take() == machine.take()
 
@@ -166,8 +166,8 @@ def test_a_continuous_join_takes_and_remembers_any_value(codec: Any, text: str) 
     ],
     ids=range(10),
 )
-def test_json_of_more_values_than_take_a_moment_is_undecodable(value: Any, fits: bool) -> None:
-    """Characters within texts do not count."""
+def test_json_with_too_many_values_is_undecodable(value: Any, fits: bool) -> None:
+    """Characters inside strings are not counted."""
     text = json.dumps({"v": value}, separators=(",", ":")).encode().ljust(70_000)
     assert len(text) < 1 << 20
     if fits:
@@ -177,7 +177,7 @@ def test_json_of_more_values_than_take_a_moment_is_undecodable(value: Any, fits:
             JsonCodec(Decode()).decode(text)
 
 
-def test_many_contains_do_not_look_through_a_long_text() -> None:
+def test_many_contains_conditions_do_not_search_a_long_string() -> None:
     """Hundreds of them would take most of a second for one record of a mebibyte."""
     conditions = [{"field": "v", "op": "contains", "value": "a" * at + "b"} for at in range(1, 200)]
     long, short = b'{"v":"%b"}' % (b"a" * 1_000_000), b'{"v":"%bb"}' % (b"a" * 10_000)
@@ -191,7 +191,7 @@ def test_many_contains_do_not_look_through_a_long_text() -> None:
         assert (len(machine.take().rows), machine.counters.undecodable) == (2, undecodable)
 
 
-def test_an_avro_payload_is_read_by_what_it_holds_not_by_its_bytes() -> None:
+def test_the_avro_payload_limit_counts_values_not_bytes() -> None:
     """An integer counts once, whether it has one byte or nine; a record counts more."""
     of_items = '{"type":"array","items":%s}'
     record = '{"type":"record","name":"R","fields":[{"name":"a","type":"long"},{"name":"b","type":"string"}]}'

@@ -122,7 +122,7 @@ def offsets(rows: list[Any]) -> list[tuple[int | None, int | None]]:
     read_at_once=st.integers(1, 5),
 )
 @drawn(120)
-async def test_a_join_is_what_comparing_all_with_all_gives(
+async def test_a_join_matches_a_nested_loop_join(
     kind: str, left: Records, right: Records, size: int, lateness: int, once: bool, read_at_once: int
 ) -> None:
     """Rows, their order and the counters, with late records, equal times, missing keys and duplicates."""
@@ -139,7 +139,7 @@ async def test_a_join_is_what_comparing_all_with_all_gives(
 @pytest.mark.parametrize("kind", KINDS)
 @given(left=logs(ordered=True), right=logs(ordered=True), size=st.integers(0, 25), once=st.booleans(), max_rows=st.integers(1, 4))
 @drawn(120)
-async def test_reading_on_gives_every_row_once(
+async def test_pagination_returns_every_row_once(
     kind: str, left: Records, right: Records, size: int, once: bool, max_rows: int
 ) -> None:
     """Rows that did not fit come with the next offsets, and no row comes twice."""
@@ -162,7 +162,7 @@ async def test_reading_on_gives_every_row_once(
 @pytest.mark.parametrize("kind", ["inner", "left", "right"])
 @given(records=logs(ordered=True), others=logs(ordered=True), spread=st.integers(2, 3), max_rows=st.integers(1, 3))
 @drawn(60)
-async def test_reading_on_from_many_partitions(kind: str, records: Records, others: Records, spread: int, max_rows: int) -> None:
+async def test_pagination_over_many_partitions(kind: str, records: Records, others: Records, spread: int, max_rows: int) -> None:
     def split(log: Records) -> dict[int, Log]:
         return {number: Log(numbered(log)[number::spread], 2) for number in range(spread)}
 
@@ -180,7 +180,7 @@ async def test_reading_on_from_many_partitions(kind: str, records: Records, othe
 
 @given(left=logs(ordered=True), right=logs(ordered=True), parts=st.integers(2, 3))
 @drawn(60)
-async def test_the_way_records_are_batched_changes_nothing(left: Records, right: Records, parts: int) -> None:
+async def test_results_do_not_depend_on_batching(left: Records, right: Records, parts: int) -> None:
     body = request("full", size=7)
     _, one = await joined(body, {0: Log(numbered(left), 1)}, {0: Log(numbered(right), parts)})
     _, other = await joined(body, {0: Log(numbered(left), 50)}, {0: Log(numbered(right), 3)})
@@ -197,8 +197,8 @@ async def test_composite_keys_are_not_joined_as_text() -> None:
     assert (rows[0]["key"], rows[0]["key_parts"]) == ("1|1.0", [1, 1])
 
 
-async def test_texts_come_out_as_they_went_in() -> None:
-    """Not escaped twice, not cut."""
+async def test_strings_are_returned_unchanged() -> None:
+    """They are neither escaped twice nor truncated."""
     text = 'Ca"ra \u0041 \\ \n \u00e9 ' + "x" * 5000
     log = {0: Log([(1, {"k": text, "n": 0, "t": text})])}
     _, rows = await joined(request("inner", size=0, emit={"left_fields": ["t"], "right_fields": ["t"]}), log, log)
@@ -206,7 +206,7 @@ async def test_texts_come_out_as_they_went_in() -> None:
 
 
 @pytest.mark.parametrize(("missing_as", "shown"), [("null", None), ("empty", {})])
-async def test_the_side_that_is_missing(missing_as: str, shown: object) -> None:
+async def test_the_missing_side_of_an_outer_join(missing_as: str, shown: object) -> None:
     log = Log([(5, {"k": "only", "n": 0})])
     body = request("full", size=0, emit={"missing_as": missing_as, "left_fields": ["n"]})
     _, rows = await joined(body, {0: log}, {0: Log([])})
@@ -215,14 +215,14 @@ async def test_the_side_that_is_missing(missing_as: str, shown: object) -> None:
     ]
 
 
-async def test_one_row_too_large_for_the_answer_is_sent_alone() -> None:
+async def test_a_row_larger_than_max_bytes_is_sent_alone() -> None:
     log = {0: Log([(1, {"k": 1, "n": 0, "t": "x" * 500}), (2, {"k": 1, "n": 1, "t": "y"})])}
     run, rows = await joined(request("inner", size=5, emit={"left_fields": ["t"]}, max_bytes=100), log, log)
     assert len(rows) == 1 and run.stopped_by == "max_bytes" and run.next_skip_rows == 1
     assert json.dumps(rows)
 
 
-async def test_a_hot_key_stops_before_memory_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_hot_key_stops_the_join_before_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ayder.streams.join_machine.MAX_PAIRS", 50)
     log = {0: Log([(1, {"k": 1, "n": at}) for at in range(100)])}
     run, rows = await joined(request("inner", size=5), log, log)

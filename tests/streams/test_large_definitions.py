@@ -16,7 +16,7 @@ from ayder.streams.spec import Aggregate, Window, read_query
 from tests.support.in_process import running
 
 
-def test_at_most_100_mistakes_between_fields_are_listed():
+def test_at_most_100_cross_field_errors_are_listed():
     source = {"topic": "t", "partitions": [0], "offsets": {str(at): 0 for at in range(1, 5000)}}
     with pytest.raises(SpecRefused) as caught:
         read_query({"source": source})
@@ -24,7 +24,7 @@ def test_at_most_100_mistakes_between_fields_are_listed():
     assert caught.value.mistakes[-1].message.startswith("and more")
 
 
-def test_the_search_for_mistakes_stops_after_more_objects_than_a_valid_request_has(monkeypatch):
+def test_validation_stops_after_more_objects_than_a_valid_request_has(monkeypatch):
     examined, examine = [], typed_requests._Reader._in_struct
     monkeypatch.setattr(typed_requests._Reader, "_in_struct", lambda *arguments: examined.append(1) or examine(*arguments))
     with pytest.raises(SpecRefused, match=r"filter\[80\]"):

@@ -1,4 +1,4 @@
-"""What an answer says about records and values that took no part in it, and about requests with a mistake."""
+"""Warnings about skipped records and values, and suggestions for invalid requests."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ async def answer(client: Client, *values: bytes, **body: Any) -> Any:
 
 
 async def test_values_that_a_sum_cannot_use_are_counted() -> None:
-    """Per record, also where it is in several windows; numbers written as text do take part."""
+    """They are counted once per record, even in several windows. Numeric strings are not skipped."""
     values = (b'{"amount":1}', b'{"amount":"2.5"}', b'{"amount":"12,50"}', b'{"amount":null}', b"{}", b'{"amount":true}', b"[]")
     hopping = {"type": "hopping", "size_ms": 86_400_000, "slide_ms": 3_600_000}
     measures = [SUM, {"op": "avg", "field": "amount"}, {"op": "max", "field": "amount"}, {"op": "p50", "field": "x"}]
@@ -32,39 +32,39 @@ async def test_values_that_a_sum_cannot_use_are_counted() -> None:
         assert reply["stats"]["without_number"] == {"amount": 4, "x": 6}
         assert reply["aggregates"][0]["sum_amount"] == 3.5
         assert [one["reason"] for one in reply["explain"]["without_number"] if one["field"] == "amount"] == [
-            "'amount' is the text \"12,50\"", "'amount' is null", "'amount' is missing", "'amount' is true",
+            "'amount' is the string \"12,50\"", "'amount' is null", "'amount' is missing", "'amount' is true",
         ]  # fmt: skip
         (source, _, amount, _) = reply["warnings"]
         assert "1 record, first at offset 6 of partition 0: not an object" in source
-        assert "avg, sum left out 4 records, first at offset 2 of partition 0: 'amount' is the text" in amount
+        assert "avg, sum skipped 4 records, first at offset 2 of partition 0: 'amount' is the string" in amount
 
 
-async def test_nothing_is_said_where_nothing_was_left_out() -> None:
+async def test_no_warnings_if_nothing_was_skipped() -> None:
     async with running() as client:
         reply = await answer(client, b'{"amount":1,"at":1000}', aggregate={"measures": [SUM]}, window=WINDOW)
         assert "warnings" not in reply and reply["stats"]["without_number"] == {"amount": 0}
         assert (await answer(client))["stats"]["without_number"] == {}
 
 
-async def test_a_sum_over_the_first_records_says_so_unless_they_were_asked_for() -> None:
+async def test_aggregating_up_to_the_default_limit_warns() -> None:
     total = {"aggregate": {"measures": [SUM]}}
     async with running() as client:
         await client.produce("t", *[b'{"amount":1}'] * 501)
-        assert "only the first 200 records are in these groups" in (await answer(client, **total))["warnings"][0]
+        assert "only the first 200 records were aggregated" in (await answer(client, **total))["warnings"][0]
         for body in (total | {"source": SOURCE | {"limit": 200}}, total | {"source": SOURCE | {"offset": 400}}, {}):
             assert "warnings" not in await answer(client, **body)
         sides = {"left": SOURCE, "right": SOURCE | {"limit": 1}}
         join = sides | {"on": {"left_key": "amount", "right_key": "amount"}, "emit": {"max_rows": 1000}}
         (said,) = (await client.post("/broker/join", join))["warnings"]
-        assert said.startswith("left.limit: only the first 500 records could find a partner")
+        assert said.startswith("left.limit: only the first 500 records were joined")
 
 
-async def test_a_filter_by_a_field_that_is_not_there() -> None:
+async def test_filtering_on_an_absent_field_warns() -> None:
     condition = {"field": "http.metod", "op": "eq", "value": "GET"}
     async with running() as client:
         reply = await answer(client, b'{"http.method":"GET","n":1}', filter={"any": [condition]})
         assert reply["warnings"] == [
-            "filter: no record matched, and the first one has no field 'http.metod'. It has http.method, n"
+            "filter: no record matched, and the first one has no field 'http.metod'. Its fields are http.method, n"
         ]  # fmt: skip
         assert "warnings" not in await answer(client, filter={**condition, "field": "http.method", "value": "PUT"})
         assert "warnings" not in await answer(client, filter={"any": [condition, {**condition, "field": "http.method"}]})
@@ -77,17 +77,17 @@ async def test_a_filter_by_a_field_that_is_not_there() -> None:
             "at",
             "gt",
             "2026-03-01",
-            "'at' is 1774746000000, and the value is the text \"2026-03-01\": a number and a text are never",
+            "'at' is 1774746000000, but the filter value is the string \"2026-03-01\"; numbers and strings cannot",
         ),
-        ("at", "gt", "2026-03-01", "since and before compare times"),
-        ("name", "eq", 5, 'is the text "Ann", and the value is 5'),
-        ("zip", "prefix", "80", "'zip' is 80331, and prefix looks into texts"),
+        ("at", "gt", "2026-03-01", "since or before to compare times"),
+        ("name", "eq", 5, 'is the string "Ann", but the filter value is 5'),
+        ("zip", "prefix", "80", "'zip' is 80331, but prefix needs a string"),
         ("name", "eq", "Bob", ""),
         ("zip", "in", [1], ""),
         ("tags", "contains", "x", ""),
     ],
 )
-async def test_a_filter_that_compares_a_number_with_a_text(field: str, op: str, value: Any, said: str) -> None:
+async def test_comparing_a_number_with_a_string_warns(field: str, op: str, value: Any, said: str) -> None:
     async with running() as client:
         record = b'{"at":1774746000000,"name":"Ann","zip":80331,"tags":["a"]}'
         reply = await answer(client, record, filter={"field": field, "op": op, "value": value})
@@ -95,7 +95,7 @@ async def test_a_filter_that_compares_a_number_with_a_text(field: str, op: str, 
         assert said in reply["warnings"][0] if said else "warnings" not in reply
 
 
-async def test_seconds_are_warned_of_and_read_when_they_are_named() -> None:
+async def test_times_in_seconds_warn_unless_the_unit_is_set() -> None:
     async with running() as client:
         for body in ({}, {"aggregate": {"measures": [SUM]}}):
             reply = await answer(client, b'{"amount":1,"at":1777593600}', window=WINDOW, **body)
@@ -104,7 +104,7 @@ async def test_seconds_are_warned_of_and_read_when_they_are_named() -> None:
         assert reply["aggregates"][0]["window"]["start_ms"] == 1_777_593_600_000
         assert "warnings" not in reply
         late = await answer(client, b'{"at":"soon"}', window={**WINDOW, "time_unit": "s"})
-        assert late["stats"]["without_time"] == 1 and "'at' is the text \"soon\"" in late["warnings"][0]
+        assert late["stats"]["without_time"] == 1 and "'at' is the string \"soon\"" in late["warnings"][0]
 
 
 async def test_a_dry_run_warns_of_seconds() -> None:
@@ -119,7 +119,7 @@ async def test_a_dry_run_warns_of_seconds() -> None:
         assert ['"left_time_unit":"s"' in one for one in reply["warnings"]] == [True]
 
 
-async def test_a_join_says_the_same_of_both_sides() -> None:
+async def test_a_join_warns_about_both_sides() -> None:
     body = {"left": SOURCE, "right": SOURCE, "on": {"left_keys": ["k", "l"], "right_keys": ["k", "k"]}, "explain": True}
     async with running() as client:
         await client.produce(
@@ -128,7 +128,10 @@ async def test_a_join_says_the_same_of_both_sides() -> None:
         window = {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "s"}
         reply = await client.post("/broker/join", {**body, "window": window})
         said = " ".join(reply["warnings"])
-        for part in ("on.left_key: no key in 1 record, first at offset 1 of partition 0: 'l' is missing", '"left_time_unit":"s"'):
+        for part in (
+            "on.left_key: no join key in 1 record, first at offset 1 of partition 0: 'l' is missing",
+            '"left_time_unit":"s"',
+        ):
             assert part in said
         assert '"right_time_unit"' not in said and "on.right_key" not in said
         assert [one["offset"] for one in reply["explain"]["left_without_key"]] == [1]
@@ -139,18 +142,18 @@ async def test_a_join_says_the_same_of_both_sides() -> None:
     ("values", "said"),
     [
         ((b"name,amount", b"Ann,1", b"Bob,2"), "format=csv"),
-        ((b'[{"a":1}]',), "each element of an array"),
-        ((b'{"a":1}\n{"a":2}',), "produce-ndjson stores a record for each line"),
+        ((b'[{"a":1}]',), "each element as a record"),
+        ((b'{"a":1}\n{"a":2}',), "produce-ndjson to store each line"),
         ((b'{"a":"M\xfcller"}',), r"byte 8 (0xfc) is not UTF-8"),
     ],
 )
-async def test_records_that_are_no_objects_come_with_the_cause_and_what_to_do(values: tuple[bytes, ...], said: str) -> None:
+async def test_non_object_records_are_reported_with_cause_and_remedy(values: tuple[bytes, ...], said: str) -> None:
     async with running() as client:
         assert said in " ".join((await answer(client, *values))["warnings"])
 
 
-async def test_records_with_half_an_emoji_or_a_mark_are_read() -> None:
-    """And sent so that every client can read the answer."""
+async def test_records_with_a_lone_surrogate_or_byte_order_mark_are_read() -> None:
+    """The response is still JSON that every client can parse."""
     async with running() as client:
         values = (b'{"t":"\\ud83d!","n":1}', b'\xef\xbb\xbf{"n":2}', '{"n":3}\r\n'.encode("utf-16"))
         reply = await answer(client, *values, transform={"emit_rows": 9}, filter={"field": "n", "op": "exists"})
@@ -170,13 +173,13 @@ async def test_records_with_half_an_emoji_or_a_mark_are_read() -> None:
             "aggregate.measures[0].fild",
             "measures[0].field",
         ),
-        (read_query, {"window": {"size_ms": 5, "time_unit": "s"}}, "window.time_field", "is needed by time_unit"),
-        (read_query, {"xyz": 1}, "xyz", "there is no such field"),
+        (read_query, {"window": {"size_ms": 5, "time_unit": "s"}}, "window.time_field", "is required when time_unit is set"),
+        (read_query, {"xyz": 1}, "xyz", "unknown field"),
         (read_join, {"on": {"left_key": "a", "right_key": "a"}, "max_rows": 5}, "max_rows", "there is emit.max_rows"),
         (read_stream, {"into": {"topik": "x"}}, "into.topik", "there is into.topic"),
     ],
 )
-def test_a_mistake_in_a_request_comes_with_what_may_be_meant(read: Any, body: Any, path: str, said: str) -> None:
+def test_a_validation_error_suggests_a_correction(read: Any, body: Any, path: str, said: str) -> None:
     sources = {"left": SOURCE, "right": SOURCE} if read is read_join else {"source": SOURCE}
     with pytest.raises(SpecRefused) as caught:
         read({**sources, **body})

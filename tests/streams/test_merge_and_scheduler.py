@@ -1,4 +1,4 @@
-"""The merge and the scheduler: what machines are fed with, in which order, where they stop, and who else runs."""
+"""Merging and scheduling: batch order, limits, and fairness to other tasks."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from hypothesis import strategies as st
 from ayder.model.errors import AyderError
 from ayder.streams.machine import Batch
 from ayder.streams.merge import Budget, Chunk, Cursor, Merge
-from ayder.streams.scheduler import MAX_RUNNING, MAX_WAITING, SLICE_S, Turns, drain, execute
+from ayder.streams.scheduler import MAX_RUNNING, MAX_WAITING, SLICE_S, QueryScheduler, drain, execute
 from tests.streams.runs import FAR, Log
 from tests.support.drawn import drawn
 
 
 class Recorder:
-    """A machine that takes all records, or at most so many."""
+    """An operator that consumes all records, up to an optional limit."""
 
     def __init__(self, most: int = 1 << 30) -> None:
         self.stopped_by: str | None = None
@@ -42,12 +42,12 @@ LOGS = st.lists(st.lists(st.integers(0, 9), max_size=9).map(sorted), max_size=4)
 
 @given(times=LOGS, limit=st.integers(1, 40), most=st.integers(0, 40), read_at_once=st.integers(1, 4))
 @drawn(150)
-async def test_batches_come_in_log_time_and_nothing_is_passed(
+async def test_batches_are_in_log_time_order_and_skip_no_record(
     times: list[list[int]], limit: int, most: int, read_at_once: int
 ) -> None:
     budget, machine = Budget(limit), Recorder(most)
     cursors = [Log([(at, {}) for at in one], read_at_once).cursor(0, number, 0, budget) for number, one in enumerate(times)]
-    await execute(machine, Merge(cursors), Turns(), FAR)
+    await execute(machine, Merge(cursors), QueryScheduler(), FAR)
     everything = sorted((at, 0, number, offset) for number, one in enumerate(times) for offset, at in enumerate(one))
     assert machine.fed == everything[: min(limit, most)]
     for cursor in cursors:
@@ -59,7 +59,7 @@ async def test_each_side_has_its_own_limit() -> None:
     machine = Recorder()
     left = [Log([(at, {}) for at in range(10)]).cursor(0, 0, 0, Budget(3))]
     right = [Log([(at, {}) for at in range(10)]).cursor(1, 0, 2, Budget(100))]
-    await execute(machine, Merge([*left, *right]), Turns(), FAR)
+    await execute(machine, Merge([*left, *right]), QueryScheduler(), FAR)
     assert [one[1] for one in machine.fed].count(0) == 3 and [one[1] for one in machine.fed].count(1) == 8
     assert left[0].has_more and not right[0].has_more
 
@@ -76,10 +76,10 @@ class Trimmed:
         return Chunk(first, [b"{}"] * len(times), times, times, 8)
 
 
-async def test_what_retention_took_is_passed() -> None:
+async def test_records_deleted_by_retention_are_skipped() -> None:
     machine = Recorder()
     cursor = Cursor(0, 0, Trimmed(), 0, 8, Budget(100))
-    await execute(machine, Merge([cursor]), Turns(), FAR)
+    await execute(machine, Merge([cursor]), QueryScheduler(), FAR)
     assert [one[3] for one in machine.fed] == [5, 6, 7] and cursor.next_offset == 8
 
 
@@ -95,16 +95,16 @@ class Slow:
         return Chunk(offset, [b"{}"], [0], [0], offset + 1)
 
 
-async def test_time_is_a_bound(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_query_stops_at_its_deadline(mock_clock: trio.testing.MockClock) -> None:
     machine = Recorder()
     cursor = Cursor(0, 0, Slow(mock_clock), 0, 100, Budget(100))
-    await execute(machine, Merge([cursor]), Turns(), trio.current_time() + 3.5)
+    await execute(machine, Merge([cursor]), QueryScheduler(), trio.current_time() + 3.5)
     assert machine.stopped_by == "max_ms" and len(machine.fed) == cursor.next_offset == 4
 
 
-async def test_others_run_between_slices() -> None:
+async def test_other_tasks_run_between_slices() -> None:
     """Other tasks run after each slice, however much there is to compute."""
-    turns, passes, done = Turns(), 0, 0
+    turns, passes, done = QueryScheduler(), 0, 0
 
     def busy() -> Any:
         for _ in range(40):
@@ -127,8 +127,8 @@ async def test_others_run_between_slices() -> None:
     assert passes >= 3 * 40 // 2 - 10, "two steps a slice at most, and one slice a pass"
 
 
-async def test_those_who_wait_are_bounded(mock_clock: trio.testing.MockClock) -> None:
-    turns = Turns()
+async def test_the_number_of_waiting_requests_is_limited(mock_clock: trio.testing.MockClock) -> None:
+    turns = QueryScheduler()
     refused, running = 0, 0
 
     async def one() -> None:
@@ -164,5 +164,5 @@ async def test_large_values_make_small_batches(size: int) -> None:
             return super().feed(batch)
 
     log = Log([(0, b"x" * size)] * 300)
-    await execute(Sizes(), Merge([log.cursor(0, 0, 0, Budget(1000))]), Turns(), FAR)
+    await execute(Sizes(), Merge([log.cursor(0, 0, 0, Budget(1000))]), QueryScheduler(), FAR)
     assert sum(sizes) == 300 * size and max(sizes) <= max(64 << 10, size)

@@ -1,4 +1,4 @@
-"""Which time a value of a record is: numbers in every unit, texts as databases and programs write them."""
+"""Timestamp parsing: numbers in every unit, and strings in the formats of common databases and programs."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from ayder.streams.moments import moment_of
+from ayder.streams.moments import parse_timestamp
 from ayder.streams.rules import FIRST
 from tests.support.in_process import running
 
@@ -27,8 +27,8 @@ BERLIN = ZoneInfo("Europe/Berlin")
         MORNING * 1000, MORNING * 1_000_000, 20260301101500, "20260301101500",
     ],
 )  # fmt: skip
-def test_one_time_in_many_spellings(value: Any) -> None:
-    assert moment_of(value, None) == MORNING
+def test_one_time_in_many_formats(value: Any) -> None:
+    assert parse_timestamp(value, None) == MORNING
 
 
 @pytest.mark.parametrize(
@@ -56,26 +56,26 @@ def test_one_time_in_many_spellings(value: Any) -> None:
     ],
 )
 def test_dates_as_digits_and_as_spreadsheets_write_them(value: Any, unit: Any, expected: int | None) -> None:
-    assert moment_of(value, unit) == expected
+    assert parse_timestamp(value, unit) == expected
 
 
-def test_digits_without_a_zone_are_in_that_of_the_query() -> None:
-    assert moment_of(20260301, "ymd", zone=BERLIN) == MIDNIGHT - 3_600_000
-    assert moment_of("2026-03-01 10:15:00 UTC", None, zone=BERLIN) == MORNING
+def test_dates_without_a_zone_use_the_query_time_zone() -> None:
+    assert parse_timestamp(20260301, "ymd", zone=BERLIN) == MIDNIGHT - 3_600_000
+    assert parse_timestamp("2026-03-01 10:15:00 UTC", None, zone=BERLIN) == MORNING
 
 
-def test_the_first_rules_stay_as_they_were() -> None:
-    assert moment_of("2026-03-01 10:15:00 UTC", None, FIRST) is None
-    assert moment_of(20260301101500, None, FIRST) == 20260301101500
+def test_version_1_rules_are_unchanged() -> None:
+    assert parse_timestamp("2026-03-01 10:15:00 UTC", None, FIRST) is None
+    assert parse_timestamp(20260301101500, None, FIRST) == 20260301101500
 
 
-async def test_days_that_were_taken_for_milliseconds_are_mentioned() -> None:
+async def test_dates_read_as_milliseconds_cause_a_warning() -> None:
     async with running() as client:
         await client.produce("t", b'{"day":20260301}', b'{"day":20260302}')
         window = {"type": "day", "time_field": "day"}
         body = {"source": {"topic": "t", "partition": 0}, "window": window}
         answer = await client.post("/broker/query", body)
-        assert len(answer["aggregates"]) == 1 and 'or "ymd" if it holds days' in answer["warnings"][0]
+        assert len(answer["aggregates"]) == 1 and 'or "ymd" if it holds dates' in answer["warnings"][0]
         answer = await client.post("/broker/query", body | {"window": window | {"time_unit": "ymd"}})
         assert [one["window"]["start_ms"] for one in answer["aggregates"]] == [MIDNIGHT, MIDNIGHT + 86_400_000]
         assert "warnings" not in answer

@@ -1,4 +1,4 @@
-"""During a rolling upgrade a continuous query says only what the oldest member understands."""
+"""During a rolling upgrade, a continuous query may use only features that the oldest member supports."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ayder.streams.newer_words import newer_words
+from ayder.streams.newer_words import gated_features
 from tests.streams.stream_calls import produce, put
 from tests.support.in_process import running
 
@@ -30,11 +30,11 @@ PARTS: list[tuple[dict[str, Any], set[str]]] = [
 
 
 @pytest.mark.parametrize(("part", "words"), PARTS)
-def test_the_words_that_release_0_1_0_does_not_know_are_found(part: dict[str, Any], words: set[str]) -> None:
-    assert set(newer_words(OLD | part)) == words
+def test_features_unknown_to_release_0_1_0_are_detected(part: dict[str, Any], words: set[str]) -> None:
+    assert set(gated_features(OLD | part)) == words
 
 
-async def test_they_are_refused_until_every_member_knows_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_new_features_are_rejected_until_every_member_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     by_day = OLD | {"window": {"type": "day"}}
     async with running() as client:
         await produce(client, "t", {"a": 1})

@@ -19,8 +19,8 @@ def page_of(runs: list[CachedRun]) -> Page:
     return Page(1 << 16, 0, runs[-1].end_offset, 0, runs[-1].end_offset, [Slice(run, 0, run.count) for run in runs])
 
 
-def test_a_timestamp_of_a_producer_does_not_decide_when_a_partition_is_read() -> None:
-    """One from the year 2255 must not delay the records behind it."""
+def test_producer_timestamps_do_not_affect_the_merge_order() -> None:
+    """A timestamp in the year 2255 must not delay the records after it."""
     reads = [run_at(0, 10, 9_000_000_000_000, None), run_at(2, 20, None), run_at(3, 30, None), run_at(4, 40, 7)]
     chunk = chunk_of(page_of(coalesce(reads)), 5)
     assert chunk.times == [9_000_000_000_000, 10, 20, 30, 7]

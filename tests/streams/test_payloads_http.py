@@ -1,4 +1,4 @@
-"""Payloads of Avro and Protobuf in queries: framed ones, fields that the schema lacks, and the names by which fields go."""
+"""Avro and Protobuf payloads in queries: framing, unknown fields and field names."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def rows(client: Client, decode: dict[str, Any], *fields: str, **more: Any
 
 
 async def store(client: Client, *values: bytes) -> None:
-    """Not as lines: binary values have line feeds."""
+    """Lines cannot be used, because binary values contain line feeds."""
     for value in values:
         await client.call("POST", "/broker/topics/t/produce?partition=0", value, ok=200)
 
@@ -38,8 +38,8 @@ def framed(number: int, indexes: bytes, name: bytes) -> bytes:
     return struct.pack(">BI", 0, number) + indexes + b"\x0a" + bytes([len(name)]) + name
 
 
-async def test_a_framed_message_is_the_one_that_its_writer_meant() -> None:
-    """Indexes count in the schema with the id, where City is the second message; for the reader it is the first."""
+async def test_message_indexes_refer_to_the_writers_schema() -> None:
+    """City is the second message in the writer's schema but the first in the reader's."""
     async with running() as client:
         await register(client, "things", PEOPLE, kind="proto", message="Person")
         await register(client, "things", CITIES, kind="proto", message="Person")
@@ -58,12 +58,12 @@ async def test_a_framed_message_is_the_one_that_its_writer_meant() -> None:
             assert refused == ["no message has the indexes [2]: there are 2"]
         found, refused = await rows(client, {**by_id, "schema_text": 'syntax = "proto3"; message City { string name = 1; }'})
         assert [row["name"] for row in found] == ["oslo", "rome", "bern"]
-        assert refused[0] == "it is a message 'Person', which the schema does not have"
+        assert refused[0] == "the value has message type 'Person', which the schema does not define"
         found, _ = await rows(client, {**by_id, "schema": "things", "message": "Person"})
         assert len(found) == 6, "the request names the message of all values"
 
 
-async def test_an_id_of_an_avro_schema_says_nothing_about_protobuf() -> None:
+async def test_protobuf_decoding_ignores_the_id_of_an_avro_schema() -> None:
     async with running() as client:
         await register(client, "user", json.dumps(USER))
         await store(client, framed(1, b"\x00", b"ann"))
@@ -104,7 +104,7 @@ async def test_a_record_may_have_more_fields_than_its_schema(decode: dict[str, A
         assert found == [known] and len(refused) == 1
 
 
-async def test_the_branch_that_has_all_fields_goes_before_one_that_drops_some() -> None:
+async def test_an_exact_union_branch_is_preferred_to_one_that_drops_fields() -> None:
     less = {"type": "record", "name": "L", "fields": [{"name": "a", "type": "int"}]}
     more = {"type": "record", "name": "M", "fields": [{"name": "a", "type": "int"}, {"name": "b", "type": ["null", "int"]}]}
     schema = {"type": "record", "name": "R", "fields": [{"name": "u", "type": [less, more]}]}
@@ -115,7 +115,7 @@ async def test_the_branch_that_has_all_fields_goes_before_one_that_drops_some() 
 
 
 @pytest.mark.parametrize("decode", [{"type": "avro", "schema_text": json.dumps(USER)}, {"type": "proto", "schema_text": PEOPLE}])
-async def test_json_that_is_read_as_binary_says_what_is_missing(decode: dict[str, Any]) -> None:
+async def test_json_decoded_as_binary_suggests_setting_the_encoding(decode: dict[str, Any]) -> None:
     async with running() as client:
         await client.produce("t", b'{"id":1,"name":"Ann"}')
         _, refused = await rows(client, {**decode, **({"message": "City"} if decode["type"] == "proto" else {})})
@@ -125,8 +125,8 @@ async def test_json_that_is_read_as_binary_says_what_is_missing(decode: dict[str
 @pytest.mark.parametrize(
     "decode", [{"type": "avro", "schema_text": json.dumps(USER)}, {"type": "proto", "schema_text": USER_PROTO}]
 )
-async def test_json_is_read_as_it_was_saved(decode: dict[str, Any]) -> None:
-    """With a byte-order mark, in UTF-16, and with half of an emoji, like plain JSON."""
+async def test_json_encoding_quirks_are_tolerated(decode: dict[str, Any]) -> None:
+    """A byte-order mark, UTF-16 and lone surrogates are accepted, as in plain JSON."""
     value = '{"id":1,"name":"Ann"}'
     async with running() as client:
         await store(
@@ -140,7 +140,7 @@ async def test_json_is_read_as_it_was_saved(decode: dict[str, Any]) -> None:
 PROTO_JSON = {"type": "proto", "encoding": "json", "schema_text": PAYMENT}
 
 
-async def test_fields_go_by_the_name_that_the_request_has_for_them() -> None:
+async def test_fields_keep_the_name_used_in_the_request() -> None:
     async with running() as client:
         await client.produce("t", b'{"txnId":"a","currencyCode":"USD","thePart":{"partNo":7}}', b'{"txn_id":"b"}')
         assert (await rows(client, PROTO_JSON))[0] == [
@@ -169,7 +169,7 @@ async def test_fields_go_by_the_name_that_the_request_has_for_them() -> None:
         assert [one["left"] for one in (await client.post("/broker/join", join))["rows"]] == [{"txn_id": "a"}, {"txn_id": "b"}]
 
 
-async def test_a_field_may_have_other_spellings() -> None:
+async def test_a_protobuf_field_may_have_aliases() -> None:
     async with running() as client:
         await client.produce(
             "t", b'{"txnId":"a"}', b'{"transactionId":"b","x":1}', b'{"TXN":"c","transactionId":"d"}', b'{"txn_id":"e","TXN":"f"}'
@@ -180,7 +180,7 @@ async def test_a_field_may_have_other_spellings() -> None:
                 assert (await rows(client, decode, *fields))[0] == [{name: one} for one in "abce"]
 
 
-async def test_an_avro_field_may_have_other_spellings() -> None:
+async def test_an_avro_field_may_have_aliases() -> None:
     user = {**USER, "fields": [{"name": "id", "type": "int", "aliases": ["no"]}, USER["fields"][1]]}
     async with running() as client:
         await client.produce("t", b'{"ID":1,"name":"a"}', b'{"no":2,"name":"b"}', b'{"id":3,"ID":4,"Name":"c"}')
@@ -192,15 +192,15 @@ async def test_an_avro_field_may_have_other_spellings() -> None:
 @pytest.mark.parametrize(
     ("decode", "said"),
     [
-        ({**PROTO_JSON, "field_aliases": {"txn_id": ["currency_code"]}}, "is a field of its own"),
+        ({**PROTO_JSON, "field_aliases": {"txn_id": ["currency_code"]}}, "is the name of another field"),
         ({**PROTO_JSON, "field_aliases": {"nix": ["x"]}}, "has no field 'nix'"),
-        ({"type": "avro", "schema_text": json.dumps(USER), "field_aliases": {"id": ["name"]}}, "is a field of its own"),
+        ({"type": "avro", "schema_text": json.dumps(USER), "field_aliases": {"id": ["name"]}}, "is the name of another field"),
         ({"type": "avro", "schema_text": json.dumps(USER), "field_aliases": {"nix": ["x"]}}, "no field 'nix'"),
-        ({"type": "avro", "schema_text": json.dumps(USER), "field_aliases": {"id": "x"}}, "lists of other spellings"),
+        ({"type": "avro", "schema_text": json.dumps(USER), "field_aliases": {"id": "x"}}, "list of alternative names"),
         ({"type": "avro", "schema_text": '"int"', "field_aliases": {"id": ["x"]}}, "no field 'id'"),
     ],
 )
-async def test_spellings_that_cannot_be_meant_are_refused(decode: dict[str, Any], said: str) -> None:
+async def test_invalid_aliases_are_rejected(decode: dict[str, Any], said: str) -> None:
     async with running() as client:
         await client.produce("t", b"{}")
         reply = await client.post("/broker/query", {"source": {**SOURCE, "decode": decode}}, ok=400)
@@ -242,7 +242,7 @@ async def test_a_zero_counts_although_proto3_does_not_write_it() -> None:
 
 
 async def test_a_key_or_a_time_that_proto3_does_not_write_is_missing() -> None:
-    """An order without a customer has the empty text there. It belongs to no other one, and not to 1970."""
+    """An order without a customer has an empty string there. It must not match other orders or be dated 1970."""
     decode = {"type": "proto", "encoding": "json", "schema_text": ORDER}
     side = {**SOURCE, "decode": decode}
     async with running() as client:

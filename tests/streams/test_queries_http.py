@@ -1,4 +1,4 @@
-"""``/broker/query`` and ``/broker/join`` over HTTP: replies, exactness, bounds, refusals."""
+"""``/broker/query`` and ``/broker/join`` over HTTP: responses, exactness, limits and errors."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ async def join(client: Client, *, ok: int = 200, **body: Any) -> Any:
 
 
 # -- requests and replies --------------------------------------------------------------------------------------------
-async def test_a_query_and_its_reply() -> None:
-    """Filter with coercion, counts by group, projection; values that are no objects are consumed."""
+async def test_query_response() -> None:
+    """Covers coercion in filters, group counts and projection. Non-object values are consumed."""
     async with running() as client:
         await store(client, {"u": "a", "n": 5}, {"u": "b", "n": "7"}, b"text", {"u": "a", "n": 1}, {"n": 9}, [1])
         reply = await query(
@@ -50,7 +50,7 @@ async def test_a_query_and_its_reply() -> None:
     assert reply["stats"]["undecodable"] == 2
 
 
-async def test_without_fields_a_row_is_what_was_stored() -> None:
+async def test_without_a_projection_a_row_is_the_stored_value() -> None:
     async with running() as client:
         stored = b'{"big":123456789012345678901234567890, "d":1.10,"a":[1,{"x":null}] ,"t":"\\u0041\\n"}'
         await store(client, stored)
@@ -58,7 +58,7 @@ async def test_without_fields_a_row_is_what_was_stored() -> None:
     assert b'"rows":[' + stored + b"]" in reply.body
 
 
-async def test_a_join_and_its_reply() -> None:
+async def test_join_response() -> None:
     """Field names, the key as text, ``missing_as``; without fields a side is ``{}``."""
     async with running() as client:
         await store(client, {"k": "a", "n": 1}, {"k": "b", "n": 2})
@@ -79,7 +79,7 @@ async def test_a_join_and_its_reply() -> None:
     assert [reply["stats"][name] for name in old] == [2, 1, 2, newest, 1, 0, False]
 
 
-async def test_a_group_goes_on_behind_its_commit() -> None:
+async def test_a_consumer_group_resumes_after_its_committed_offset() -> None:
     async with running() as client:
         await store(client, *({"n": at} for at in range(5)))
         await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 2})
@@ -104,7 +104,7 @@ async def test_offsets_beyond_the_end_read_nothing() -> None:
 
 
 # -- whole and exact answers -----------------------------------------------------------------------------------------
-async def test_large_answers_are_valid_json_and_skip_no_row() -> None:
+async def test_large_responses_are_valid_json_and_skip_no_row() -> None:
     async with running() as client:
         await store(client, *({"n": at, "t": "x" * 5000} for at in range(30)))
         found, offset, calls = list[int](), 0, 0
@@ -121,7 +121,7 @@ async def test_large_answers_are_valid_json_and_skip_no_row() -> None:
         assert len(whole["rows"]) == 30
 
 
-async def test_an_answer_beyond_a_mebibyte_leaves_in_pieces() -> None:
+async def test_a_response_over_one_mebibyte_is_streamed() -> None:
     async with running() as client:
         await store(client, *({"n": at, "t": "x" * 50_000} for at in range(40)))
         response = await client.ask("POST", "/broker/query", {"source": SOURCE, "transform": ROWS, "max_bytes": 4 << 20})
@@ -180,7 +180,7 @@ async def test_deeply_nested_json_is_refused_or_undecodable() -> None:
         assert json.dumps(reply["rows"][0]).count("{") == 900, "on every version of Python"
 
 
-async def test_a_request_that_nests_deeply_is_refused_with_its_mistakes() -> None:
+async def test_a_deeply_nested_request_is_rejected_with_its_errors() -> None:
     async with running() as client:
         await store(client, {"n": 1})
         for innermost in ({"field": "n", "op": "eq", "value": 1}, {"nix": 1}):
@@ -199,7 +199,7 @@ async def test_hundreds_of_wide_rows_are_a_valid_join() -> None:
         assert len(reply["rows"]) == 300 and reply["truncated"] is False
 
 
-async def test_composite_keys_are_typed_and_texts_are_not_escaped_twice() -> None:
+async def test_composite_keys_are_typed_and_strings_are_not_escaped_twice() -> None:
     async with running() as client:
         await store(client, {"x": "a|b", "y": "c", "s": 'Ca"ra \u0041'}, {"x": "a", "y": "b|c", "s": "other"})
         keys = ["x", "y"]
@@ -207,7 +207,7 @@ async def test_composite_keys_are_typed_and_texts_are_not_escaped_twice() -> Non
         assert [(row["left"], row["right"]) for row in reply["rows"]] == [({"s": 'Ca"ra A'},) * 2, ({"s": "other"},) * 2]
 
 
-async def test_once_goes_by_time_not_by_the_offsets_of_unrelated_logs() -> None:
+async def test_dedupe_once_orders_by_time_not_by_offset() -> None:
     async with running() as client:
         await store(client, *({"x": at} for at in range(5)), {"k": 1, "n": "left", "at": 10}, topic="l")
         await store(client, {"k": 1, "n": "later", "at": 20}, {"k": 1, "n": "earlier", "at": 5})
@@ -272,7 +272,7 @@ async def test_windows_measures_in_and_contains() -> None:
 
 @pytest.mark.parametrize("number", ["1", "-", "-1", "1.", "1e", "1e+", "12345678901234567890123", "0x1", "+1", "01", "1-", "nan"])
 async def test_a_number_at_the_end_of_a_record_ends_there(number: str) -> None:
-    """The bytes of the next record are no part of it."""
+    """The next record's bytes are not parsed as part of it."""
     async with running() as client:
         for value in (f'{{"n":{number}', f'{{"n":{number}}}', number):
             await client.post("/broker/topics/t/produce?partition=0", value.encode())
@@ -286,7 +286,7 @@ async def test_a_number_at_the_end_of_a_record_ends_there(number: str) -> None:
         assert [row["key"] for row in joined["rows"]] == ([number] if valid else [])
 
 
-async def test_long_strings_and_composite_keys_are_not_cut() -> None:
+async def test_long_strings_and_composite_keys_are_not_truncated() -> None:
     async with running() as client:
         long = 'é"\\' + "x" * 2_000
         for tail in "ab":
@@ -300,7 +300,7 @@ async def test_long_strings_and_composite_keys_are_not_cut() -> None:
 
 
 # -- bounds ---------------------------------------------------------------------------------------------------------
-async def test_every_offset_is_a_place_to_go_on_from() -> None:
+async def test_a_query_can_resume_from_every_offset() -> None:
     async with running() as client:
         await store(client, *({"n": at} if at % 3 else b"nothing" for at in range(20)))
         expected = [{"n": at} for at in range(20) if at % 3]
@@ -317,7 +317,7 @@ async def test_every_offset_is_a_place_to_go_on_from() -> None:
             assert (found, offset) == (expected, 20)
 
 
-async def test_all_partitions_are_merged_and_read_on_by_partition() -> None:
+async def test_all_partitions_are_merged_and_resumed_individually() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         typed = "\n".join(json.dumps({"json": {"n": at}, "partition": at % 3, "timestamp_ms": at}) for at in range(12))
@@ -338,7 +338,7 @@ async def test_all_partitions_are_merged_and_read_on_by_partition() -> None:
         assert missing["error"] == "partition_not_found"
 
 
-async def test_groups_beyond_the_answer_stop_it_before_the_record_that_would_add_one() -> None:
+async def test_a_query_stops_before_the_record_whose_group_would_not_fit() -> None:
     async with running() as client:
         await store(client, *({"u": at} for at in range(100)))
         keys, offset = list[int](), 0
@@ -353,7 +353,7 @@ async def test_groups_beyond_the_answer_stop_it_before_the_record_that_would_add
 
 
 # -- refusals -------------------------------------------------------------------------------------------------------
-async def test_all_mistakes_are_listed_with_their_paths() -> None:
+async def test_all_errors_are_listed_with_their_paths() -> None:
     async with running() as client:
         reply = await query(
             client,
@@ -388,19 +388,19 @@ async def test_all_mistakes_are_listed_with_their_paths() -> None:
         assert [one["path"] for one in reply["mistakes"]] == ["on.right_keys"]
 
 
-async def test_an_offset_of_a_partition_that_is_not_read_is_a_mistake() -> None:
+async def test_an_offset_for_an_unlisted_partition_is_rejected() -> None:
     """If it were ignored, a typo would read another partition from its start."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         reply = await query(client, source={"topic": "t", "partitions": [0, 1], "offsets": {"1": 0, "2": 5}}, ok=400)
-        assert reply["mistakes"] == [{"path": "source.offsets", "message": "partition 2 is none of those to read"}]
+        assert reply["mistakes"] == [{"path": "source.offsets", "message": "partition 2 is not listed in partitions"}]
         reply = await query(client, source={"topic": "t", "partitions": "all", "offsets": {"3": 0}}, ok=404)
         assert reply["error"] == "partition_not_found"
         reply = await query(client, source={"topic": "t", "partitions": "all", "offsets": {"2": 0}})
         assert reply["source"]["next_offsets"] == {"0": 0, "1": 0, "2": 0}
 
 
-async def test_what_does_not_exist_and_what_is_not_allowed() -> None:
+async def test_missing_and_forbidden_resources() -> None:
     async with running(scoped_tokens(reader="consume:orders.*", writer="produce")) as client:
         await store(client, {"k": 1}, topic="orders.a")
         orders = {"topic": "orders.a", "partition": 0}
@@ -418,7 +418,7 @@ async def test_what_does_not_exist_and_what_is_not_allowed() -> None:
         await client.holding("writer").post("/broker/query", {"source": orders}, ok=403)
 
 
-async def test_scopes_hold_for_queries_and_both_sides_of_joins() -> None:
+async def test_scopes_apply_to_queries_and_both_sides_of_joins() -> None:
     async with running(scoped_tokens(one="consume:t", none="produce:*")) as client:
         for topic in ("t", "other"):
             await client.post(f"/broker/topics/{topic}/produce?partition=0", b'{"k":1}')
@@ -436,7 +436,7 @@ async def test_scopes_hold_for_queries_and_both_sides_of_joins() -> None:
             assert (await refused.post(path, body, ok=403))["error"] == "forbidden"
 
 
-async def test_too_many_at_once_are_refused() -> None:
+async def test_too_many_concurrent_queries_are_rejected() -> None:
     async with running() as client, trio.open_nursery() as nursery:
         await store(client, *({"n": at} for at in range(500)))
         answers = list[int]()
@@ -463,7 +463,7 @@ async def test_a_rocket_topic_is_a_source_too() -> None:
 
 
 # -- in a cluster ---------------------------------------------------------------------------------------------------
-async def test_a_follower_sends_its_client_to_the_leader() -> None:
+async def test_a_follower_redirects_to_the_leader() -> None:
     async with three_nodes() as cluster:
         leader, follower = cluster.leader, cluster.followers[0]
         await store(leader, {"k": 1})

@@ -1,4 +1,4 @@
-"""Questions that a shop, a support desk and somebody with sensors ask, answered by plain Python over the same records."""
+"""Realistic queries from a shop, a support desk and a sensor network, checked against plain Python."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ async def load(client: Client, records: list[dict[str, Any]], topic: str = "t") 
 
 
 async def found(client: Client, condition: dict[str, Any]) -> list[Any]:
-    """The field ``n`` of the records that match."""
+    """Return the field ``n`` of each matching record."""
     answer = await client.post("/broker/query", {"source": SOURCE, "filter": condition, "transform": {"emit_rows": 100}})
     return [one["n"] for one in answer["rows"]]
 
 
 def sales() -> list[dict[str, Any]]:
-    """Around the night in which the clocks are changed, with their time in every spelling."""
+    """Records around a daylight saving change, with times in every supported format."""
     random, first = Random(20260329), datetime.datetime(2026, 3, 27, tzinfo=datetime.UTC)
     records = []
     for number in range(200):
@@ -41,7 +41,7 @@ def sales() -> list[dict[str, Any]]:
     return records
 
 
-async def test_what_was_sold_on_each_day() -> None:
+async def test_sales_per_day() -> None:
     records, expected = sales(), defaultdict[str, int](int)
     for one in records:
         expected[one["day"]] += one["n"]
@@ -62,7 +62,7 @@ async def test_what_was_sold_on_each_day() -> None:
         }
 
 
-async def test_how_many_of_each_product_were_sold() -> None:
+async def test_quantity_sold_per_product() -> None:
     records, expected = sales(), Counter[str]()
     for one in records:
         for item in one["items"]:
@@ -77,7 +77,7 @@ async def test_how_many_of_each_product_were_sold() -> None:
         assert {row["value"]["group"]["items.sku"]: row["value"]["sum"] for row in trial["table"]} == expected
 
 
-async def test_which_orders_have_a_product() -> None:
+async def test_orders_containing_a_product() -> None:
     records = sales()
     async with running() as client:
         await load(client, records[:50])
@@ -87,7 +87,7 @@ async def test_which_orders_have_a_product() -> None:
         assert "'items.*.sku'" in (await client.post("/broker/query", body))["warnings"][0]
 
 
-async def test_too_many_elements_are_left_out_and_named() -> None:
+async def test_records_with_too_many_elements_are_skipped_and_reported() -> None:
     body = {"source": SOURCE, "aggregate": {"each": "items", "group_by": ["items"]}}
     async with running() as client:
         await load(client, [{"items": [1] * 1001}, {"items": [1] * 1000}, {"items": 1}, {"items": None}, {}])
@@ -100,7 +100,7 @@ async def test_too_many_elements_are_left_out_and_named() -> None:
         assert refused["mistakes"][0]["path"] == "aggregate.group_by"
 
 
-async def test_what_came_since_a_moment() -> None:
+async def test_filtering_by_time() -> None:
     times = [
         "2026-03-01T10:00:00Z",
         "2026-03-01T10:30:00+01:00",
@@ -125,7 +125,7 @@ async def test_what_came_since_a_moment() -> None:
             assert (await client.post("/broker/query", {"source": source, "filter": since}))["stats"]["matched"] == matched
 
 
-async def test_a_filter_and_the_days_go_by_the_same_clock() -> None:
+async def test_filters_and_day_windows_use_the_same_time_zone() -> None:
     """Otherwise the first day would lack its first two hours."""
     times = ["2026-06-30 23:59", "2026-07-01 00:00", "2026-06-30T22:01Z", "2026-07-01 23:00"]
     body = {
@@ -140,7 +140,7 @@ async def test_a_filter_and_the_days_go_by_the_same_clock() -> None:
         assert [row["value"]["count"] for row in trial["table"]] == [3]
 
 
-async def test_local_times_are_joined_with_those_of_a_zone() -> None:
+async def test_local_times_are_joined_with_zoned_times() -> None:
     window = {"size_ms": 1000, "left_time_field": "at", "right_time_field": "at", "time_zone": "Europe/Berlin"}
     body = {"left": SOURCE, "right": SOURCE | {"topic": "u"}, "on": {"left_key": "n", "right_key": "n"}, "window": window}
     async with running() as client:
@@ -154,7 +154,7 @@ async def test_local_times_are_joined_with_those_of_a_zone() -> None:
             assert [one["path"] for one in refused["mistakes"]] == ["window.time_zone"]
 
 
-async def test_which_tickets_have_no_address() -> None:
+async def test_tickets_without_an_address() -> None:
     async with running() as client:
         await load(client, [{"n": 0, "mail": None}, {"n": 1}, {"n": 2, "mail": "a@example.com"}, {"n": 3, "mail": ""}])
         assert await found(client, {"field": "mail", "op": "missing"}) == [0, 1]
@@ -172,19 +172,19 @@ async def test_which_tickets_have_no_address() -> None:
         ({"field": "at", "op": "missing", "value": 1}, "filter.value"),
     ],
 )
-async def test_a_condition_that_means_nothing_is_refused(condition: dict[str, Any], path: str) -> None:
+async def test_a_meaningless_condition_is_rejected(condition: dict[str, Any], path: str) -> None:
     async with running() as client:
         refused = await client.post("/broker/query", {"source": SOURCE, "filter": condition}, ok=400)
         assert [one["path"] for one in refused["mistakes"]] == [path]
 
 
-async def test_why_orders_and_customers_make_no_pair() -> None:
+async def test_a_join_without_pairs_explains_why() -> None:
     join = {"left": SOURCE, "right": {"topic": "customers", "partition": 0}, "on": {"left_key": "customer", "right_key": "id"}}
     times = {"window": {"left_time_field": "at", "right_time_field": "since"}}
     async with running() as client:
         await load(client, [{"customer": 7, "at": "2026-03-01"}])
         await load(client, [{"id": "7", "since": "2020-01-01"}], "customers")
-        assert "a number never equals a text" in (await client.post("/broker/join", join))["warnings"][0]
+        assert "a number never equals a string" in (await client.post("/broker/join", join))["warnings"][0]
         await load(client, [{"id": 7, "since": "2020-01-01"}], "customers")
         assert "more than 60000 ms apart" in (await client.post("/broker/join", join | times))["warnings"][0]
         assert "warnings" not in await client.post("/broker/join", join)
@@ -201,7 +201,7 @@ async def test_money_and_large_numbers_are_exact() -> None:
         assert await found(client, {"field": "amount", "op": "eq", "value": 2**53 + 1}) == [3]
 
 
-async def test_a_record_with_a_number_that_python_writes_as_nan_counts() -> None:
+async def test_a_record_containing_nan_is_counted() -> None:
     measures = [{"op": "avg", "field": "n", "as": "avg"}]
     avro = {"type": "record", "name": "R", "fields": [{"name": "n", "type": "double"}]}
     async with running() as client:
@@ -215,7 +215,7 @@ async def test_a_record_with_a_number_that_python_writes_as_nan_counts() -> None
         assert answer["rows"] == [{"n": 1}, {"n": None}, {"n": 3}] and answer["aggregates"][0]["avg"] == 2
 
 
-async def test_what_is_the_latest_status_of_each_ticket() -> None:
+async def test_latest_status_per_ticket() -> None:
     tickets = [("open", "10:00Z"), ("closed", "12:00Z"), ("waiting", "12:30+01:00")]
     window = {"type": "all", "time_field": "at"}
     measures = [{"op": one, "field": "status", "as": one} for one in ("first", "last")]

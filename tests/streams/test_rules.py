@@ -1,4 +1,4 @@
-"""Which rules a continuous query reads records by: the newest, or those it was created with."""
+"""Rule versions: a continuous query keeps the version that it was created with."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ async def put_by_0_1_0(client: Client, name: str, body: Any) -> None:
 
 
 async def test_a_record_without_the_key_field_has_no_row_in_the_table() -> None:
-    """It would take the place of the one whose key reads the same."""
+    """It would overwrite the row whose key has the same text."""
     async with running() as client:
         await produce(client, "t", *USERS)
         await put(client, "s", LATEST)
@@ -37,7 +37,7 @@ async def test_a_record_without_the_key_field_has_no_row_in_the_table() -> None:
         assert sorted(row["n"] for row in await records(client, "out")) == [1, 2, 3, 4, 5, 6]
 
 
-async def test_the_group_without_a_value_does_not_take_the_place_of_one_that_reads_null() -> None:
+async def test_the_null_group_does_not_overwrite_the_group_of_the_string_null() -> None:
     grouped = {"source": LATEST["source"], "aggregate": {"group_by": ["user"]}, "into": {"kv": "counts"}}
     async with running() as client:
         await produce(client, "t", *USERS)
@@ -48,7 +48,7 @@ async def test_the_group_without_a_value_does_not_take_the_place_of_one_that_rea
 
 
 async def test_a_query_of_release_0_1_0_keeps_its_rules() -> None:
-    """Its results would change in the middle: another row for the same key, another window for the same time."""
+    """Otherwise its results would change midway, with a different row for the same key or window for the same time."""
     window = {"type": "tumbling", "size_ms": 1000, "time_field": "at"}
     grouped = {"source": LATEST["source"], "window": window, "aggregate": {"group_by": ["http.method"]}, "into": {"topic": "old"}}
     async with running() as client:
@@ -68,8 +68,8 @@ async def test_a_query_of_release_0_1_0_keeps_its_rules() -> None:
         assert (row["group"], row["window"]["start_ms"]) == ({"http.method": None}, 5_000_000_000_000_000)
 
 
-async def test_a_query_of_release_0_1_0_goes_on_passing_over_what_it_passed_over() -> None:
-    """Payloads with more fields than the schema, and fields that it calls as the schema does."""
+async def test_a_query_of_release_0_1_0_keeps_skipping_the_same_input() -> None:
+    """This covers payloads with unknown fields, and fields referred to by their schema names."""
     proto = 'syntax = "proto3"; message U { int32 user_id = 1; }'
     decode = {"type": "proto", "encoding": "json", "schema_text": proto}
     body = {"source": {**LATEST["source"], "decode": decode}, "transform": {"left_fields": ["user_id", "userId"]}}
@@ -85,8 +85,8 @@ async def test_a_query_of_release_0_1_0_goes_on_passing_over_what_it_passed_over
         assert await records(client, "old") == [{"userId": 1}]
 
 
-async def test_a_query_that_an_older_member_may_have_to_run_has_its_rules(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would take the field for a mistake, and the query for failed."""
+async def test_a_query_uses_the_old_rules_while_an_older_member_may_run_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The older member would reject the unknown field and fail the query."""
     async with running() as client:
         await produce(client, "t", {"user": "a"})
         for version, rules in ((2, 1), (0, 2), (3, 2)):

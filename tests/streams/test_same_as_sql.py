@@ -1,7 +1,7 @@
-"""Filters, groups, windows and joins answer as SQLite does, over the same records; a continuous query ends with the same groups.
+"""Filters, groups, windows and joins match SQLite on the same records, and a continuous query reaches the same groups.
 
-The records are sales as different programs write them: prices as texts, numbers with a fraction of zero, times in every spelling,
-fields that are null or left out, around the night in which the clocks are changed. SQLite gets plain columns, money in cents.
+The records are sales as different programs write them: prices as strings, numbers with a zero fraction, times in every
+format, and null or absent fields, all around a daylight saving change. SQLite gets plain columns, with money in cents.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from tests.streams.runs import Log, joined, queried
 
 BERLIN = ZoneInfo("Europe/Berlin")
 EPOCH = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-NIGHT_MS = 1_774_746_000_000  # 2026-03-29, two o'clock in Berlin, which is three
+NIGHT_MS = 1_774_746_000_000  # 2026-03-29, when 02:00 in Berlin becomes 03:00
 HOUR_MS, DAY_MS = 3_600_000, 86_400_000
 SHOPS = ["Oslo", "oslo", "Zürich", "Zu\u0308rich", "東京", "🍎", "", "null", 'a|"b', 7, -7, None]
 NUMBERS = [0, 1, -1, 5, 17, 2**53, 2**53 + 1, -(2**53) - 1, 2**55]
@@ -37,7 +37,7 @@ MEASURES = [
 
 
 def sale(random: Random, number: int) -> tuple[bytes, dict[str, Any]]:
-    """A record, and the same as a row of the table."""
+    """Return a record and the equivalent SQL row."""
     row: dict[str, Any] = dict.fromkeys(COLUMNS) | {"id": number, "shop": random.choice(SHOPS)}
     fields = {"id": str(number), "shop": json.dumps(row["shop"], ensure_ascii=random.random() < 0.5)}
     if random.random() < 0.8:
@@ -61,7 +61,7 @@ def sale(random: Random, number: int) -> tuple[bytes, dict[str, Any]]:
 
 
 def condition(random: Random, depth: int = 0) -> tuple[dict[str, Any], str]:
-    """A condition, and the same in SQL. There a comparison with NULL is neither true nor false; here it is false."""
+    """Return a condition and its SQL equivalent. A comparison with NULL is unknown in SQL but false here."""
     if depth < 3 and random.random() < 0.4:
         parts = [condition(random, depth + 1) for _ in range(random.randrange(1, 4))]
         name = random.choice(["any", "all", "not"])
@@ -89,7 +89,7 @@ def condition(random: Random, depth: int = 0) -> tuple[dict[str, Any], str]:
 
 
 def window(random: Random) -> tuple[dict[str, Any], str]:
-    """A window, and the sales in SQL with the ``start`` of theirs; one sale may be in several."""
+    """Return a window, and SQL that pairs each sale with the ``start`` of every window that contains it."""
     size, count = random.choice([HOUR_MS, DAY_MS, 7 * DAY_MS]), random.choice([1, 2, 3])
     slide = size // count
     starts = f"at - at % {slide} - back * {slide} as start"
@@ -119,7 +119,7 @@ from ranked group by shop, start"""
 
 
 def row_of(group: dict[str, Any], *, is_calendar: bool) -> tuple[Any, ...]:
-    """A group as the row that SQL has for it."""
+    """Convert a group to the equivalent SQL row."""
     start = group["window"]["start_ms"] if "window" in group else None
     if is_calendar:
         start = str((EPOCH + datetime.timedelta(milliseconds=start)).astimezone(BERLIN).date())
@@ -132,12 +132,12 @@ def row_of(group: dict[str, Any], *, is_calendar: bool) -> tuple[Any, ...]:
 
 
 def in_order(rows: Iterable[tuple[Any, ...]]) -> list[tuple[Any, ...]]:
-    """By shop and start; shops are of several types."""
+    """Sort by shop and window start. Shop values have mixed types."""
     return sorted(rows, key=lambda row: (str(row[0]), row[1]))
 
 
 def question(random: Random) -> tuple[dict[str, Any], str, str]:
-    """A query, and in SQL its condition and its windows."""
+    """Return a query, with its condition and windows in SQL."""
     (asked, where), (windows, placed) = condition(random), window(random)
     return {
         "filter": asked,

@@ -1,4 +1,4 @@
-"""Queries do not hold the event loop: machines pause anywhere, free memory in steps, and spare the garbage collector."""
+"""Queries do not block the event loop: operators can pause anywhere, free memory incrementally, and avoid GC work."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.spec import MAX_MISTAKES, Aggregate, Condition, Measure, MeasureOp, Window, read_join, read_query
-from ayder.streams.windowed_join import AT_ONCE, LEFT, RIGHT, Column, WindowedJoin
+from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Column, WindowedJoin
 from tests.streams.runs import rows_of
 from tests.support.drawn import drawn
 from tests.support.in_process import running
@@ -59,7 +59,7 @@ def _repeated(pauses: list[bool]) -> Iterator[bool]:
 
 @given(RECORDS, PAUSES, st.sampled_from(["tumbling", "session"]))
 @drawn(60)
-def test_a_query_gives_the_same_wherever_it_pauses(records: list[Any], pauses: list[bool], kind: str) -> None:
+def test_query_results_do_not_depend_on_pauses(records: list[Any], pauses: list[bool], kind: str) -> None:
     window = {"type": kind, "time_field": "at", "allowed_lateness_ms": 5, "size_ms" if kind == "tumbling" else "gap_ms": 7}
     body = {"aggregate": {"group_by": ["k"], "measures": [{"op": "sum", "field": "v"}]}, "transform": {"emit_rows": 99}}
     request = read_query({"source": SOURCE, "window": window, **body})
@@ -69,14 +69,14 @@ def test_a_query_gives_the_same_wherever_it_pauses(records: list[Any], pauses: l
         fed(run, 0, encoded(records), stops)
         assert list(run.render_groups()) or not records
         answers.append((rows_of(run.rows.all()), rows_of(run.aggregates.all()), run.late, run.scanned))
-    # Windows close between batches, so they come in another order; what they hold is the same.
+    # Windows close between batches, so their order differs but their contents do not.
     whole, paused = ([rows, sorted(groups, key=repr), *rest] for rows, groups, *rest in answers)
     assert whole == paused
 
 
 @given(RECORDS, RECORDS, PAUSES, st.sampled_from(["inner", "left", "right", "full"]))
 @drawn(60)
-def test_a_join_gives_the_same_wherever_it_pauses(left: list[Any], right: list[Any], pauses: list[bool], kind: str) -> None:
+def test_join_results_do_not_depend_on_pauses(left: list[Any], right: list[Any], pauses: list[bool], kind: str) -> None:
     on, emit = {"left_key": "k", "right_key": "k"}, {"left_fields": ["v"], "right_fields": ["v"], "max_rows": 1000}
     request = read_join({"left": SOURCE, "right": SOURCE, "on": on, "join": {"type": kind}, "emit": emit})
     answers = []
@@ -90,7 +90,7 @@ def test_a_join_gives_the_same_wherever_it_pauses(left: list[Any], right: list[A
     assert answers[0] == answers[1]
 
 
-def test_a_machine_stops_after_the_record_in_which_its_time_is_over() -> None:
+def test_an_operator_pauses_after_the_record_that_ends_its_slice() -> None:
     values = encoded([{"k": 1}] * 50)
     query_machine = QueryMachine(read_query({"source": SOURCE}), JsonCodec(Decode()))
     assert fed(query_machine, 0, values, _repeated([True])) == 50
@@ -98,16 +98,16 @@ def test_a_machine_stops_after_the_record_in_which_its_time_is_over() -> None:
     assert fed(JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode())), LEFT, values, _repeated([True])) == 50
 
 
-def test_an_event_of_many_partners_is_paired_with_some_at_a_time() -> None:
-    many = 3 * AT_ONCE + 7
+def test_an_event_with_many_partners_is_paired_incrementally() -> None:
+    many = 3 * PARTNERS_PER_CALL + 7
     for driver in (LEFT, RIGHT):
         join = WindowedJoin(size_ms=10, lateness_ms=0, driver=driver)
         for at in range(many):
             join.feed(RIGHT, "k", 0, (0, at), b"{}")
-        assert join.feed(LEFT, "k", 0, (0, 0), b"{}") and join.pairs == AT_ONCE
+        assert join.feed(LEFT, "k", 0, (0, 0), b"{}") and join.pairs == PARTNERS_PER_CALL
         moments = 1
         while join.unpaired is not None:
-            join.settle()
+            join.pair_pending()
             moments += 1
         assert (join.pairs, moments) == (many, 4)
         if driver == LEFT:
@@ -121,13 +121,13 @@ def test_a_paused_join_does_not_lose_the_partners_of_its_last_record() -> None:
         "left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}, "emit": {"max_rows": 100_000},
     })  # fmt: skip
     run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
-    fed(run, RIGHT, encoded([{"k": 1}] * (2 * AT_ONCE + 1)), None)
+    fed(run, RIGHT, encoded([{"k": 1}] * (2 * PARTNERS_PER_CALL + 1)), None)
     fed(run, LEFT, encoded([{"k": 1}]), _repeated([True]))
-    assert run.join.unpaired is not None and run.join.pairs == AT_ONCE
-    assert sum(1 for _ in run.emit()) > 2 * AT_ONCE and run.rows.count == 2 * AT_ONCE + 1
+    assert run.join.unpaired is not None and run.join.pairs == PARTNERS_PER_CALL
+    assert sum(1 for _ in run.emit()) > 2 * PARTNERS_PER_CALL and run.rows.count == 2 * PARTNERS_PER_CALL + 1
 
 
-def test_rows_that_nobody_gets_are_looked_for_in_pieces() -> None:
+def test_skipping_unmatched_events_can_pause() -> None:
     """An inner join of many records without partners pauses while it looks for rows."""
     request = read_join({"left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}})
     run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
@@ -135,7 +135,7 @@ def test_rows_that_nobody_gets_are_looked_for_in_pieces() -> None:
     assert sum(1 for _ in run.emit()) >= 20 and not run.rows.count
 
 
-def test_sessions_that_have_not_ended_are_not_looked_at(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_open_sessions_are_not_examined(monkeypatch: pytest.MonkeyPatch) -> None:
     grouping = Grouping(Aggregate(group_by=["k"]), Window(type="session", gap_ms=1000))
     for at in range(300):
         grouping.feed({"k": at}, at, None)
@@ -154,7 +154,7 @@ def test_sessions_that_have_not_ended_are_not_looked_at(monkeypatch: pytest.Monk
 
 
 @pytest.mark.parametrize("window", [Window(size_ms=1), Window(type="session", gap_ms=1)])
-def test_windows_that_end_at_once_are_given_out_in_pieces_by_end(window: Window) -> None:
+def test_windows_that_close_together_are_returned_in_batches_ordered_by_end(window: Window) -> None:
     grouping = Grouping(Aggregate(group_by=["k"]), window)
     times = [(7 * at) % 1000 for at in range(1000)]
     for at in times:
@@ -167,7 +167,7 @@ def test_windows_that_end_at_once_are_given_out_in_pieces_by_end(window: Window)
 
 
 @pytest.mark.parametrize("op", get_args(MeasureOp.__value__ if hasattr(MeasureOp, "__value__") else MeasureOp))
-def test_the_collector_walks_neither_groups_nor_what_they_measure(op: Any) -> None:
+def test_groups_and_accumulators_are_not_tracked_by_the_garbage_collector(op: Any) -> None:
     grouping = Grouping(Aggregate(group_by=["k"], measures=[Measure(op=op, field="v")]), None)
     for value in (1, "a", Decimal("0.5"), None, 1 << 70):
         grouping.feed({"k": "g", "v": value}, 0, None)
@@ -178,7 +178,7 @@ def test_the_collector_walks_neither_groups_nor_what_they_measure(op: Any) -> No
     assert table == {"g": group} and not gc.is_tracked(table)
 
 
-def test_many_distinct_values_and_numbers_are_let_go_in_pieces() -> None:
+def test_large_accumulators_are_freed_incrementally() -> None:
     distinct, ranks = accumulator(Measure(op="distinct", field="v")), accumulator(Measure(op="p50", field="v"))
     other = accumulator(Measure(op="distinct", field="v"))
     for at in range(20_000):
@@ -191,7 +191,7 @@ def test_many_distinct_values_and_numbers_are_let_go_in_pieces() -> None:
     fresh = accumulator(Measure(op="distinct", field="v"))
     fresh.load(distinct.dump())
     assert fresh.result() == 20_000 and sorted(fresh.dump()) == list(range(20_000))
-    assert len(list(distinct.forget())) > 4 and len(list(ranks.forget())) > 1  # type: ignore[attr-defined]
+    assert len(list(distinct.release())) > 4 and len(list(ranks.release())) > 1  # type: ignore[attr-defined]
 
 
 def test_a_column() -> None:
@@ -204,7 +204,7 @@ def test_a_column() -> None:
 
 
 @pytest.mark.parametrize("target", ["query", "join"])
-async def test_what_a_run_held_is_let_go_though_its_client_has_left(monkeypatch: pytest.MonkeyPatch, target: str) -> None:
+async def test_memory_is_freed_incrementally_after_the_client_disconnects(monkeypatch: pytest.MonkeyPatch, target: str) -> None:
     """Freeing a hundred thousand groups at once would hold up all other clients."""
     let_go = list[str]()
 
@@ -232,8 +232,8 @@ async def test_what_a_run_held_is_let_go_though_its_client_has_left(monkeypatch:
     assert let_go == ["begun", "done"]
 
 
-def test_a_refusal_is_short_and_found_quickly() -> None:
-    """Also for a body with thousands of mistakes."""
+def test_a_validation_error_is_short_and_computed_quickly() -> None:
+    """This holds even for a body with thousands of errors."""
     wrong: list[Any] = [{"x": 1} for _ in range(5000)]
     for body, first in (
         ({"source": SOURCE, "filter": wrong}, "filter"),
@@ -245,7 +245,7 @@ def test_a_refusal_is_short_and_found_quickly() -> None:
             read_query(body)
         mistakes = refused.value.mistakes
         assert (len(mistakes), mistakes[0].path) == (MAX_MISTAKES + 1, first)
-        assert mistakes[-1].message == f"and more: at most {MAX_MISTAKES} mistakes are listed"
+        assert mistakes[-1].message == f"there are more errors; only the first {MAX_MISTAKES} are listed"
     with pytest.raises(SpecRefused) as refused:
         read_query({"source": SOURCE, "filter": [{"field": "a"}] * 200})
     assert len(refused.value.mistakes) == MAX_MISTAKES + 1, "the limit holds for rules between fields too"
@@ -271,7 +271,7 @@ def test_conditions_on_a_long_array_look_at_its_items_once(monkeypatch: pytest.M
     assert not accepts({"v": values[:-1]}) and accepts({"v": values})
 
 
-# -- bounds of what is held and answered ----------------------------------------------------------------------------
+# -- memory and response size limits --------------------------------------------------------------------------------
 def grouped_by_text(values: list[Any], **more: Any) -> QueryMachine:
     measures = [{"op": op, "field": "v"} for op in ("first", "last", "min", "max")]
     run = QueryMachine(
@@ -284,8 +284,8 @@ def grouped_by_text(values: list[Any], **more: Any) -> QueryMachine:
 
 
 @pytest.mark.parametrize("shape", ['"%04d' + "x" * 10_000 + '"', "0.%04d" + "7" * 10_000, "1%04d" + "7" * 4000])
-def test_long_texts_and_numbers_count_in_an_answer_of_groups(shape: str) -> None:
-    """Otherwise an answer could be a hundred times as long as ``max_bytes``."""
+def test_long_values_in_groups_count_towards_max_bytes(shape: str) -> None:
+    """Otherwise a response could be a hundred times larger than ``max_bytes``."""
     run = grouped_by_text([(shape % at).encode() for at in range(300)], max_bytes=200_000)
     assert run.stopped_by == "max_bytes" and run.scanned == run.groups < 60
     assert 20_000 < run.aggregates.size_bytes < 700_000, "digits are held in less than half of the bytes they take"
@@ -308,8 +308,8 @@ def test_numbers_of_many_digits_count_as_memory(monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("op", ["first", "last", "min", "max"])
-def test_a_value_that_is_replaced_does_not_count_any_more(op: Any) -> None:
-    """Of many long texts only one is kept, so the query needs little memory."""
+def test_a_replaced_value_no_longer_counts_as_memory(op: Any) -> None:
+    """Only one of many long strings is kept, so the query needs little memory."""
     measure = accumulator(Measure(op=op, field="v"))
     grown = sum(
         measure.add(f"{at if op in ('last', 'max') else 9999 - at:04}" + "x" * 5000, -at if op == "first" else at, at)

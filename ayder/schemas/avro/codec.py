@@ -28,7 +28,7 @@ from ayder.schemas.avro.resolution import Layout, Resolution
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.confluent import without_header
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
-from ayder.schemas.errors import SchemaRefused, Undecodable, binary_fault, json_of
+from ayder.schemas.errors import SchemaRefused, Undecodable, describe_binary_error, json_of
 
 __all__ = ["AvroCodec"]
 
@@ -80,7 +80,7 @@ class AvroCodec:
             payload = without_header(payload)
         value = self._from_json.read(json_of(payload), len(payload)) if self._json else self._read(payload)
         try:
-            return self._resolution.present(value)
+            return self._resolution.convert(value)
         except (ArithmeticError, ValueError) as error:
             raise Undecodable(f"a value is out of range for its type: {error}") from error
 
@@ -89,10 +89,10 @@ class AvroCodec:
         try:
             found: Any = fastavro.schemaless_reader(source, self._layout, None, return_record_name=bool(self._resolution.tagged))
         except Exception as error:  # EOFError, IndexError, UnicodeDecodeError or others, depending on the payload
-            raise Undecodable(binary_fault(payload, error, is_framed=self._framed)) from error
+            raise Undecodable(describe_binary_error(payload, error, is_framed=self._framed)) from error
         if source.tell() != len(payload):
             rest = f"{len(payload) - source.tell()} bytes follow the value"
-            raise Undecodable(binary_fault(payload, ValueError(rest), is_framed=self._framed))
+            raise Undecodable(describe_binary_error(payload, ValueError(rest), is_framed=self._framed))
         return found["v"]
 
 
@@ -136,9 +136,9 @@ def _plain_defaults(own: Resolution, reader: JsonReader) -> dict[int, Any]:
     """Return the plain default value of each field in the reader's schema, keyed by ``id(field)``."""
     plain = {}
     for field, base in reader.base_defaults().items():
-        present = own.fields[field]
+        convert = own.fields[field]
         try:
-            plain[field] = base if present is None else present(base)
+            plain[field] = base if convert is None else convert(base)
         except (ArithmeticError, ValueError) as error:
             raise SchemaRefused(f"a default value is not valid for its type: {error}") from error
     return plain

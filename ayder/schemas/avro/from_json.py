@@ -48,7 +48,7 @@ class _Mismatch(Exception):
         return path + "".join(reversed(steps))
 
 
-class _TooMuch(_Mismatch):
+class _WorkLimitExceeded(_Mismatch):
     """Decoding exceeded a work limit. No further union branches are tried."""
 
 
@@ -137,7 +137,7 @@ class JsonReader:
     def _field(self, record: dict[str, Any], name: str, read: Read, field: dict[str, Any], path: Path) -> Any:
         self._fields_left -= 1
         if self._fields_left < 0:
-            raise _TooMuch("too many fields were read while trying union branches that do not match", path)
+            raise _WorkLimitExceeded("too many fields were read while trying union branches that do not match", path)
         if name in record:
             return read(record[name], (path, name))
         if (
@@ -149,7 +149,7 @@ class JsonReader:
             validated = self._default_costs.get(id(field))
             self._defaults_used += 1 if validated is None else 1 + validated[0]
             if self._defaults_used > MAX_NODES:
-                raise _TooMuch(f"more than {MAX_NODES} fields are missing", path)
+                raise _WorkLimitExceeded(f"more than {MAX_NODES} fields are missing", path)
             if validated is None:
                 return read(field["default"], (path, f"{name} (its default)"))
             self._count(validated[1])  # reading it again for each default that contains it would be quadratic
@@ -177,7 +177,7 @@ class JsonReader:
     def _count(self, more: int) -> None:
         self._work += more
         if self._work > _MAX_WORK:
-            raise _TooMuch(f"the value has more than {_MAX_WORK} items or union branches to try")
+            raise _WorkLimitExceeded(f"the value has more than {_MAX_WORK} items or union branches to try")
 
     def _validate_defaults(self, fields: list[tuple[str, Read, dict[str, Any]]], record: str) -> None:
         for name, read, field in fields:
@@ -203,7 +203,7 @@ class JsonReader:
                     continue
                 try:
                     return read(value, path)
-                except _TooMuch:
+                except _WorkLimitExceeded:
                     raise
                 except _Mismatch:
                     self._count(1)

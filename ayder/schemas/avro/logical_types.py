@@ -20,9 +20,9 @@ import attrs
 
 from ayder.schemas.single_precision import shortest_decimal
 
-__all__ = ["LogicalType", "Present", "logical_type", "shape_of"]
+__all__ = ["Converter", "LogicalType", "converter_for", "logical_type"]
 
-Present = Callable[[Any], Any]
+Converter = Callable[[Any], Any]
 """Converts a base value, as returned by the binary reader, to a plain value."""
 _MAX_SCALE: Final = 1_000
 _MAX_DECIMAL_BYTES: Final = 512
@@ -87,17 +87,17 @@ def _decimal_type(schema: dict[str, Any], *, lenient: bool) -> LogicalType | Non
         return LogicalType("decimal", scale=scale)
     if type(precision) is not int or precision < max(1, scale):
         return None
-    if schema["type"] == "fixed" and precision > _most_digits(schema["size"]):
+    if schema["type"] == "fixed" and precision > _max_precision(schema["size"]):
         return None
     return LogicalType("decimal", precision=precision, scale=scale)
 
 
-def _most_digits(size_bytes: int) -> int:
+def _max_precision(size_bytes: int) -> int:
     """Return the maximum decimal precision that fits in n bytes: floor(log10(2^(8n - 1) - 1)), as in the specification."""
     return len(str((1 << (8 * min(size_bytes, _MAX_DECIMAL_BYTES) - 1)) - 1)) - 1 if size_bytes else 0
 
 
-def shape_of(schema: Any, written: Any = None, *, lenient: bool = False) -> Present | None:
+def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) -> Converter | None:
     """Return the converter for a primitive or ``fixed`` type, or ``None`` if its values are already plain.
 
     ``written`` is the writer's type, if it differs.
@@ -118,7 +118,7 @@ def _base_of(schema: Any) -> Any:
     return schema if isinstance(schema, str) else schema["type"]
 
 
-def _shape(logical: LogicalType) -> Present:
+def _shape(logical: LogicalType) -> Converter:
     match logical.kind:
         case "decimal":
             return _decimal(logical.scale)
@@ -129,31 +129,31 @@ def _shape(logical: LogicalType) -> Present:
         case "date":
             return _date
         case "time":
-            return lambda value: _moment(value, logical.unit)[11:]
+            return lambda value: _format_time(value, logical.unit)[11:]
         case "timestamp":
-            return lambda value: _moment(value, logical.unit) + "Z"
+            return lambda value: _format_time(value, logical.unit) + "Z"
         case _:
-            return lambda value: _moment(value, logical.unit)
+            return lambda value: _format_time(value, logical.unit)
 
 
-def _in_unit_of(reader: LogicalType, writer: LogicalType) -> Present:
+def _in_unit_of(reader: LogicalType, writer: LogicalType) -> Converter:
     """Return a converter from the writer's time unit to the reader's. A time that would lose digits keeps the writer's unit."""
     to_reader, to_writer = _shape(reader), _shape(writer)
     per_second, written_per_second = _UNITS[reader.unit], _UNITS[writer.unit]
 
-    def present(value: int) -> Any:
+    def convert(value: int) -> Any:
         number, rest = divmod(value * per_second, written_per_second)
         return to_writer(value) if rest else to_reader(number)
 
-    return present
+    return convert
 
 
 def _base64(value: bytes) -> str:
     return base64.b64encode(value).decode()
 
 
-def _decimal(scale: int) -> Present:
-    def present(value: bytes) -> Decimal:
+def _decimal(scale: int) -> Converter:
+    def convert(value: bytes) -> Decimal:
         if len(value) > _MAX_DECIMAL_BYTES:
             raise ValueError(f"the decimal has {len(value)} bytes, but the limit is {_MAX_DECIMAL_BYTES}")
         number = int.from_bytes(value, "big", signed=True)
@@ -161,13 +161,13 @@ def _decimal(scale: int) -> Present:
             return Decimal(number).scaleb(-scale)
         return Decimal((int(number < 0), Decimal(abs(number)).as_tuple().digits, -scale))  # exact: no context is involved
 
-    return present
+    return convert
 
 
 def _date(days: int) -> str:
     return (_EPOCH + datetime.timedelta(days=days)).date().isoformat()
 
 
-def _moment(value: int, unit: str) -> str:
+def _format_time(value: int, unit: str) -> str:
     seconds, rest = divmod(value, _UNITS[unit])
     return f"{(_EPOCH + datetime.timedelta(seconds=seconds)).isoformat()}.{rest:0{_DIGITS[unit]}d}"

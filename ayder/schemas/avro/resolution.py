@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ayder.schemas.avro.logical_types import Present, shape_of
+from ayder.schemas.avro.logical_types import Converter, converter_for
 from ayder.schemas.avro.names import (
     PROMOTIONS,
     definitions,
@@ -48,12 +48,12 @@ class Resolution:
 
         ``defaults`` holds plain values keyed by the ``id`` of the reader's field. For ``lenient``, see ``logical_type``.
         """
-        self._shape_of = partial(shape_of, lenient=lenient)
+        self._converter_for = partial(converter_for, lenient=lenient)
         self._same = reader is writer
         self._readers = definitions(reader)
         self._writers = self._readers if self._same else definitions(writer)
         self._defaults = {key: (value, _encoded_size(value)) for key, value in defaults.items()}
-        self._named: dict[tuple[int, int], Present | None] = {}
+        self._named: dict[tuple[int, int], Converter | None] = {}
         """Converters for named types, keyed by ``(id(reader), id(writer))``."""
         self._tags_records = False
         """Whether the binary reader returns records within unions together with their name."""
@@ -63,24 +63,24 @@ class Resolution:
         self._unions = ReaderUnions(self._readers)
         self.tagged: dict[int, int] = {}
         """Maps the ``id`` of each writer's union whose values are tagged to a serial number."""
-        self.fields: dict[int, Present | None] = {}
+        self.fields: dict[int, Converter | None] = {}
         """The converter for each field of the reader's records, keyed by ``id(field)``."""
-        self._present = self._of(reader, writer)
+        self._convert = self._of(reader, writer)
         if self.tagged:  # fastavro names either all records inside unions or none, so compose again
             self._tags_records = True
             self._named.clear()
-            self._present = self._of(reader, writer)
+            self._convert = self._of(reader, writer)
 
-    def present(self, value: Any) -> Any:
+    def convert(self, value: Any) -> Any:
         """Convert a base value to a plain value, possibly modifying it in place. May raise ``Undecodable``."""
         self._default_bytes = self._items = 0
-        return value if self._present is None else self._present(value)
+        return value if self._convert is None else self._convert(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
         """Return the tag of a branch whose values are read as ``(tag, {"v": value})``, or ``None`` if they are untagged."""
         return f"b{self.tagged[id(union)]}_{branch}" if id(union) in self.tagged else None
 
-    def _of(self, reader: Any, writer: Any) -> Present | None:
+    def _of(self, reader: Any, writer: Any) -> Converter | None:
         self._pairs += 1
         if self._pairs > _MAX_PAIRS:
             raise SchemaRefused("the reader's and writer's schemas have too many combinations of types to resolve")
@@ -92,7 +92,7 @@ class Resolution:
             return _refusing(f"no branch of the union can read {kind_of(writer)}") if branch is None else self._of(branch, writer)
         kind, written = kind_of(reader), kind_of(writer)
         if kind != written:
-            return _promoting(kind, written, self._shape_of(reader, writer))
+            return _promoting(kind, written, self._converter_for(reader, writer))
         if not is_named(reader):
             return self._collection(reader, writer, kind)
         if not self._same and not self._unions.reads_name(reader, writer):
@@ -102,15 +102,15 @@ class Resolution:
             self._named[key] = self._definition(reader, writer, kind)
         return self._named[key]
 
-    def _collection(self, reader: Any, writer: Any, kind: str) -> Present | None:
+    def _collection(self, reader: Any, writer: Any, kind: str) -> Converter | None:
         if kind not in ("array", "map"):
-            return self._shape_of(reader, writer)
+            return self._converter_for(reader, writer)
         part = "items" if kind == "array" else "values"
         each = self._of(reader[part], writer[part])
         if each is None:
             return None
 
-        def present(values: Any) -> Any:
+        def convert(values: Any) -> Any:
             self._items += len(values)
             if self._items > _MAX_ITEMS:
                 raise Undecodable(f"the payload has more than {_MAX_ITEMS} items that need conversion")
@@ -118,34 +118,34 @@ class Resolution:
                 return [each(value) for value in values]
             return {key: each(entry) for key, entry in values.items()}
 
-        return present
+        return convert
 
-    def _definition(self, reader: Any, writer: Any, kind: str) -> Present | None:
+    def _definition(self, reader: Any, writer: Any, kind: str) -> Converter | None:
         if kind == "enum":
             return _symbols(reader, writer)
         if kind == "fixed":
             size, written = reader["size"], writer["size"]
             return (
-                self._shape_of(reader, writer)
+                self._converter_for(reader, writer)
                 if size == written
                 else _refusing(f"a fixed of {size} bytes cannot read one of {written}")
             )
         return self._same_record(reader) if self._same else self._record(reader, writer)
 
-    def _same_record(self, record: Any) -> Present | None:
+    def _same_record(self, record: Any) -> Converter | None:
         """Return an in-place converter for a record that reader and writer share, touching only the fields that need it."""
         for field in record["fields"]:
             self.fields[id(field)] = self._of(field["type"], field["type"])
         converted = [(field["name"], each) for field in record["fields"] if (each := self.fields[id(field)]) is not None]
 
-        def present(value: dict[str, Any]) -> dict[str, Any]:
+        def convert(value: dict[str, Any]) -> dict[str, Any]:
             for name, each in converted:
                 value[name] = each(value[name])
             return value
 
-        return present if converted else None
+        return convert if converted else None
 
-    def _record(self, reader: Any, writer: Any) -> Present:
+    def _record(self, reader: Any, writer: Any) -> Converter:
         written = {field["name"]: field for field in writer["fields"]}
         fields: list[tuple[str, str | None, Any]] = []
         """For each field, ``(name, writer's field name, converter)`` or ``(name, None, default)``."""
@@ -162,14 +162,14 @@ class Resolution:
             else:
                 return _refusing(f"the field {field['name']!r} is not in the writer's schema and has no default")
 
-        def present(value: dict[str, Any]) -> dict[str, Any]:
+        def convert(value: dict[str, Any]) -> dict[str, Any]:
             self._count_defaults(default_bytes)
             plain = {}
             for name, source, each in fields:
                 plain[name] = each if source is None else value[source] if each is None else each(value[source])
             return plain
 
-        return present
+        return convert
 
     def _count_defaults(self, size: int) -> None:
         """Raise ``Undecodable`` if defaults exceed their limit. A one-byte array item can expand to kilobytes of defaults."""
@@ -177,7 +177,7 @@ class Resolution:
         if self._default_bytes > _MAX_DEFAULT_BYTES:
             raise Undecodable(f"the payload's default values exceed {_MAX_DEFAULT_BYTES} bytes")
 
-    def _union(self, reader: Any, branches: list[Any]) -> Present | None:
+    def _union(self, reader: Any, branches: list[Any]) -> Converter | None:
         each = [self._of(reader[index] if self._same else reader, branch) for index, branch in enumerate(branches)]
         if not self._tags_records or not self._has_record(branches):
             if self._same and not any(each):
@@ -187,39 +187,39 @@ class Resolution:
         self.tagged.setdefault(id(branches), len(self.tagged))
         by_tag = {self.tag(branches, index): one for index, one in enumerate(each)}
 
-        def present(value: Any) -> Any:
+        def convert(value: Any) -> Any:
             tag, wrapped = value
             one = by_tag[tag]
             return wrapped["v"] if one is None else one(wrapped["v"])
 
-        return present
+        return convert
 
     def _has_record(self, union: list[Any]) -> bool:
         return any(kind_of(resolved(branch, self._writers)) == "record" for branch in union)
 
 
-def _optional(each: list[Present | None], branches: list[Any]) -> Present:
+def _optional(each: list[Converter | None], branches: list[Any]) -> Converter:
     """Return the converter for a union of null and at most one other type, where the value itself reveals its branch."""
     null = each[branches.index("null")]
     other = next((one for one, branch in zip(each, branches, strict=True) if branch != "null"), None)
 
-    def present(value: Any) -> Any:
+    def convert(value: Any) -> Any:
         one = null if value is None else other
         return value if one is None else one(value)
 
-    return present
+    return convert
 
 
-def _refusing(reason: str) -> Present:
+def _refusing(reason: str) -> Converter:
     """Return a converter that raises ``Undecodable`` for every value."""
 
-    def present(value: Any) -> Any:
+    def convert(value: Any) -> Any:
         raise Undecodable(reason)
 
-    return present
+    return convert
 
 
-def _promoting(kind: str, written: str, shape: Present | None) -> Present | None:
+def _promoting(kind: str, written: str, shape: Converter | None) -> Converter | None:
     """Return a converter that promotes a primitive to the reader's type and then to its plain form."""
     if kind not in PROMOTIONS.get(written, ()):
         return _refusing(f"{kind} cannot read {written}")
@@ -235,20 +235,20 @@ def _promoting(kind: str, written: str, shape: Present | None) -> Present | None
     return first if shape is None else lambda value: shape(first(value))
 
 
-def _symbols(reader: Any, writer: Any) -> Present | None:
+def _symbols(reader: Any, writer: Any) -> Converter | None:
     """Return the converter for an enum. Symbols that the reader lacks become its default."""
     known, default = frozenset(reader["symbols"]), reader.get("default", _MISSING)
     if known.issuperset(writer["symbols"]):
         return None
 
-    def present(symbol: str) -> str:
+    def convert(symbol: str) -> str:
         if symbol in known:
             return symbol
         if default is _MISSING:
             raise Undecodable(f"{reader['name']} has no symbol {symbol!r} and no default")
         return str(default)
 
-    return present
+    return convert
 
 
 def _encoded_size(value: Any) -> int:

@@ -29,14 +29,14 @@ from ayder.kv.state_machine import KvEntry, KvStateMachine
 from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
 from ayder.model.erasing import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
-from ayder.streams.continuous.join import ContinuousJoin, names_of
+from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
 from ayder.streams.continuous.steps import MAX_STEP_CHANGES
 from ayder.streams.json_rows import stored_text_of, text_of
 from ayder.streams.state_codec import pack, unpack
 
-__all__ = ["StateSearch", "StepRefused", "state_pages"]
+__all__ = ["StateEraser", "StepRejected", "state_pages"]
 
 _STEP_TIMEOUT_MS: Final = 10_000
 _ITEMS_AT_ONCE: Final = 200
@@ -45,7 +45,7 @@ _PART: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")
 _ESCAPED: Final = re.compile(rb"\\(.)")
 
 
-class StepRefused(Exception):
+class StepRejected(Exception):
     """Another step was applied during the scan, so the scan must be repeated."""
 
 
@@ -59,7 +59,7 @@ class _Row(msgspec.Struct):
 _decode_row: Final = msgspec.json.Decoder(_Row, float_hook=Decimal).decode
 
 
-class _Names:
+class _ErasedKeys:
     """The keys of several erasures, held as salted digests."""
 
     def __init__(self, erasures: Iterable[Erasure]) -> None:
@@ -67,17 +67,17 @@ class _Names:
         for erasure in erasures:
             self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
 
-    def have(self, key: bytes) -> bool:
+    def matches(self, key: bytes) -> bool:
         """Return whether this key was erased."""
         return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
 
-    def have_value(self, value: Any) -> bool:
+    def matches_value(self, value: Any) -> bool:
         """Return whether a field value equals an erased key."""
-        return value is not None and any(self.have(text.encode()) for text in {text_of(value), stored_text_of(value)})
+        return value is not None and any(self.matches(text.encode()) for text in {text_of(value), stored_text_of(value)})
 
-    def have_any(self, values: Iterable[Any]) -> bool:
+    def matches_any(self, values: Iterable[Any]) -> bool:
         """Return whether any of these field values equals an erased key."""
-        return any(map(self.have_value, values))
+        return any(map(self.matches_value, values))
 
 
 def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]:
@@ -90,7 +90,7 @@ def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]
 
 
 @attrs.define(slots=True, eq=False)
-class StateSearch:
+class StateEraser:
     """Removes erased keys from the state of one query. The query must not run concurrently."""
 
     broker: Broker
@@ -110,41 +110,43 @@ class StateSearch:
             return
         self._seq, self._facts = stream.seq, stream.facts
         if stream.facts:  # otherwise the query has no state yet
-            await self._search(decode_spec(stream.spec), _Names(erasures), {id_ for one in erasures for id_ in one.topic_ids})
+            await self._search(
+                decode_spec(stream.spec), _ErasedKeys(erasures), {id_ for one in erasures for id_ in one.topic_ids}
+            )
         mark = erasures[-1].index.to_bytes(8, "big")
         self._commands.append((KV_PUT, encode_put(mark_key(stream.incarnation), mark, ANY_VERSION, 0)))
         await self._step()
 
-    async def _search(self, spec: StreamQuery | StreamJoin, names: _Names, topic_ids: set[int]) -> None:
+    async def _search(self, spec: StreamQuery | StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
         if isinstance(spec, StreamJoin):
-            await self._search_events(spec, names, topic_ids)
+            await self._search_events(spec, erased, topic_ids)
         elif is_grouped(spec):
-            await self._search_groups([measure.op for measure in spec.aggregate.measures], names)
+            await self._search_groups([measure.op for measure in spec.aggregate.measures], erased)
         table = table_of(spec)
         if table is not None:
             fields = 0 if isinstance(spec, StreamJoin) or is_grouped(spec) else len(key_paths(spec))
             for entries in state_pages(self.store, space := namespace_prefix(table.namespace)):
                 for entry in entries:
-                    if _is_row_of(names, entry.key[len(space) :], entry.value, fields):
+                    if _is_row_of(erased, entry.key[len(space) :], entry.value, fields):
                         await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
                 await trio.lowlevel.checkpoint()
 
-    async def _search_groups(self, ops: Sequence[str], names: _Names) -> None:
+    async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
         mark = mark_key(self.stream.incarnation)
         for entries in state_pages(self.store, state_prefix(self.stream.incarnation)):
             for entry in entries:
                 if entry.key == mark:
                     continue
                 values, *facts, accumulated = unpack(entry.value)
-                if names.have_any(values):
+                if erased.matches_any(values):
                     await self._add((KV_DELETE, encode_delete(entry.key, ANY_VERSION)))
                     continue
-                kept = tuple([_without(op, state, names) for op, state in zip(ops, accumulated, strict=True)])
+                kept = tuple([_without(op, state, erased) for op, state in zip(ops, accumulated, strict=True)])
                 if kept != accumulated:
                     await self._add((KV_PUT, encode_put(entry.key, pack((values, *facts, kept)), ANY_VERSION, 0)))
             await trio.lowlevel.checkpoint()
 
-    async def _search_events(self, spec: StreamJoin, names: _Names, topic_ids: set[int]) -> None:
+    async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
         """Delete the join events that match an erased key.
 
         Events stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
@@ -155,9 +157,9 @@ class StateSearch:
             for entry in entries:
                 if entry.key == mark:
                     continue
-                side, parts, record_key = names_of(entry.value)
-                is_meant = side in erased_sides if record_key is None else bool(record_key) and names.have(record_key)
-                if is_meant or names.have_any(parts):
+                side, parts, record_key = keys_of_event(entry.value)
+                is_erased = side in erased_sides if record_key is None else bool(record_key) and erased.matches(record_key)
+                if is_erased or erased.matches_any(parts):
                     found.append(entry.key)
             await trio.lowlevel.checkpoint()
         counters, watermark, created, *paired = unpack(self._facts)
@@ -171,7 +173,7 @@ class StateSearch:
                         machine.load(_number(entry.key), entry.value)
                 await trio.lowlevel.checkpoint()
             machine.resume((counters, watermark, created, *paired))
-            self._facts = pack(machine.facts_without(set(map(_number, found))))
+            self._facts = pack(machine.step_metadata_without(set(map(_number, found))))
             self._commands += deletions
             await self._step()
             return
@@ -190,37 +192,37 @@ class StateSearch:
         self._seq += 1
         step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._facts, len(commands))
         if not await self.broker.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
-            raise StepRefused("another step was applied while erased keys were being removed from the query's state")
+            raise StepRejected("another step was applied while erased keys were being removed from the query's state")
 
 
 def _number(key: bytes) -> int:
     return int.from_bytes(key[-STATE_KEY_BYTES:], "big")
 
 
-def _is_row_of(names: _Names, key: bytes, value: bytes, fields: int) -> bool:
+def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bool:
     """Return whether a table row belongs to an erased key. ``fields`` is the number of key fields, or 0 for groups and joins."""
     if fields == 1:
-        return names.have(key)
+        return erased.matches(key)
     if fields:
-        return any(names.have(_ESCAPED.sub(rb"\1", part)) for part in _PART.findall(key) if part)
+        return any(erased.matches(_ESCAPED.sub(rb"\1", part)) for part in _PART.findall(key) if part)
     try:
         row = _decode_row(value)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
         return False  # not written by a query
-    return names.have_any((*row.group.values(), *row.key_parts))
+    return erased.matches_any((*row.group.values(), *row.key_parts))
 
 
-def _without(op: str, state: Any, names: _Names) -> Any:
+def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
     """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
         case "distinct":
-            return tuple([one for one in state if type(one) is tuple or not names.have_value(one)])
+            return tuple([one for one in state if type(one) is tuple or not erased.matches_value(one)])
         case "first" | "last":
-            return (None, None) if names.have_value(state[1]) else state
+            return (None, None) if erased.matches_value(state[1]) else state
         case "min" | "max":
             number, shown, text = state
-            if names.have_value(shown):
+            if erased.matches_value(shown):
                 number = shown = None
-            return (number, shown, None if names.have_value(text) else text)
+            return (number, shown, None if erased.matches_value(text) else text)
         case _:
             return state

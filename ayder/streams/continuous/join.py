@@ -44,7 +44,7 @@ from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
 from ayder.streams.state_codec import pack, unpack
 from ayder.streams.windowed_join import LEFT, JoinKey, join_key, key_parts
 
-__all__ = ["ContinuousJoin", "names_of"]
+__all__ = ["ContinuousJoin", "keys_of_event"]
 
 _EVENT_BYTES: Final = 700
 _DIGITS: Final = tuple([f"{byte:03}" for byte in range(256)])
@@ -85,7 +85,7 @@ def _without_key(stored: int | Decimal) -> tuple[int, bytes | None]:
     return int(offset), bytes([int(digits[at : at + 3]) for at in range(1, len(digits), 3)])
 
 
-def names_of(state: bytes) -> tuple[int, list[Any], bytes | None]:
+def keys_of_event(state: bytes) -> tuple[int, list[Any], bytes | None]:
     """Return a stored event's side, join key parts and record key (``None`` if it was not stored)."""
     side, key, _, offset, *_ = unpack(state)
     return side, key_parts(key), _without_key(offset)[1]
@@ -142,11 +142,11 @@ class ContinuousJoin:
         return self._watermark.value
 
     # -- records and time -------------------------------------------------------------------------------------------
-    def heard(self, source: int, now_ms: int) -> None:
-        self._watermark.heard(source, now_ms)
+    def mark_active(self, source: int, now_ms: int) -> None:
+        self._watermark.mark_active(source, now_ms)
 
-    def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        self._watermark.pass_time(now_ms, at_end)
+    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
+        self._watermark.advance_clock(now_ms, at_end)
         self._pair_newest(bool)
         self._drop_expired()
 
@@ -157,11 +157,11 @@ class ContinuousJoin:
         side, counters = batch.source, self.counters
         decode = self.codecs[side].decode
         find_key, event_time, project = self._keys[side], self._times[side], self._projections[side]
-        taken, is_over = 0, batch.is_over
+        taken, slice_ended = 0, batch.slice_ended
         for index, value in enumerate(batch.values):
-            if taken and is_over():
+            if taken and slice_ended():
                 break
-            self._pair_newest(is_over)
+            self._pair_newest(slice_ended)
             if self._is_full():
                 self.stopped_by = "step"
                 break
@@ -224,20 +224,20 @@ class ContinuousJoin:
             return [one for one in found if (one.time_ms, one.offset) >= position]
         return [one for one in found if (one.time_ms, one.offset) <= position]
 
-    def _pair_newest(self, is_over: Callable[[], bool]) -> None:
+    def _pair_newest(self, slice_ended: Callable[[], bool]) -> None:
         """Pair the newest event with its partners until the step is full or the time slice ends."""
         event, unpaired = self._newest, self._unpaired
         while unpaired and event is not None and not self._is_full():
             partner = unpaired.pop()
             self._paired += 1
             left, right = (event, partner) if event.side == LEFT else (partner, event)
-            self._put_out(event.key, left, right)
+            self._emit(event.key, left, right)
             for one in (event, partner):
                 if not one.matched:
                     one.matched = True
                     if self._outer[one.side]:
                         self._changed[one.number] = one
-            if is_over():
+            if slice_ended():
                 break
 
     def _drop_expired(self) -> None:
@@ -257,9 +257,9 @@ class ContinuousJoin:
             self._dropped.append(event.number)
             if not event.matched and self._outer[event.side]:
                 left, right = (event, None) if event.side == LEFT else (None, event)
-                self._put_out(event.key, left, right)
+                self._emit(event.key, left, right)
 
-    def _put_out(self, key: JoinKey, left: _Event | None, right: _Event | None) -> None:
+    def _emit(self, key: JoinKey, left: _Event | None, right: _Event | None) -> None:
         parts = key_parts(key)
         row = join_row(
             join_key_fields(parts),
@@ -295,7 +295,7 @@ class ContinuousJoin:
             )
         return effects
 
-    def facts(self) -> Any:
+    def step_metadata(self) -> Any:
         paired = (self._paired,) if self._unpaired else ()
         return (attrs.astuple(self.counters), self._watermark.dump(), self._created, *paired)
 
@@ -313,11 +313,11 @@ class ContinuousJoin:
             self._paired = paired[0]
             self._unpaired = self._partners(self._newest)[self._paired :][::-1]
 
-    def facts_without(self, numbers: Collection[int]) -> Any:
+    def step_metadata_without(self, numbers: Collection[int]) -> Any:
         """Return the step metadata that applies once these events are deleted. The operator must not be used afterwards."""
         if self._newest is not None and self._newest.number not in numbers:
             self._paired -= sum(one.number in numbers for one in self._partners(self._newest)[: self._paired])
             self._unpaired = [one for one in self._unpaired if one.number not in numbers]
         else:
             self._unpaired = []
-        return self.facts()
+        return self.step_metadata()

@@ -8,7 +8,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
-from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, within
+from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, truncate_key
 from ayder.streams.field_names import field_names
 
 __all__ = ["keys_of_rows", "output_topics"]
@@ -31,7 +31,7 @@ def keys_of_rows(state: StateMachine, topic_ids: Collection[int], keys: Sequence
     for spec, inputs in _definitions(state):
         if inputs & erased and isinstance(spec, StreamQuery) and len(spec.aggregate.group_by) == 1:
             names.add(field_names(spec.aggregate.group_by, spec.rules)[0].encode())
-    return [within(b"%b=%b" % (name, key), MAX_RECORD_KEY_BYTES) for name in sorted(names) for key in keys]
+    return [truncate_key(b"%b=%b" % (name, key), MAX_RECORD_KEY_BYTES) for name in sorted(names) for key in keys]
 
 
 def _definitions(state: StateMachine) -> Iterator[tuple[StreamQuery | StreamJoin, set[int]]]:

@@ -31,7 +31,7 @@ from ayder.streams.continuous.steps import (
     StepTooLarge,
     key_of,
     table_key_of,
-    within,
+    truncate_key,
 )
 from ayder.streams.continuous.watermark import CombinedWatermark
 from ayder.streams.elements import elements_of
@@ -113,19 +113,19 @@ class ContinuousQuery:
         return self._watermark.value if self._windowed else None
 
     # -- records and time -------------------------------------------------------------------------------------------
-    def heard(self, source: int, now_ms: int) -> None:
-        self._watermark.heard(source, now_ms)
+    def mark_active(self, source: int, now_ms: int) -> None:
+        self._watermark.mark_active(source, now_ms)
 
-    def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
+    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
         if self._windowed:
-            self._watermark.pass_time(now_ms, at_end)
+            self._watermark.advance_clock(now_ms, at_end)
             self._take_closed()
 
     def feed(self, batch: Batch) -> int:
         decode, accepts, counters, grouping = self.codecs[0].decode, self._accepts, self.counters, self._grouping
-        taken, is_over, elements = 0, batch.is_over, self._elements
+        taken, slice_ended, elements = 0, batch.slice_ended, self._elements
         for index, value in enumerate(batch.values):
-            if taken and is_over():
+            if taken and slice_ended():
                 break
             if self._is_full():
                 self.stopped_by = "step"
@@ -145,7 +145,7 @@ class ContinuousQuery:
                 counters.undecodable += 1
             elif fits:
                 if grouping is None:
-                    self._put_out(batch, index, found)
+                    self._emit(batch, index, found)
                 else:
                     for one in grouped:
                         self._group(grouping, one, batch.times[index])
@@ -161,7 +161,7 @@ class ContinuousQuery:
             return True
         return len(self._grouping.changed) >= self.max_changes or len(self._closed) >= self.max_changes
 
-    def _put_out(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
+    def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
         if self._project is None and self._is_json:
             value = batch.values[index] if self._rules == FIRST else readable(batch.values[index])
         else:
@@ -276,7 +276,7 @@ class ContinuousQuery:
         text = key_of(parts)
         if group.start_ms is not None:
             text = f"{text}@{group.start_ms}" if text else str(group.start_ms)
-        return within(text.encode())
+        return truncate_key(text.encode())
 
     def _save(self, group: Group, effects: Effects) -> int:
         """Add a group's state to the step and return its size in bytes."""
@@ -295,7 +295,7 @@ class ContinuousQuery:
             self._state_bytes -= self._state_sizes.pop(number)
             effects.state[number] = None
 
-    def facts(self) -> Any:
+    def step_metadata(self) -> Any:
         grouping = self._grouping
         return (attrs.astuple(self.counters), self._watermark.dump(), (0, 0) if grouping is None else grouping.counts)
 

@@ -37,7 +37,7 @@ class RowCheck:
     broker: Broker
     check: SchemaCheck
 
-    async def demand_possible(self, spec: StreamQuery | StreamJoin) -> None:
+    async def check_specification(self, spec: StreamQuery | StreamJoin) -> None:
         """Reject a query whose rows could never match the output topic's schema.
 
         Raises ``AyderError``: schema_mismatch (with ``path`` and ``reason``), schema_not_found.
@@ -46,7 +46,7 @@ class RowCheck:
         schema = None if topic is None else self._schema(topic)
         if schema is None:
             return
-        self.check.demand_usable(schema)
+        self.check.require_registered(schema)
         if schema.encoding == "binary" or schema.framing == "confluent":
             what = "binary values" if schema.encoding == "binary" else "framed values"
             facts = {
@@ -62,7 +62,7 @@ class RowCheck:
         if None not in mismatches and len(certain) == 1:
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
-    async def demand_fitting(self, topic: str, rows: Sequence[bytes]) -> None:
+    async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:
         """Validate rows. Raises ``AyderError``: schema_mismatch for the first invalid row, schema_not_found."""
         checked: TopicSchema | None = None
         while rows and (schema := self._schema(topic)) is not None and schema != checked:

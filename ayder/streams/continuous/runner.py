@@ -33,7 +33,7 @@ from ayder.model.records import Record, whole_topic
 from ayder.model.runs import encode_records
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry_codecs import Schemas
-from ayder.streams.continuous.erased_state import StateSearch, StepRefused, state_pages
+from ayder.streams.continuous.erased_state import StateEraser, StepRejected, state_pages
 from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of
@@ -44,11 +44,11 @@ from ayder.streams.continuous.steps import (
     Effects,
     OutRow,
     StepTooLarge,
-    within,
+    truncate_key,
 )
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
-from ayder.streams.scheduler import execute, node_turns
+from ayder.streams.scheduler import execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
 
 __all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
@@ -64,7 +64,7 @@ _RETRY_S: Final = 0.5
 _IDLE_S: Final = 1.0
 """Maximum time, in seconds, to wait for new records."""
 _IDLE_WITH_OPEN_WINDOWS_S: Final = 0.25
-_WORTH_WAITING = (ErrorCode.OVERLOADED, ErrorCode.STORAGE_FULL, ErrorCode.KV_FULL)
+_RETRYABLE = (ErrorCode.OVERLOADED, ErrorCode.STORAGE_FULL, ErrorCode.KV_FULL)
 """Errors after which the same step is retried."""
 _PERMANENT = (
     ErrorCode.TOPIC_NOT_FOUND,
@@ -98,16 +98,16 @@ async def read_round(
         reader = PartitionReader(fetcher, one.partition, end, with_keys=machine.takes_keys)
         cursors.append(Cursor(one.source, one.number, reader, one.next_offset, max(end, one.next_offset), budget))
     machine.stopped_by = None
-    await execute(machine, Merge(cursors), node_turns(), trio.current_time() + seconds, machine.codecs)
+    await execute(machine, Merge(cursors), node_scheduler(), trio.current_time() + seconds, machine.codecs)
     at_end = [True] * (max(one.source for one in inputs) + 1)
     now = now_ms()
     for one, cursor in zip(inputs, cursors, strict=True):
         if cursor.next_offset > one.next_offset:
             one.next_offset = cursor.next_offset
-            machine.heard(one.source, now)
+            machine.mark_active(one.source, now)
         if one.next_offset < one.partition.next_offset:
             at_end[one.source] = False
-    machine.pass_time(now, at_end)
+    machine.advance_clock(now, at_end)
     return all(at_end)
 
 
@@ -149,14 +149,14 @@ class StreamRunner:
 
         For a paused or failed query, only apply pending erasures to its state.
         """
-        await self._forget_erased()
+        await self._apply_erasures()
         if self.stream.state != RUNNING:
             return
         try:
             parts = await self._begin()
             while True:
                 try:
-                    await self._go_on(parts)
+                    await self._run_round(parts)
                 except EntryTooLarge as error:
                     parts = await self._begin_with_smaller_steps(parts.machine.max_changes, error)
         except (SpecRefused, StepTooLarge) as error:
@@ -169,10 +169,10 @@ class StreamRunner:
             raise StreamInterrupted(error.message) from error
 
     # -- start ------------------------------------------------------------------------------------------------------
-    async def _forget_erased(self) -> None:
+    async def _apply_erasures(self) -> None:
         try:
-            await StateSearch(self.broker, self.kv.store, self.stream).run()
-        except (StepRefused, SpecRefused, KvDamaged) as error:
+            await StateEraser(self.broker, self.kv.store, self.stream).run()
+        except (StepRejected, SpecRefused, KvDamaged) as error:
             raise StreamInterrupted(str(error)) from error
         except AyderError as error:
             raise StreamInterrupted(error.message) from error
@@ -185,7 +185,7 @@ class StreamRunner:
         self._seq = seq = stream.seq
         parts = _Parts(spec, machine, inputs_of(self.broker, spec), output_of(self.broker, spec), table_of(spec))
         if stream.facts:
-            self._go_to_progress(parts.inputs)
+            self._restore_offsets(parts.inputs)
             await self._load(machine)
             self._records_before = machine.counters.records_in
             if stream.seq != seq:  # a step with an unknown outcome was applied in the meantime
@@ -203,7 +203,7 @@ class StreamRunner:
         parts.machine.max_changes = max(1, max_changes // 4)
         return parts
 
-    def _go_to_progress(self, inputs: list[Input]) -> None:
+    def _restore_offsets(self, inputs: list[Input]) -> None:
         """Position the inputs at the offsets of the last step. Partitions added since then start at 0."""
         read = self.stream.next_offsets
         known = {whole_topic(place) for place in read}
@@ -233,7 +233,7 @@ class StreamRunner:
         machine.resume(unpack(facts))
 
     # -- one round --------------------------------------------------------------------------------------------------
-    async def _go_on(self, parts: _Parts) -> None:
+    async def _run_round(self, parts: _Parts) -> None:
         """Read records and commit a step if anything changed; otherwise wait for records."""
         if owed_by(self.broker.state, self.stream, self.broker.erased.done_index):
             raise StreamInterrupted("the query is restarting to remove erased records from its state")
@@ -289,14 +289,14 @@ class StreamRunner:
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
         """Propose the operator's pending changes as a step and wait until it is applied."""
         effects = parts.machine.take()
-        facts = pack(parts.machine.facts())
+        facts = pack(parts.machine.step_metadata())
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
         guarded = self._commands(parts, effects)
         await trio.lowlevel.checkpoint()
         step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, facts, len(guarded))
         while True:
             if parts.output is not None:
-                await self.row_check.demand_fitting(parts.output.name, [row.value for row in effects.rows])
+                await self.row_check.check_rows(parts.output.name, [row.value for row in effects.rows])
             try:
                 if effects.table or effects.state:
                     self.kv.check_room()
@@ -304,7 +304,7 @@ class StreamRunner:
             except AyderError as error:
                 if isinstance(error, EntryTooLarge):
                     raise
-                if error.code.outcome is Outcome.UNKNOWN or error.code not in _WORTH_WAITING:
+                if error.code.outcome is Outcome.UNKNOWN or error.code not in _RETRYABLE:
                     raise StreamInterrupted(error.message) from error
                 self.trouble = error.message
                 await trio.sleep(_RETRY_S)
@@ -345,7 +345,7 @@ def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
     count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:
-        key = within(row.key, MAX_RECORD_KEY_BYTES) if row.key else b""
+        key = truncate_key(row.key, MAX_RECORD_KEY_BYTES) if row.key else b""
         partition = partition_for_key(key, count) if key else row.source_partition % count
         by_partition.setdefault(partition, []).append(Record(row.value, key))
     return [(RUN, encode_records(topic.topic_id, number, records)) for number, records in by_partition.items()]

@@ -20,7 +20,7 @@ from ayder.streams.rules import FIRST, Rules
 
 __all__ = [
     "MAX_RECORD_KEY_BYTES", "MAX_STEP_BYTES", "MAX_STEP_CHANGES", "ContinuousMachine", "Counters", "Effects", "OutRow",
-    "StepRows", "StepTooLarge", "key_of", "table_key_of", "within",
+    "StepRows", "StepTooLarge", "key_of", "table_key_of", "truncate_key",
 ]  # fmt: skip
 
 MAX_STEP_CHANGES: Final = 250
@@ -127,11 +127,11 @@ class ContinuousMachine(Protocol):
         """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
         ...
 
-    def heard(self, source: int, now_ms: int) -> None:
+    def mark_active(self, source: int, now_ms: int) -> None:
         """Record that a source delivered records at this wall-clock time."""
         ...
 
-    def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
+    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
         """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
         ...
 
@@ -154,7 +154,7 @@ class ContinuousMachine(Protocol):
         """Return the changes since the last call. May raise ``StepTooLarge``."""
         ...
 
-    def facts(self) -> Any:
+    def step_metadata(self) -> Any:
         """Return the counters and watermark as of the last ``take``, using only types that ``state_codec`` can encode."""
         ...
 
@@ -176,10 +176,10 @@ def key_of(parts: Sequence[str]) -> str:
 
 def table_key_of(key: bytes, rules: Rules) -> bytes:
     """Return the table key for a row key. Under version 1 of the rules, an empty string is treated as having no key."""
-    return within(key if key or rules == FIRST else _EMPTY_TEXT)
+    return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 
 
-def within(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:
+def truncate_key(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:
     """Return a non-empty key of at most ``limit`` bytes. A longer key is truncated and ends in ``~`` and a digest."""
     if len(key) <= limit:
         return key or _WHOLE_TABLE

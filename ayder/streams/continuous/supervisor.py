@@ -38,11 +38,11 @@ __all__ = ["Progress", "StreamSupervisor", "progress_of"]
 logger = logging.getLogger("ayder.stream_engine")
 
 _INTERVAL_S: Final = 0.2
-_FIRST_PAUSE_S: Final = 0.1
-_LONGEST_PAUSE_S: Final = 5.0
+_INITIAL_BACKOFF_S: Final = 0.1
+_MAX_BACKOFF_S: Final = 5.0
 _KEYS_DELETED_AT_ONCE: Final = 500
 _PAUSE_BETWEEN_DELETES_S: Final = 0.01
-_LONGEST_END_S: Final = 5.0
+_STOP_TIMEOUT_S: Final = 5.0
 
 
 @attrs.frozen
@@ -98,7 +98,7 @@ class StreamSupervisor:
     _interruptions: dict[int, str] = attrs.field(factory=dict)
     """The reason for each query's last interruption."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
-    _resting: int = 0
+    _suspensions: int = 0
     """Number of active ``suspended`` blocks."""
     _task_ended: trio.Event = attrs.field(factory=trio.Event)
     _swept: tuple[int, int] = (0, 0)
@@ -132,21 +132,21 @@ class StreamSupervisor:
         self._poked.set()
 
     @asynccontextmanager
-    async def at_rest(self) -> AsyncIterator[None]:
+    async def suspended(self) -> AsyncIterator[None]:
         """Stop all queries for the duration of the block. Steps already in the log precede anything that the block proposes.
 
         Waits only a few seconds for the tasks to exit. A query that takes longer detects an erasure by itself.
         """
-        self._resting += 1
+        self._suspensions += 1
         try:
             for task in self._tasks.values():
                 task.scope.cancel()
-            with trio.move_on_after(_LONGEST_END_S):
+            with trio.move_on_after(_STOP_TIMEOUT_S):
                 while self._tasks:
                     await self._task_ended.wait()
             yield
         finally:
-            self._resting -= 1
+            self._suspensions -= 1
             self.poke()
 
     async def run(self) -> None:
@@ -162,7 +162,7 @@ class StreamSupervisor:
     def _reconcile(self, nursery: trio.Nursery) -> None:
         """Cancel the tasks that should no longer run, and start the missing ones."""
         driver, state = self.broker.driver, self.broker.state
-        serving = driver.ready and not self.broker.shutting_down and not self._resting
+        serving = driver.ready and not self.broker.shutting_down and not self._suspensions
         term = driver.consensus.current_term
         wanted = {one.incarnation: one for one in state.streams.by_name.values() if self._has_work(one)} if serving else {}
         for incarnation, task in list(self._tasks.items()):
@@ -221,8 +221,8 @@ class StreamSupervisor:
     def _pause(self, stream: Stream, reason: str, began: float) -> None:
         """Schedule a restart. The delay doubles each time, and is reset if the task ran for a long time."""
         now, last = trio.current_time(), self._pauses.get(stream.incarnation)
-        ran_long = now - began > _LONGEST_PAUSE_S
-        length_s = _FIRST_PAUSE_S if ran_long or last is None else min(2 * last.length_s, _LONGEST_PAUSE_S)
+        ran_long = now - began > _MAX_BACKOFF_S
+        length_s = _INITIAL_BACKOFF_S if ran_long or last is None else min(2 * last.length_s, _MAX_BACKOFF_S)
         self._pauses[stream.incarnation] = _Pause(now + length_s, length_s)
         self._interruptions[stream.incarnation] = reason
         logger.info("a continuous query was interrupted and will restart", extra={"stream": stream.name, "reason": reason})

@@ -22,7 +22,7 @@ __all__ = ["CombinedWatermark"]
 class CombinedWatermark:
     """Combines the event times of all sources, in milliseconds. An ``idle_ms`` of 0 disables idleness."""
 
-    __slots__ = ("_combined", "_heard_ms", "_idle", "_idle_ms", "_newest_ms")
+    __slots__ = ("_combined", "_idle", "_idle_ms", "_last_active_ms", "_newest_ms")
 
     def __init__(self, sources: int, lateness_ms: int, idle_ms: int) -> None:
         self._combined = Watermark(lateness_ms)
@@ -30,7 +30,7 @@ class CombinedWatermark:
         self._idle = [False] * sources
         self._newest_ms: list[int | None] = [None] * sources
         """Highest event time of each source."""
-        self._heard_ms = [0] * sources
+        self._last_active_ms = [0] * sources
         """Wall-clock time at which each source last had records, or 0 if it has not been read yet."""
 
     @property
@@ -45,21 +45,21 @@ class CombinedWatermark:
             self._newest_ms[source] = time_ms
             self._advance()
 
-    def heard(self, source: int, now_ms: int) -> None:
+    def mark_active(self, source: int, now_ms: int) -> None:
         """Record that the source delivered records, decodable or not, at this wall-clock time."""
-        self._heard_ms[source] = max(now_ms, self._heard_ms[source])
+        self._last_active_ms[source] = max(now_ms, self._last_active_ms[source])
         self._idle[source] = False
 
-    def pass_time(self, now_ms: int, at_end: Sequence[bool]) -> None:
+    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
         """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
         for source, ended in enumerate(at_end):
-            if not self._heard_ms[source]:
-                self._heard_ms[source] = now_ms
-            self._idle[source] = bool(self._idle_ms) and ended and now_ms - self._heard_ms[source] > self._idle_ms
+            if not self._last_active_ms[source]:
+                self._last_active_ms[source] = now_ms
+            self._idle[source] = bool(self._idle_ms) and ended and now_ms - self._last_active_ms[source] > self._idle_ms
         self._advance()
         times = [newest for newest in self._newest_ms if newest is not None]
         if times and all(self._idle):
-            self._combined.observe(max(times) + now_ms - max(self._heard_ms) - self._idle_ms)
+            self._combined.observe(max(times) + now_ms - max(self._last_active_ms) - self._idle_ms)
 
     def _advance(self) -> None:
         times = [newest for newest, idle in zip(self._newest_ms, self._idle, strict=True) if not idle]
@@ -69,9 +69,9 @@ class CombinedWatermark:
 
     def dump(self) -> Any:
         """Return the state in a form that ``state_codec`` can encode."""
-        return (tuple(self._newest_ms), tuple(self._heard_ms), self._combined.value)
+        return (tuple(self._newest_ms), tuple(self._last_active_ms), self._combined.value)
 
     def load(self, state: Any) -> None:
         """Restore a state returned by ``dump``."""
-        newest_ms, heard_ms, self._combined.value = state
-        self._newest_ms, self._heard_ms = list(newest_ms), list(heard_ms)
+        newest_ms, last_active_ms, self._combined.value = state
+        self._newest_ms, self._last_active_ms = list(newest_ms), list(last_active_ms)
