@@ -107,7 +107,7 @@ def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
             nested = [one for one in nested if not one.options.map_entry]
         if not 0 <= index < len(nested):
             within = f" in {'.'.join(names)}" if names else ""
-            raise Undecodable(f"no message has the indexes {list(indexes)}: there are {len(nested)} messages{within}")
+            raise Undecodable(f"no message has the indexes {list(indexes)}: the number of messages{within} is {len(nested)}")
         names.append(nested[index].name)
         nested = nested[index].nested_type
     return file.package, ".".join(names)

@@ -172,11 +172,15 @@ class SchemaCheck:
     ) -> AyderError:
         self.mismatches += 1
         error = with_path(fault) if isinstance(fault, Undecodable) else Undecodable(str(fault))
-        facts: dict[str, object] = {"record": number, "path": error.path or "$", "reason": error.reason[:_MAX_REASON_CHARACTERS]}
+        details: dict[str, object] = {
+            "record": number,
+            "path": error.path or "$",
+            "reason": error.reason[:_MAX_REASON_CHARACTERS],
+        }
         if schema.framing != "confluent":
             registered = (used or self._checker(schema, None)).registered
-            facts |= {"schema": registered.name, "version": registered.version}
-        return AyderError(ErrorCode.SCHEMA_MISMATCH, f"record {number}: {facts['path']}: {facts['reason']}", **facts)
+            details |= {"schema": registered.name, "version": registered.version}
+        return AyderError(ErrorCode.SCHEMA_MISMATCH, f"record {number}: {details['path']}: {details['reason']}", **details)
 
 
 def _new_checker(found: Registered, schema: TopicSchema) -> _Checker:

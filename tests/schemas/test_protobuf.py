@@ -224,8 +224,8 @@ async def test_message_indexes_refer_to_the_writers_schema(package: str) -> None
         assert names.decode(b"\0\0\0\0\x01" + indexes + payload) == value
     for indexes, said in (
         (b"\x02\x04", "the value has message type 'p.Gone', which the schema does not define"),
-        (b"\x02\x06", r"no message has the indexes \[3\]: there are 3"),
-        (b"\x04\x02\x02", r"no message has the indexes \[1, 1\]: there are 1 in Person"),
+        (b"\x02\x06", r"no message has the indexes \[3\]: the number of messages is 3"),
+        (b"\x04\x02\x02", r"no message has the indexes \[1, 1\]: the number of messages in Person is 1"),
     ):
         with pytest.raises(Undecodable, match=said):
             names.decode(b"\0\0\0\0\x01" + indexes + b"\x08\x01")

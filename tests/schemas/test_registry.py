@@ -158,7 +158,7 @@ async def test_protobuf_compatibility_uses_field_numbers() -> None:
         await put(client, "order", PROTO, kind="proto")
         assert (await put(client, "order", PROTO_2, kind="proto"))["version"] == 2
         assert (await put(client, "order", PROTO_REUSED, kind="proto", ok=409))["reasons"] == [
-            "Order.id: number 1 was varint, and is bytes"
+            "Order.id: field number 1 is written as varint but read as bytes"
         ]
 
 

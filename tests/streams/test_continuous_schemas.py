@@ -66,7 +66,7 @@ async def test_matching_rows_are_written() -> None:
         (
             COUNTS.replace('"name":"end_ms","type":"long"', '"name":"end_ms","type":"boolean"'),
             "$.window.end_ms",
-            "a number where",
+            "got a number",
         ),
         (COUNTS.replace('{"name":"count"', '{"name":"more","type":"long"},{"name":"count"'), "$.more", "the field is missing"),
     ],

@@ -21,7 +21,7 @@ def test_at_most_100_cross_field_errors_are_listed():
     with pytest.raises(SpecRefused) as caught:
         read_query({"source": source})
     assert len(caught.value.mistakes) == 101
-    assert caught.value.mistakes[-1].message.startswith("and more")
+    assert caught.value.mistakes[-1].message.startswith("there are more errors")
 
 
 def test_validation_stops_after_more_objects_than_a_valid_request_has(monkeypatch):

@@ -164,9 +164,9 @@ async def test_records_with_a_lone_surrogate_or_byte_order_mark_are_read() -> No
     ("read", "body", "path", "said"),
     [
         (read_query, {"filter": [{"field": "a", "op": "gte", "value": 1}]}, "filter[0].op", "one of eq, ne, gt, ge, lt"),
-        (read_query, {"filters": []}, "filters", "there is filter"),
-        (read_query, {"groupby": ["a"]}, "groupby", "there is aggregate.group_by"),
-        (read_query, {"limit": 5}, "limit", "there is source.limit"),
+        (read_query, {"filters": []}, "filters", "did you mean filter?"),
+        (read_query, {"groupby": ["a"]}, "groupby", "did you mean aggregate.group_by?"),
+        (read_query, {"limit": 5}, "limit", "did you mean source.limit?"),
         (
             read_query,
             {"aggregate": {"measures": [{"op": "sum", "fild": "a"}]}},
@@ -175,8 +175,8 @@ async def test_records_with_a_lone_surrogate_or_byte_order_mark_are_read() -> No
         ),
         (read_query, {"window": {"size_ms": 5, "time_unit": "s"}}, "window.time_field", "is required when time_unit is set"),
         (read_query, {"xyz": 1}, "xyz", "unknown field"),
-        (read_join, {"on": {"left_key": "a", "right_key": "a"}, "max_rows": 5}, "max_rows", "there is emit.max_rows"),
-        (read_stream, {"into": {"topik": "x"}}, "into.topik", "there is into.topic"),
+        (read_join, {"on": {"left_key": "a", "right_key": "a"}, "max_rows": 5}, "max_rows", "did you mean emit.max_rows?"),
+        (read_stream, {"into": {"topik": "x"}}, "into.topik", "did you mean into.topic?"),
     ],
 )
 def test_a_validation_error_suggests_a_correction(read: Any, body: Any, path: str, said: str) -> None:

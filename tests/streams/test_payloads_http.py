@@ -55,7 +55,7 @@ async def test_message_indexes_refer_to_the_writers_schema() -> None:
         for decode in ({"schema": "things"}, {"schema_text": CITIES}):
             found, refused = await rows(client, {**by_id, **decode})
             assert found == [ann, *cities, eve, {"name": "bern"}]
-            assert refused == ["no message has the indexes [2]: there are 2"]
+            assert refused == ["no message has the indexes [2]: the number of messages is 2"]
         found, refused = await rows(client, {**by_id, "schema_text": 'syntax = "proto3"; message City { string name = 1; }'})
         assert [row["name"] for row in found] == ["oslo", "rome", "bern"]
         assert refused[0] == "the value has message type 'Person', which the schema does not define"

@@ -95,7 +95,7 @@ async def test_records_with_too_many_elements_are_skipped_and_reported() -> None
         assert [one["count"] for one in answer["aggregates"]] == [1001]
         assert "has 1001 elements" in answer["warnings"][0]
         hopping = body | {"window": {"type": "hopping", "size_ms": 100, "slide_ms": 1}}
-        assert "at most 20 here" in (await client.post("/broker/query", hopping))["warnings"][0]
+        assert "at most 20 in this query" in (await client.post("/broker/query", hopping))["warnings"][0]
         refused = await client.post("/broker/query", {"source": SOURCE, "aggregate": {"each": "items"}}, ok=400)
         assert refused["mistakes"][0]["path"] == "aggregate.group_by"
 

@@ -218,8 +218,8 @@ async def test_memory_is_freed_incrementally_after_the_client_disconnects(monkey
         reached.set()
         await trio.sleep_forever()
 
-    monkeypatch.setattr(QueryMachine, "forget", steps)
-    monkeypatch.setattr(WindowedJoin, "forget", steps)
+    monkeypatch.setattr(QueryMachine, "release", steps)
+    monkeypatch.setattr(WindowedJoin, "release", steps)
     monkeypatch.setattr(queries, "execute", never_done)
     bodies = {"query": {"source": SOURCE}, "join": {"left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}}}
     reached = trio.Event()

@@ -98,7 +98,7 @@ class StateEraser:
     stream: Stream
     _seq: int = 0
     """Sequence number of the last step."""
-    _facts: bytes = b""
+    _metadata: bytes = b""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
     """Commands buffered for the next step."""
 
@@ -108,7 +108,7 @@ class StateEraser:
         erasures = owed_by(self.broker.state, stream, self.broker.erased.done_index)
         if not erasures:
             return
-        self._seq, self._facts = stream.seq, stream.facts
+        self._seq, self._metadata = stream.seq, stream.facts
         if stream.facts:  # otherwise the query has no state yet
             await self._search(
                 decode_spec(stream.spec), _ErasedKeys(erasures), {id_ for one in erasures for id_ in one.topic_ids}
@@ -137,13 +137,13 @@ class StateEraser:
             for entry in entries:
                 if entry.key == mark:
                     continue
-                values, *facts, accumulated = unpack(entry.value)
+                values, *other_fields, accumulated = unpack(entry.value)
                 if erased.matches_any(values):
                     await self._add((KV_DELETE, encode_delete(entry.key, ANY_VERSION)))
                     continue
                 kept = tuple([_without(op, state, erased) for op, state in zip(ops, accumulated, strict=True)])
                 if kept != accumulated:
-                    await self._add((KV_PUT, encode_put(entry.key, pack((values, *facts, kept)), ANY_VERSION, 0)))
+                    await self._add((KV_PUT, encode_put(entry.key, pack((values, *other_fields, kept)), ANY_VERSION, 0)))
             await trio.lowlevel.checkpoint()
 
     async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
@@ -162,7 +162,7 @@ class StateEraser:
                 if is_erased or erased.matches_any(parts):
                     found.append(entry.key)
             await trio.lowlevel.checkpoint()
-        counters, watermark, created, *paired = unpack(self._facts)
+        counters, watermark, created, *paired = unpack(self._metadata)
         deletions = [(KV_DELETE, encode_delete(key, ANY_VERSION)) for key in found]
         # Pairing of the newest event resumes by partner count, so the count and the deletions must change in one step.
         if found and paired:
@@ -173,7 +173,7 @@ class StateEraser:
                         machine.load(_number(entry.key), entry.value)
                 await trio.lowlevel.checkpoint()
             machine.resume((counters, watermark, created, *paired))
-            self._facts = pack(machine.step_metadata_without(set(map(_number, found))))
+            self._metadata = pack(machine.step_metadata_without(set(map(_number, found))))
             self._commands += deletions
             await self._step()
             return
@@ -190,7 +190,7 @@ class StateEraser:
     async def _step(self) -> None:
         commands, self._commands = self._commands, []
         self._seq += 1
-        step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._facts, len(commands))
+        step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._metadata, len(commands))
         if not await self.broker.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
             raise StepRejected("another step was applied while erased keys were being removed from the query's state")
 

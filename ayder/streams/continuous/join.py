@@ -304,8 +304,8 @@ class ContinuousJoin:
         offset, record_key = _without_key(stored)
         self._keep(_Event(number, side, key, time_ms, offset, body, record_key, matched))
 
-    def resume(self, facts: Any) -> None:
-        counters, watermark, self._created, *paired = facts
+    def resume(self, metadata: Any) -> None:
+        counters, watermark, self._created, *paired = metadata
         self.counters = Counters(*counters)
         self._watermark.load(watermark)
         if paired:

@@ -307,8 +307,8 @@ class ContinuousQuery:
         if self._to_table:
             self._table_keys[number] = self._table_key(group)
 
-    def resume(self, facts: Any) -> None:
-        counters, watermark, counts = facts
+    def resume(self, metadata: Any) -> None:
+        counters, watermark, counts = metadata
         self.counters = Counters(*counters)
         self._watermark.load(watermark)
         if self._grouping is not None:

@@ -49,13 +49,13 @@ class RowCheck:
         self.check.require_registered(schema)
         if schema.encoding == "binary" or schema.framing == "confluent":
             what = "binary values" if schema.encoding == "binary" else "framed values"
-            facts = {
+            details = {
                 "topic": topic,
                 "schema": schema.name,
                 "path": "$",
                 "reason": f"rows are plain JSON, but the topic requires {what}",
             }
-            raise _impossible(facts)
+            raise _impossible(details)
         unknown = _unknown_paths(spec)
         mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
         certain = {_path_and_reason(one): one for one in mismatches if one is not None and _is_certain(one, unknown)}
@@ -91,9 +91,9 @@ class RowCheck:
         return None
 
 
-def _impossible(facts: dict[str, Any]) -> AyderError:
-    message = f"no row of this query can match the schema of topic {facts['topic']!r}: {facts['path']}: {facts['reason']}"
-    return AyderError(ErrorCode.SCHEMA_MISMATCH, message, **facts)
+def _impossible(details: dict[str, Any]) -> AyderError:
+    message = f"no row of this query can match the schema of topic {details['topic']!r}: {details['path']}: {details['reason']}"
+    return AyderError(ErrorCode.SCHEMA_MISMATCH, message, **details)
 
 
 def _path_and_reason(mismatch: dict[str, Any]) -> tuple[str, str]:

@@ -223,14 +223,14 @@ class StreamRunner:
 
     async def _load(self, machine: ContinuousMachine) -> None:
         """Load the operators' state, a page at a time."""
-        incarnation, facts = self.stream.incarnation, self.stream.facts
+        incarnation, metadata = self.stream.incarnation, self.stream.facts
         prefix, mark = state_prefix(incarnation), mark_key(incarnation)
         for entries in state_pages(self.kv.store, prefix):
             for entry in entries:
                 if entry.key != mark:
                     machine.load(int.from_bytes(entry.key[len(prefix) :], "big"), entry.value)
             await trio.lowlevel.checkpoint()
-        machine.resume(unpack(facts))
+        machine.resume(unpack(metadata))
 
     # -- one round --------------------------------------------------------------------------------------------------
     async def _run_round(self, parts: _Parts) -> None:
@@ -289,11 +289,11 @@ class StreamRunner:
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
         """Propose the operator's pending changes as a step and wait until it is applied."""
         effects = parts.machine.take()
-        facts = pack(parts.machine.step_metadata())
+        metadata = pack(parts.machine.step_metadata())
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
         guarded = self._commands(parts, effects)
         await trio.lowlevel.checkpoint()
-        step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, facts, len(guarded))
+        step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, metadata, len(guarded))
         while True:
             if parts.output is not None:
                 await self.row_check.check_rows(parts.output.name, [row.value for row in effects.rows])

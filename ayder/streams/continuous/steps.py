@@ -162,7 +162,7 @@ class ContinuousMachine(Protocol):
         """Load the state that a step saved under ``number``. Call this before ``resume``."""
         ...
 
-    def resume(self, facts: Any) -> None:
+    def resume(self, metadata: Any) -> None:
         """Resume from the metadata of the last step."""
         ...
 

@@ -57,8 +57,8 @@ def progress_of(stream: Stream) -> Progress:
     """Return a query's progress from the replicated state, which is the same on every node."""
     if not stream.facts:
         return Progress(Counters(), None)
-    facts: Any = unpack(stream.facts)
-    return Progress(Counters(*facts[0]), facts[1][2])
+    metadata: Any = unpack(stream.facts)
+    return Progress(Counters(*metadata[0]), metadata[1][2])
 
 
 @attrs.define(slots=True, eq=False)
