@@ -79,7 +79,7 @@ async def test_the_codec_of_a_long_schema_is_built_in_a_thread(monkeypatch, kind
         assert (found["rows"], reasons) == ([{"n": 1}] * 2, ["no schema has the id 99"])
         assert [on_loop for _, on_loop in calls] == [False]
     else:
-        refusal = "schema {0}: schema {0} is avro, not proto".format(schema["id"])
+        refusal = "schema {0}: schema {0} has type avro, not proto".format(schema["id"])
         assert reasons == [refusal, "no schema has the id 99", refusal]
 
 
