@@ -341,7 +341,7 @@ def _introduce(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
-    node.eraser.queries_at_rest = node.streams.at_rest
+    node.eraser.queries_at_rest = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
         node.archive, cleaner.archived_index = archive, archive.reach
         node.warning_sources.append(archive.warnings)

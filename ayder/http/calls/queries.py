@@ -33,7 +33,7 @@ from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.read_options import read_options
-from ayder.streams.scheduler import drain, execute, node_turns
+from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.spec import JoinRequest, QueryRequest, Source, read_join, read_query
 from ayder.streams.windowed_join import LEFT, RIGHT
 
@@ -177,7 +177,7 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, as_of: dict[str, Any]) -> Response:
     with refusing():
         run = QueryMachine(spec, await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec)))
-    turns, deadline = node_turns(), trio.current_time() + spec.max_ms / 1000
+    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     async with turns.admitted(deadline):
         try:
             await execute(run, Merge(opened.cursors), turns, deadline, [run.decoder.codec])
@@ -185,7 +185,7 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
             groups = run.groups
         finally:
             with trio.move_on_after(_CLEANUP_S, shield=True):  # also when the client has disconnected
-                await drain(run.forget(), turns)
+                await drain(run.release(), turns)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
     stats = {
         "scanned": run.scanned, "matched": run.matched, "undecodable": run.decoder.undecodable, "late": run.late,
@@ -198,7 +198,7 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
         tail["warnings"] = found
     if spec.explain:
         without_number = [{"field": field, **one} for field, omitted in run.without_number.items() for one in omitted.known]
-        known = {"undecodable": run.decoder.omitted.known, "without_time": run.timeless.known}
+        known = {"undecodable": run.decoder.omitted.known, "without_time": run.missing_time.known}
         tail["explain"] = {**known, "without_number": without_number}
     return _response(
         [b'{"ok":true,"rows":[', *run.rows.all(), b'],"aggregates":[', *run.aggregates.all(), b"],", encode(tail)[1:]]
@@ -210,7 +210,7 @@ async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened
         options = read_options(spec)
         left = await build_codec(spec.left.decode, "left.decode", schemas, options)
         run = JoinMachine(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options))
-    turns, deadline = node_turns(), trio.current_time() + spec.max_ms / 1000
+    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     cursors = [cursor for side in sides for cursor in side.cursors]
     async with turns.admitted(deadline):
         try:
@@ -223,7 +223,7 @@ async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened
             warnings = join_warnings(spec, run, has_more=(sides[LEFT].has_more, sides[RIGHT].has_more))
         finally:
             with trio.move_on_after(_CLEANUP_S, shield=True):
-                await drain(run.join.forget(), turns)
+                await drain(run.join.release(), turns)
     following = [{number: at for (one, number), at in run.next_offsets.items() if one == side} for side in (LEFT, RIGHT)]
     tail: dict[str, Any] = {
         "next_offsets": {"left": sides[LEFT].next_offsets(following[LEFT]), "right": sides[RIGHT].next_offsets(following[RIGHT])},
@@ -238,8 +238,8 @@ async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened
         tail["explain"] = {}
         for name, side in (("left", LEFT), ("right", RIGHT)):
             tail["explain"][f"{name}_undecodable"] = run.decoders[side].omitted.known
-            tail["explain"][f"{name}_without_key"] = run.keyless[side].known
-            tail["explain"][f"{name}_without_time"] = run.timeless[side].known
+            tail["explain"][f"{name}_without_key"] = run.missing_key[side].known
+            tail["explain"][f"{name}_without_time"] = run.missing_time[side].known
     return _response([b'{"ok":true,"rows":[', *run.rows.all(), b"],", encode(tail)[1:]])
 
 
@@ -249,9 +249,9 @@ def _join_stats(spec: JoinRequest, run: JoinMachine) -> dict[str, Any]:
     for name, side, decoder in sides:
         stats |= {
             f"{name}_scanned": len(run.join.sides[side]), f"{name}_consumed": run.scanned[side],
-            f"{name}_undecodable": decoder.undecodable, f"{name}_without_key": run.keyless[side].count,
-            f"{name}_without_time": run.timeless[side].count, f"{name}_late": run.join.late[side],
-            f"outer_{name}": run.alone[side],
+            f"{name}_undecodable": decoder.undecodable, f"{name}_without_key": run.missing_key[side].count,
+            f"{name}_without_time": run.missing_time[side].count, f"{name}_late": run.join.late[side],
+            f"outer_{name}": run.unmatched[side],
         }  # fmt: skip
     return {**stats, "rows": run.rows.count, "watermark_ms": run.join.watermark_ms, "dedupe_once": spec.once}
 

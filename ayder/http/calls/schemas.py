@@ -61,7 +61,7 @@ def check_schema(context: Context, request: Request, parameters: tuple[bytes, ..
 
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)
-        verdict = await context.schemas.judge(name, content, body.compatibility)
+        verdict = await context.schemas.check_compatibility(name, content, body.compatibility)
         facts = {"compatibility": verdict.compatibility, "latest_version": verdict.latest_version, "version": verdict.version}
         return json_response({"ok": True, "name": name, "compatible": not verdict.reasons, "reasons": verdict.reasons, **facts})
 

@@ -35,9 +35,9 @@ from ayder.streams.continuous.runner import SKIP_LOST, STEP_RECORDS, STEP_S, rea
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
 from ayder.streams.continuous.steps import StepTooLarge
 from ayder.streams.continuous.supervisor import progress_of
-from ayder.streams.newer_words import newer_words
+from ayder.streams.newer_words import gated_features
 from ayder.streams.rules import FIRST, NEWEST
-from ayder.streams.scheduler import node_turns
+from ayder.streams.scheduler import node_scheduler
 
 __all__ = ["ROUTES"]
 
@@ -138,7 +138,7 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
     says that such a member does not know is refused.
     """
     older = [member for member, peer in context.node.peer_facts().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
-    if older and (words := sorted(set(newer_words(body)))):
+    if older and (words := sorted(set(gated_features(body)))):
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,
             f"{', '.join(older)} must run this release before a continuous query can say {', '.join(words)}",
@@ -162,7 +162,7 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     inputs_of(broker, spec)
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
-        await context.streams.row_check.demand_possible(spec)
+        await context.streams.row_check.check_specification(spec)
     _require_creatable(context, name, text)  # before the output topic is created, so that a refusal changes nothing
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
@@ -188,7 +188,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     with refusing():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
-    await context.streams.row_check.demand_possible(spec)
+    await context.streams.row_check.check_specification(spec)
     deadline = trio.current_time() + spec.max_ms / 1000
     left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
     rows: list[bytes] = []
@@ -196,7 +196,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     table: dict[bytes, bytes] = {}
     done = False
     most_rows, most_bytes = _bounds(spec)
-    async with node_turns().admitted(deadline):
+    async with node_scheduler().admitted(deadline):
         while not done and left > 0 and trio.current_time() < deadline and _has_room(rows, table, most_rows, most_bytes):
             before = machine.counters.records_in
             most = min(left, STEP_RECORDS)
@@ -211,7 +211,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
             table = {key: row for key, row in (table | effects.table).items() if row is not None}
             done = ended and not machine.has_effects
     if spec.into.topic is not None:
-        await context.streams.row_check.demand_fitting(spec.into.topic, values)
+        await context.streams.row_check.check_rows(spec.into.topic, values)
     counters = machine.counters
     head = _encode(
         {

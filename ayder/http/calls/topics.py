@@ -159,7 +159,7 @@ def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
         return command
     schema = body.schema.checked() if isinstance(body.schema, TopicSchemaBody) else None
     if schema is not None:
-        context.schema_check.demand_usable(schema)
+        context.schema_check.require_registered(schema)
     return CreateCheckedTopic(**msgspec.structs.asdict(command), schema=schema)
 
 
@@ -214,7 +214,7 @@ def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]
     """``PUT /broker/topics/{topic}/schema``."""
     demand_ready(context)
     schema = decode_json(_decode_schema, request.body).checked()
-    context.schema_check.demand_usable(schema)
+    context.schema_check.require_registered(schema)
     return _schema_change(context, _topic_name(parameters[0]), schema)
 
 

@@ -200,14 +200,14 @@ table.judge = ayder.kv.state_machine.judge = careless
 
 REPLAYS = """
 from ayder.streams.continuous.runner import StreamRunner
-go_on = StreamRunner._go_to_progress
+go_on = StreamRunner._restore_offsets
 
 def a_little_back(self, inputs):
     go_on(self, inputs)
     for one in inputs:
         one.next_offset = max(0, one.next_offset - 5)
 
-StreamRunner._go_to_progress = a_little_back
+StreamRunner._restore_offsets = a_little_back
 """
 
 FORGETS = """

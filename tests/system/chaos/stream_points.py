@@ -82,7 +82,7 @@ _STEPS: Final[dict[str, tuple[str, str, str, Where, int]]] = {
     "what was remembered is loaded": (*_RUNNER, "_load", _any, 4),
     "a machine goes on from its facts": ("ayder.streams.continuous.query", "ContinuousQuery", "resume", _any, 3),
     "a joining machine goes on": ("ayder.streams.continuous.join", "ContinuousJoin", "resume", _any, 1),
-    "records are read": (*_RUNNER, "_go_on", _any, 16),
+    "records are read": (*_RUNNER, "_run_round", _any, 16),
     "a machine gives a step": ("ayder.streams.continuous.query", "ContinuousQuery", "take", _any, 16),
     "a joining machine gives a step": ("ayder.streams.continuous.join", "ContinuousJoin", "take", _any, 16),
     "a step is laid out": (*_RUNNER, "_commands", _any, 16),
