@@ -1,11 +1,9 @@
-"""The directory of the schema registry: all names with their versions, ids and compatibility rules, as one immutable value.
+"""The schema registry's directory: an immutable value that lists every subject with its versions, ids and compatibility rule.
 
-Owns: how registering and deleting change it, its encoding. Must not know: where it is stored, schema languages (the caller checks
-compatibility). It has no schema texts, only the keys under which they are stored; so it is small, and replacing it with one
-compare-and-set changes the whole registry atomically.
+The directory holds only the keys of schema texts. That keeps it small, and lets one compare-and-set change the whole registry
+atomically. Callers are responsible for checking compatibility.
 
-Invariants: an id is given to one version of one name, and never again; a version number is not given again while the name exists;
-both only grow.
+Invariants: ids are never reused, version numbers are not reused while their subject exists, and both only increase.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ import msgspec
 
 from ayder.schemas.compatibility import Compatibility
 
-__all__ = ["Directory", "Registered", "SchemaContent", "Subject", "VersionFacts", "decode_content", "encode_content"]
+__all__ = ["Directory", "Registered", "SchemaContent", "Subject", "VersionEntry", "decode_content", "encode_content"]
 
 
 class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
@@ -28,13 +26,13 @@ class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
     """``avro`` or ``proto``."""
     text: str
     message: str | None
-    """The message that values are, if a Protobuf text has several."""
+    """The message type of the values, if a Protobuf schema defines several."""
     compiled: bytes = b""
-    """The ``FileDescriptorSet`` of a Protobuf text."""
+    """The serialized ``FileDescriptorSet`` of a Protobuf schema."""
 
     @property
     def digest(self) -> bytes:
-        """16 bytes that are equal for equal schemas."""
+        """A 16-byte digest of the schema's type, exact text and message name."""
         return hashlib.blake2b(msgspec.msgpack.encode((self.type, self.text, self.message)), digest_size=16).digest()
 
 
@@ -48,8 +46,8 @@ class Registered:
     content: SchemaContent
 
 
-class VersionFacts(msgspec.Struct, array_like=True, frozen=True):
-    """One version in the directory. ``key``: where its schema is stored."""
+class VersionEntry(msgspec.Struct, array_like=True, frozen=True):
+    """The directory entry for one version. ``key`` identifies its stored content."""
 
     version: int
     id: int
@@ -58,22 +56,22 @@ class VersionFacts(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Subject(msgspec.Struct, array_like=True, frozen=True):
-    """A name with its versions, oldest first; there is at least one."""
+    """A named schema with its versions, oldest first. There is always at least one version."""
 
     compatibility: Compatibility
-    versions: tuple[VersionFacts, ...]
+    versions: tuple[VersionEntry, ...]
 
     @property
-    def latest(self) -> VersionFacts:
+    def latest(self) -> VersionEntry:
         """The newest version."""
         return self.versions[-1]
 
-    def with_digest(self, digest: bytes) -> VersionFacts | None:
-        """The newest version with this schema."""
+    def with_digest(self, digest: bytes) -> VersionEntry | None:
+        """Return the newest version with this digest, or ``None``."""
         return next((one for one in reversed(self.versions) if one.digest == digest), None)
 
-    def numbered(self, version: int) -> VersionFacts | None:
-        """The version with this number."""
+    def numbered(self, version: int) -> VersionEntry | None:
+        """Return the version with this number, or ``None``."""
         return next((one for one in self.versions if one.version == version), None)
 
 
@@ -87,32 +85,32 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
         """Add a version under the next id."""
         subject = self.subjects.get(name)
         before = () if subject is None else subject.versions
-        facts = VersionFacts(before[-1].version + 1 if before else 1, self.next_id, digest, key)
-        return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, facts))})
+        entry = VersionEntry(before[-1].version + 1 if before else 1, self.next_id, digest, key)
+        return Directory(self.next_id + 1, {**self.subjects, name: Subject(compatibility, (*before, entry))})
 
     def with_compatibility(self, name: str, compatibility: Compatibility) -> Directory:
-        """Change the rule for the next versions of an existing name."""
+        """Change the compatibility rule of an existing subject."""
         return Directory(self.next_id, {**self.subjects, name: Subject(compatibility, self.subjects[name].versions)})
 
     def without(self, name: str) -> Directory:
-        """Remove a name. Its ids are not given again."""
+        """Remove a subject. Its ids are not reused."""
         return Directory(self.next_id, {each: subject for each, subject in self.subjects.items() if each != name})
 
-    def by_id(self) -> Iterator[tuple[int, tuple[str, VersionFacts]]]:
-        """All ids, each with the name and version that has it."""
+    def by_id(self) -> Iterator[tuple[int, tuple[str, VersionEntry]]]:
+        """Yield ``(id, (subject name, version entry))`` for every version."""
         for name, subject in self.subjects.items():
-            for facts in subject.versions:
-                yield facts.id, (name, facts)
+            for entry in subject.versions:
+                yield entry.id, (name, entry)
 
     def encode(self) -> bytes:
-        """Encode it; the order of names is that in which they were added."""
+        """Encode the directory, keeping subjects in insertion order."""
         return bytes((_FORMAT,)) + _encoder.encode(self)
 
     @classmethod
     def decode(cls, data: bytes) -> Directory:
-        """Decode it. Raises ``ValueError`` for the format of another release."""
+        """Decode a directory, or raise ``ValueError`` if its format is not supported."""
         if data[:1] != bytes((_FORMAT,)):
-            raise ValueError(f"the schema registry has format {data[:1]!r}, which this release does not read")
+            raise ValueError(f"the schema registry has format {data[:1]!r}, which this release cannot read")
         return _directory(memoryview(data)[1:])
 
 
