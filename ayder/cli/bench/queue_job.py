@@ -6,7 +6,6 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from ayder.cli.bench.load import JobRequest
 from ayder.cli.calls import path_of
 
 __all__ = ["QueueJob"]
@@ -33,7 +32,7 @@ class QueueJob:
         self._acking = dict[int, bool]()
         self._finished = set[int]()
 
-    def request(self, slot: int) -> JobRequest | None:
+    def request(self, slot: int) -> tuple[bytes, bytes, bytes] | None:
         """Return the worker's next request. A worker stops once a receive finds no records."""
         held = self._held.get(slot)
         self._acking[slot] = bool(held)
