@@ -42,30 +42,15 @@ _RELEASED_KEYS: Final = 1024
 """Idempotency keys of one partition that one sweep frees at most."""
 
 
-class _Chunk(CachedRun):
+class _Chunk(CachedRun, kw_only=True):
     """A run in memory with its charge. Its columns stay encoded: as lists they would take more memory than small values."""
 
-    __slots__ = ("bytes_before", "charge", "last_ms", "stamped")
-
-    def __init__(
-        self,
-        base: int,
-        count: int,
-        first_ms: int,
-        data: bytes,
-        bytes_before: int,
-        *,
-        last_ms: int,
-        stamped: bool,
-        correction_ms: int = 0,
-    ) -> None:
-        """``first_ms`` and ``last_ms`` are log times."""
-        super().__init__(base, count, first_ms + correction_ms, data, 0, len(data), correction_ms=correction_ms)
-        self.bytes_before = bytes_before
-        self.last_ms = last_ms
-        self.stamped = stamped
-        """Whether the run has a timestamp for each record: its arrival with the correction."""
-        self.charge = len(data) + CHUNK_OVERHEAD_BYTES
+    bytes_before: int
+    last_ms: int
+    """Log time at which the last record arrived."""
+    stamped: bool
+    """Whether the run has a timestamp for each record: its arrival with the correction."""
+    charge: int
 
     @property
     def run(self) -> Run:
@@ -199,8 +184,10 @@ class RocketPartition(Partition):
     def _chunk(self, base: int, count: int, data: bytes, before: int, times: tuple[int, int], *, stamped: bool) -> _Chunk:
         """A chunk whose first and last record arrived at ``times``."""
         first_ms, last_ms = times
+        by_ms, size = self._correction_ms, len(data)
         return _Chunk(
-            base, count, first_ms, data, before, last_ms=last_ms, stamped=stamped, correction_ms=self._correction_ms
+            base, count, first_ms + by_ms, data, 0, size, by_ms,
+            bytes_before=before, last_ms=last_ms, stamped=stamped, charge=size + CHUNK_OVERHEAD_BYTES,
         )  # fmt: skip
 
     def correct_timestamps(self, correction_ms: int) -> None:
@@ -321,7 +308,7 @@ class RocketPartition(Partition):
         self.window = self.window.cleared()
 
 
-_DROPPED: Final = _Chunk(0, 0, 0, b"", 0, last_ms=0, stamped=False)
+_DROPPED: Final = _Chunk(0, 0, 0, b"", 0, 0, bytes_before=0, last_ms=0, stamped=False, charge=0)
 """Replaces a dropped chunk until the list is compacted."""
 
 

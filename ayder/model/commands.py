@@ -458,18 +458,18 @@ def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None
     version, count = _BLOCK.unpack_from(payload)
     if version != BLOCK_VERSION:
         raise CorruptLog(f"block version {version}: this release reads version {BLOCK_VERSION}")
-    position = BLOCK_HEADER_BYTES
+    end, size = BLOCK_HEADER_BYTES, len(payload)
     for _ in range(count):
-        if position + COMMAND_HEADER_BYTES > len(payload):
-            raise CorruptLog(f"a block of {len(payload)} bytes ends inside its commands")
-        tag, command_version, _, length = _COMMAND.unpack_from(payload, position)
-        position += COMMAND_HEADER_BYTES
-        if command_version != COMMAND_VERSION or position + length > len(payload):
+        start = end + COMMAND_HEADER_BYTES
+        if start > size:
+            raise CorruptLog(f"a block of {size} bytes ends inside its commands")
+        tag, command_version, _, length = _COMMAND.unpack_from(payload, end)
+        end = start + length
+        if command_version != COMMAND_VERSION or end > size:
             raise CorruptLog(f"command tag {tag} version {command_version} of {length} bytes cannot be read by this release")
-        if tag == RUN and length < RUN_HEADER_BYTES:
+        if length < RUN_HEADER_BYTES and tag == RUN:
             raise CorruptLog(f"a run of {length} bytes has no room for its header")
-        yield tag, position, length, None if tag in _RAW else _decode(tag, payload[position : position + length])
-        position += length
+        yield tag, start, length, None if tag in _RAW else _decode(tag, payload[start:end])
 
 
 def _decode(tag: int, body: bytes) -> Command:

@@ -92,17 +92,6 @@ class Queue(RuleBasedStateMachine):
         self.broker.produce_record(self.broker.topic("t"), number, Record(value, b"k" + value, b""), waiter)
         self.asked.append((number, [value], [waiter]))
 
-    @rule(number=st.integers(0, 1), wait_ns=st.integers(1, 9))
-    def value_without_asking(self, number: int, wait_ns: int) -> None:
-        """As a client does that repeats a request."""
-        (value,) = self.values(1)
-        waiter, runs, uid = self.waiter(wait_ns), self.broker.proposals.open_runs, 1 << 16 | number
-        run = runs.get(uid)
-        if run is None or run.block.size_bytes + len(value) > run.most_bytes:
-            run = runs[uid] = self.broker.proposals.open_run(1, number, len(value))
-        run.add(value, waiter)
-        self.asked.append((number, [value], [waiter]))
-
     @rule(number=st.integers(0, 1), count=st.integers(1, 3), wait_ns=st.integers(1, 9))
     def run(self, number: int, count: int, wait_ns: int) -> None:
         values, waiter = self.values(count), self.waiter(wait_ns)

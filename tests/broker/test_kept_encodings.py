@@ -59,7 +59,7 @@ def test_every_byte_is_counted(steps: list[tuple[int, int, int, bool]]) -> None:
             cache.add(uid, run(10 * at))
         elif cached.encodings is None or ("text", at) not in cached.encodings:
             cache.keep(uid, cached, "text", at, bytes(size))
-        encodings = [each.encodings for each in cache._runs.values() if each.encodings is not None]
+        encodings = [each.encodings for each in cache._runs if each.encodings is not None]
         kept = sum(300 + len(encoded) for each in encodings for encoded in each.values())
         assert kept <= 2000
         assert cache.size_bytes == 500 * len(cache._runs) + kept <= 4000

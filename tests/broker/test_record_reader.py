@@ -202,12 +202,15 @@ def test_the_cache_keeps_its_budget_and_its_tables(steps: list[tuple[int, int, i
         found = cache.find(uid, base, touch=touch)
         assert found is not None and found.base_offset == base
         assert cache.size_bytes <= 2500
-        assert cache.size_bytes == sum(run.length + 400 for run in cache._runs.values())
-        bases = {u: sorted(b for v, b in cache._runs if v == u) for u in {u for u, _ in cache._runs}}
-        assert {uid: list(kept) for uid, kept in cache._bases.items()} == bases
+        assert cache.size_bytes == sum(run.length + 400 for run in cache._runs)
+        for partition in cache._partitions.values():
+            runs = sorted((run for run, its in cache._runs.items() if its is partition), key=lambda run: run.base_offset)
+            assert runs and partition.runs[partition.evicted :] == runs
+            assert partition.bases[partition.evicted :] == sorted({run.base_offset for run in runs})
+        assert set(cache._runs.values()) == set(cache._partitions.values())
     for uid in range(3):
         cache.forget(uid)
-    assert (cache.size_bytes, cache._bases, len(cache._runs)) == (0, {}, 0)
+    assert (cache.size_bytes, cache._partitions, len(cache._runs)) == (0, {}, 0)
 
 
 def test_the_least_used_goes_first() -> None:

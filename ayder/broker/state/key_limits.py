@@ -28,9 +28,14 @@ class KeyLimits:
         policy = self.policy
         return policy.minimum_ms if policy is not None and policy.window_entries == window_entries else 0
 
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the windows together have used up the memory limit."""
+        return self.policy is not None and self.excess_bytes >= self.policy.memory_bytes
+
     def is_reached(self, window_entries: int) -> bool:
         """Whether a window of this size may not grow beyond it any further."""
-        return self.policy is not None and self.excess_bytes >= self.policy.memory_bytes and self.minimum_ms(window_entries) > 0
+        return self.is_exhausted and self.minimum_ms(window_entries) > 0
 
     def set_excess(self, uid: int, size_bytes: int) -> None:
         """Record the excess of one partition."""
