@@ -51,6 +51,7 @@ KEY_BYTES: Final = _RECORD_BYTES + _INDEX_BYTES
 RUN_BYTES: Final = _RUN.size + 1
 """Upper bound of the additional memory per run of a batch that spans partitions."""
 
+_NO_LOOKUP: Final = (None, b"", 0)
 _HASHER: Final = blake2b(digest_size=16)
 """Copying an initialised hasher is faster than creating one."""
 
@@ -95,7 +96,7 @@ class CompactWindow:
         self._buckets = [b""]
         """A linear hash table: it grows by one bucket at a time, so it never stalls. Each bucket is in arrival order."""
         self._mask = 0
-        self._looked_up: tuple[bytes, bytes, int] | None = None
+        self._looked_up: tuple[bytes | None, bytes, int] = _NO_LOOKUP
         """The key of the last ``find``, its hash and its bucket, for the ``add`` that usually follows."""
 
     def __len__(self) -> int:
@@ -163,15 +164,15 @@ class CompactWindow:
     # -- adding ---------------------------------------------------------------------------------------------------
     def add(self, key: bytes, first: Seen) -> None:
         """Add a key that ``find`` did not find."""
-        if self._looked_up is None or self._looked_up[0] is not key:
+        if self._looked_up[0] is not key:
             self.find(key, 0)
-        assert self._looked_up is not None
         _, hashed, number = self._looked_up
         result = self._batch_result(first.parts) if first.parts else first.count
         self._open += _RECORD.pack(hashed, first.digest, first.base_offset, first.log_index, first.log_time_ms, result)
-        self._buckets[number] += _SLOT.pack(hashed, (self._first + self._count) & _POSITION_MASK)
-        self._count += 1
-        if not self._count % self._chunk_keys:
+        count = self._count
+        self._buckets[number] += _SLOT.pack(hashed, (self._first + count) & _POSITION_MASK)
+        self._count = count = count + 1
+        if not count % self._chunk_keys:
             self._keep(bytes(self._open + self._open_tail))
             self._open, self._open_tail = bytearray(), bytearray()
             self.release(first.log_time_ms, 2 * self._chunk_keys)
@@ -194,7 +195,7 @@ class CompactWindow:
     # -- the index ------------------------------------------------------------------------------------------------
     def _split(self) -> None:
         """Add a bucket, and move into it the keys that belong there."""
-        self._looked_up = None
+        self._looked_up = _NO_LOOKUP
         new = len(self._buckets)
         if new > self._mask:
             self._mask = self._mask << 1 | 1
@@ -242,10 +243,12 @@ class CompactWindow:
 
     def _release_older(self, older: IdempotencyWindow, now_ms: int) -> None:
         for _ in range(2):  # more than one per new key, so that a backlog shrinks
-            if not older or self._remembers(len(self), older.oldest_use().log_time_ms, now_ms):
-                break
+            if self._remembers(self._count + len(older), older.oldest_use().log_time_ms, now_ms):
+                return
             older.forget_oldest()
-        self.older = older or None
+            if not older:
+                self.older = None
+                return
 
     def _report_excess(self) -> None:
         excess_chunks = max(len(self._chunks) + -self.entries // self._chunk_keys, 0)
