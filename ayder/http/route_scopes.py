@@ -19,7 +19,7 @@ from ayder.http.params import Query
 from ayder.http.router import Body, Match
 from ayder.model.errors import AyderError
 
-__all__ = ["authorized", "require_scope"]
+__all__ = ["authorized", "require_scope", "required_scope"]
 
 _NAMED_IN_BODY: Final = ("consume", "transact")
 """Actions whose routes name a topic or namespace in the body if they name none in the path."""
@@ -27,12 +27,17 @@ _OPERATIONS: Final = {"produce": "produce", "put": "kv", "delete": "kv", "commit
 """The action that each operation of a transaction requires."""
 
 
-def require_scope(principal: Principal, match: Match) -> None:
-    """Raise ``AyderError`` (forbidden; unauthorized without a token) unless the principal has the route's scope."""
+def required_scope(match: Match) -> tuple[str, str | None]:
+    """Return the action and the resource that a matched route requires."""
     scope = match.route.scope
     assert scope is not None
     resource = scope.resource if scope.parameter is None else match.parameters[scope.parameter].decode("utf-8", "replace")
-    principal.require(scope.action, resource)
+    return scope.action, resource
+
+
+def require_scope(principal: Principal, match: Match) -> None:
+    """Raise ``AyderError`` (forbidden; unauthorized without a token) unless the principal has the route's scope."""
+    principal.require(*required_scope(match))
 
 
 def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:

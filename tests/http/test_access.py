@@ -14,7 +14,6 @@ from ayder.config.loading import ConfigError, load_config, token_hash
 from ayder.config.settings import AuthConfig, TokenConfig
 from ayder.http.auth import Principal
 from ayder.http.exposure import exposed_routes, prefix_warnings
-from ayder.http.messages import HeadMemo, Request
 from ayder.http.router import Match, Route, Router
 from ayder.http.routes import table
 from tests.streams.stream_calls import JOIN
@@ -177,24 +176,6 @@ def test_anonymous_scopes_are_validated_like_those_of_tokens() -> None:
 )
 def test_which_scopes_include_others(new: str, old: str, includes: bool) -> None:
     assert Principal("p", tuple(new.split(","))).includes(Principal("p", tuple(old.split(",")))) is includes
-
-
-# -- cached routes ------------------------------------------------------------------------------------------------------
-@pytest.mark.parametrize("reloads", [False, True])
-async def test_a_memo_of_another_path_never_decides_the_route(reloads: bool) -> None:
-    paths = [b"/kv/a/k", b"/kv/a/", b"/kv/a/j", b"/kv/b/k", b"/kv/a", b"/kv/b", b"/schemas/a", b"/streams", b"/kv/a/%6b"]
-    headers, router = {b"authorization": b"Bearer user"}, Router(table())
-    async with running(scoped_tokens(user="*")) as client:
-        for first in paths:
-            for second in paths:
-                memo = HeadMemo()
-                for number, path in enumerate((first, first, second, first)):
-                    grant(client, user=("*", f"kv:{number if reloads else 0}"))
-                    request = Request("GET", path, b"", headers, memo=memo)
-                    assert isinstance(client.application.open(request), int)
-                    expected = router.match("GET", path)
-                    assert isinstance(expected, Match) and isinstance(request.route, Match)
-                    assert (request.route.route, request.route.parameters) == (expected.route, expected.parameters)
 
 
 # -- skip_prefixes ------------------------------------------------------------------------------------------------------

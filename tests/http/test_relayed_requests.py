@@ -1,22 +1,10 @@
-"""Calls of any kind over a front process: what a client reads is what it reads from the node alone, byte for byte."""
+"""Mixed requests on one connection get the same responses with and without head templates."""
 
 from __future__ import annotations
 
-from functools import partial
-from typing import Any
-
 import pytest
-import trio
-import trio.testing
 
-from ayder.config.settings import HttpConfig
-from ayder.http.connection.listener import HttpServer
-from ayder.http.messages import ChunkSender, Response
-from tests.http.corpus import CASES, Case
-from tests.http.sockets import GET, PATIENCE_S, connect, request
-from tests.http.test_fronts import with_fronts
-from tests.http.test_repeated_requests import AUTH, VARYING, Act, begin_drain, converse, produce
-from tests.http.toy import Toy
+from tests.http.test_repeated_requests import AUTH, Act, begin_drain, compare, produce
 from tests.support.in_process import scoped_tokens
 
 
@@ -83,91 +71,17 @@ CONVERSATIONS: dict[str, list[tuple[bytes, int] | Act]] = {
 
 
 @pytest.mark.parametrize("name", CONVERSATIONS)
-async def test_a_client_notices_no_difference(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ayder.http.connection.http1.STAY_SECONDS", 0.0)
-    lent: list[int] = []
-    assert await converse(CONVERSATIONS[name], partial(with_fronts, lent)) == await converse(CONVERSATIONS[name])
-    assert 1 in lent, "or nothing was tested"
+async def test_templates_make_no_difference(name: str) -> None:
+    await compare(CONVERSATIONS[name])
 
 
-async def test_more_heads_than_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ayder.http.fronts.relay._MOST_HEADS", 3)
-    monkeypatch.setattr("ayder.http.fronts.relay._MOST_PARSED", 4)
-    monkeypatch.setattr("ayder.http.fronts.lent_requests._MOST_MEMOS", 2)
-    steps = [PUT_K, GET_K, *[ask(f"GET /kv/n/{n % 3}", b"", f"X-{n % 5}: y", f"Accept: a/{n % 4}") for n in range(20)], GET_K]
-    lent: list[int] = []
-    assert await converse(steps, partial(with_fronts, lent)) == await converse(steps)
-    assert lent[-1] == 1
+async def test_cached_requests_count_against_the_limits_of_their_token() -> None:
+    received = await compare([PUT_K, *[GET_K] * 6], scoped_tokens() + "\ndaily = 5")
+    assert received.count(b" 429 ") == 2 and b"x-ratelimit-remaining: 1" in received
 
 
-async def test_the_limits_of_a_token_are_counted_and_told() -> None:
-    tokens = scoped_tokens() + "\ndaily = 4"
-    steps = [PUT_K, *[GET_K] * 5]
-    lent: list[int] = []
-    over_a_front = await converse(steps, partial(with_fronts, lent), tokens)
-    assert over_a_front == await converse(steps, toml=tokens)
-    assert b" 429 " in over_a_front[0] and b"x-ratelimit-remaining: 1" in over_a_front[0] and 1 in lent
-
-
-async def test_anonymous_scopes_apply_behind_a_frontend() -> None:
+async def test_anonymous_scopes_apply_with_templates() -> None:
     toml = '[auth]\nanonymous_scopes = ["kv:n", "produce:t"]\n' + scoped_tokens()
-    asked = [PUT_K, GET_K, GET_K, *[RECORD] * 4, ask("GET /kv/m/k")]
-    steps = [(sent.replace(b"Authorization", b"X"), answers) for sent, answers in asked]
-    lent: list[int] = []
-    over_a_front = await converse(steps, partial(with_fronts, lent), toml)
-    assert over_a_front == await converse(steps, toml=toml)
-    assert (over_a_front[0].count(b"HTTP/1.1 200 "), over_a_front[0].count(b"HTTP/1.1 401 ")) == (7, 1) and 1 in lent
-
-
-async def found_later() -> Response:
-    await trio.sleep(0.002)
-    return Response(200, b"found")
-
-
-async def pieces(send: ChunkSender) -> None:
-    for piece in (b"one", b"two"):
-        await send(piece)
-
-
-async def after_two_calls(raw: bytes, *, with_a_front: bool) -> tuple[bytes, int, bool]:
-    """What a client reads that sends ``raw`` after two calls, how many requests the application answered, and whether a front
-    had this client."""
-    toy, lent = Toy(), list[int]()
-    toy.work, toy.stream = found_later, pieces
-    async with trio.open_nursery() as nursery:
-        server = HttpServer(toy, HttpConfig(port=0))
-        await nursery.start(server.serve)
-        after_step = with_fronts(lent, server, nursery) if with_a_front else None
-        received = b""
-        async with await connect(server) as stream:
-            await trio.testing.wait_all_tasks_blocked()
-            for sent in (GET, GET, raw):
-                await stream.send_all(sent)
-                if after_step is not None:
-                    await trio.testing.wait_all_tasks_blocked(0.001)
-                    await after_step(Any, server)
-            await trio.testing.wait_all_tasks_blocked(0.002)
-            await stream.send_eof()
-            with trio.fail_after(PATIENCE_S):
-                async for data in stream:
-                    received += data
-        nursery.cancel_scope.cancel()
-    return VARYING.sub(b"*", received), len(toy.seen), 1 in lent[:2]
-
-
-PATHS = ("large", "stream", "bye", "none", "split", "bug", "bug-in-open", "forbidden", "resolved", "work")
-
-
-@pytest.mark.parametrize("path", PATHS)
-async def test_answers_of_every_kind_are_the_same(path: str) -> None:
-    """Streams, the last answer of a connection and what is too large for a front come from the node, once."""
-    raw = request(f"/{path}") + GET
-    for sent in (request(f"/{path}"), request(f"/{path}", "POST", b"x" * 999), raw):
-        received, seen, _ = await after_two_calls(sent, with_a_front=False)
-        assert await after_two_calls(sent, with_a_front=True) == (received, seen, True)
-
-
-@pytest.mark.parametrize("case", CASES, ids=[case.name for case in CASES])
-async def test_strange_bytes_mean_the_same(case: Case) -> None:
-    received, seen, _ = await after_two_calls(case.raw, with_a_front=False)
-    assert await after_two_calls(case.raw, with_a_front=True) == (received, seen, True)
+    requests = [PUT_K, GET_K, GET_K, *[RECORD] * 4, ask("GET /kv/m/k")]
+    received = await compare([(sent.replace(b"Authorization", b"X"), answers) for sent, answers in requests], toml)
+    assert (received.count(b"HTTP/1.1 200 "), received.count(b"HTTP/1.1 401 ")) == (7, 1)

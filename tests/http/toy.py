@@ -193,7 +193,7 @@ def read_answers(raw: bytes, requests: list[Request] | None = None) -> list[Seen
         body = b""
         if headers.get(b"transfer-encoding") == b"chunked":
             body, raw = read_chunks(raw)
-        elif headers.get(b"x-method") != b"HEAD" and int(status) not in (100, 204):
+        elif headers.get(b"x-method") != b"HEAD" and int(status) not in (100, 204, 304):
             length = int(headers[b"content-length"])
             body, raw = raw[:length], raw[length:]
             assert len(body) == length, "an answer is cut short"

@@ -136,7 +136,7 @@ def _read_here(
     if options.epoch:
         demand_epoch(options.epoch, partition)
     committed = None if group is None else groups.get(group, partition.uid)
-    accept = request.headers.get(b"accept", b"")
+    accept = request.header(b"accept") or b""
     reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
     if group is not None and context.config.topics.group_idle_ms:
         context.node.group_reads(group)

@@ -56,7 +56,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
     group = query.text("group")
     if group:
         check_name("group", group)
-    resumed = request.headers.get(_CURSOR_HEADER.lower().encode(), b"")
+    resumed = request.header(_CURSOR_HEADER.lower().encode()) or b""
     cursor = resumed or query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES)
     if options.offset is not None:
         raise invalid("offset", "is a place in one partition; all of them continue at a cursor")
@@ -75,7 +75,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
             start = None if options.start else _behind_commits(context, topic, cursors, group)
         if group and context.config.topics.group_idle_ms:
             context.node.group_reads(group)
-        return _answer(_Reader(context, topic, cursors, options, request.headers.get(b"accept", b""), start))
+        return _answer(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
 
     return read() if options.local else linearizable(context, read)
 

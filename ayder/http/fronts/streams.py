@@ -4,7 +4,7 @@ Owns: the descriptors of these streams. Must not know: what a piece has, where a
 that both keep, is ``lent_streams.py``.
 
 Invariants: a piece goes to the streams that were there when it came, and to no other; one that does not take all of it, or is
-gone, goes back to the node; other clients of the front have a turn after ``_WRITES_A_TURN`` of them.
+gone, goes back to the node; the channel to the node is read again after ``_WRITES_A_TURN`` of them.
 """
 
 from __future__ import annotations

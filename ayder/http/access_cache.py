@@ -1,0 +1,121 @@
+"""Caches the routes and tokens of accepted requests, so that checking a head takes two dictionary lookups (ADR 0041).
+
+Routes and tokens are cached separately, and every request checks one against the other. The memory needed is therefore the sum
+of the numbers of paths and tokens, not their product, and a token never inherits a decision that was made for another one.
+
+Only requests with a valid token and the required scope add entries. A miss is never an error: the application then runs all
+checks, and that is also where every rejection comes from.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from ayder.http.auth import Authenticator, Principal
+from ayder.http.body_formats import needs_inspection
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.messages import HeadMemo, Request
+from ayder.http.rate_limits import RateLimiter, Usage
+from ayder.http.route_scopes import required_scope
+from ayder.http.router import Match, Router, path_prefix
+from ayder.model.errors import AyderError
+
+__all__ = ["AccessCache"]
+
+MAX_PATHS: Final = 16_384
+"""For each HTTP method."""
+MAX_TOKENS: Final = 16_384
+_MAX_KEY_BYTES: Final = 512
+
+
+class _CachedRoute(msgspec.Struct, frozen=True):
+    """A match with the scope that it requires and its body limit."""
+
+    match: Match
+    action: str
+    resource: str | None
+    body_limit: int
+
+
+class _CachedToken(msgspec.Struct, frozen=True):
+    """The principal of an ``Authorization`` header."""
+
+    principal: Principal
+    unrestricted: frozenset[str]
+    """The actions that are granted on every resource."""
+    usage: Usage | None
+
+
+class _Tables(msgspec.Struct, frozen=True):
+    """The shared tables that apply to the requests of one ``HeadMemo``."""
+
+    paths: BoundedCache[bytes, _CachedRoute]
+    prefixes: BoundedCache[bytes, _CachedRoute]
+    """For routes such as ``/kv/{ns}/{key*}``, whose paths may never repeat."""
+    tokens: BoundedCache[bytes, _CachedToken]
+
+
+class AccessCache:
+    """The cached routes and tokens of one application."""
+
+    def __init__(self, router: Router, authenticator: Authenticator, rate_limiter: RateLimiter) -> None:
+        self._router = router
+        self._authenticator = authenticator
+        self._rate_limiter = rate_limiter
+        self._actions = {route.scope.action for route in router.routes if route.scope is not None}
+        self._paths: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
+        self._prefixes: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
+        self._tokens: dict[bool, BoundedCache[bytes, _CachedToken]] = defaultdict(partial(BoundedCache, MAX_TOKENS))
+        """By whether the request comes from another machine, where the token ``dev`` may be invalid."""
+
+    def admit(self, request: Request, memo: HeadMemo) -> int:
+        """Accept and count a request whose route and token are cached, and return its body limit. Return -1 on a miss."""
+        tables: _Tables | None = memo.access
+        if tables is None:
+            return -1
+        token = tables.tokens.get(request.captures[memo.token_group])
+        if token is None or token.principal.standing.is_over:
+            return -1
+        route = tables.paths.get(request.path)
+        if route is not None:
+            match: Match | None = route.match
+        else:
+            prefix = path_prefix(request.path)
+            route = tables.prefixes.get(prefix)
+            if route is None or (match := self._router.match_below(prefix, route.match, request.path)) is None:
+                return -1
+        if route.action not in token.unrestricted and not token.principal.allows(route.action, route.resource):
+            return -1
+        if token.usage is not None:
+            try:
+                request.response_lines = token.usage.count(time.time())
+            except AyderError:  # a rejected request is not counted, so the full check rejects it again
+                return -1
+        request.route = match
+        request.principal = token.principal
+        return route.body_limit
+
+    def add(self, request: Request, memo: HeadMemo, body_limit: int) -> None:
+        """Cache the route and the token of a request that has passed all checks."""
+        principal, match, path, headers = request.principal, request.route, request.path, request.headers
+        if not principal.has_token or b"x-force-overload" in headers or needs_inspection(headers):
+            return
+        action, resource = required_scope(match)
+        header = headers[b"authorization"]
+        if not principal.allows(action, resource) or max(len(path), len(header)) > _MAX_KEY_BYTES:
+            return
+        tokens = self._tokens[self._authenticator.is_foreign(headers)]
+        tables = memo.access = _Tables(self._paths[request.method], self._prefixes[request.method], tokens)
+        if header not in tokens or tokens[header].principal is not principal:
+            unrestricted = frozenset(action for action in self._actions if principal.allows(action, "*"))
+            tokens.add(header, _CachedToken(principal, unrestricted, self._rate_limiter.usage_of(principal, time.time())))
+        route = _CachedRoute(match, action, resource, body_limit)
+        if not match.route.open_ended:
+            tables.paths.add(path, route)
+        elif (prefix := self._router.stem(request.method, path)) and not self._authenticator.has_open_paths_below(prefix):
+            tables.prefixes.add(prefix, route)

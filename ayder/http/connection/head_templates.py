@@ -1,0 +1,114 @@
+"""Parses request heads with regular expressions that are compiled from heads the server has already accepted (ADR 0041).
+
+A client library sends the same headers in the same order with every request. A *template* is a pattern for such heads. The
+method, the header names and the values of ``KEY_HEADERS`` are literal. The path, the query and all other values are capture
+groups that accept printable ASCII only. A head that matches therefore has the framing of the head that both strict parsers
+checked, and contains no byte that they would reject. Any other head goes to ``HeadReader``.
+
+All connections of a server share the templates. The token is a capture group, so no pattern contains a secret.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.connection.undeclared_body import BODY_METHODS
+from ayder.http.messages import KEY_HEADERS, HeadMemo, Request
+
+__all__ = ["HeadTemplate", "HeadTemplates", "Signature", "signature_of"]
+
+Signature = tuple[bytes, ...]
+"""The literal parts of a head. It identifies the only template that can match that head."""
+
+MAX_TEMPLATES: Final = 512
+MAX_ANONYMOUS_TEMPLATES: Final = 64
+COMPILATIONS_PER_TICK: Final = 4
+"""Compiling a pattern blocks the event loop for about half a millisecond."""
+_MAX_CANDIDATES: Final = 4096
+_MAX_SIGNATURE_BYTES: Final = 1024
+_UNSUPPORTED_HEADERS: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
+_REQUEST_LINE: Final = rb'%b (/[!"$->@-~]*+)\??+([!"$-~]*+) HTTP/1\.1'
+_VALUE: Final = rb"[!-~][ -~]*+(?<! )"
+_LENGTH: Final = rb"[0-9]{1,15}+"
+_find_literals: Final = re.compile(rb"\n((?i:%b):[^\r]*+|[^:]*+)[^\n]*+" % b"|".join(sorted(KEY_HEADERS))).findall
+
+
+def signature_of(head: bytes) -> Signature:
+    """Return the signature of a head, which need not be valid."""
+    return (head.partition(b" ")[0], *_find_literals(head))
+
+
+class HeadTemplate:
+    """A compiled pattern for request heads. Group 1 is the path and group 2 is the query."""
+
+    __slots__ = ("is_delimited", "keep_alive", "length_group", "match", "memo", "method")
+
+    def __init__(self, pattern: bytes, method: str, groups: dict[bytes, int], *, keep_alive: bool) -> None:
+        compiled = re.compile(pattern + b"()")  # the last group is empty and stands in for absent headers
+        self.match = compiled.match
+        self.method = method
+        self.keep_alive = keep_alive
+        self.length_group = groups.get(b"content-length", compiled.groups)
+        self.is_delimited = b"content-length" in groups or method not in BODY_METHODS
+        """False if the client may have forgotten to declare a body (``undeclared_body.py``)."""
+        self.memo = HeadMemo(groups, groups.get(b"authorization", compiled.groups))
+
+
+class _Pool:
+    """A bounded set of templates with its own compilation budget."""
+
+    def __init__(self, max_templates: int) -> None:
+        self.templates: dict[Signature, HeadTemplate] = {}
+        self.budget = COMPILATIONS_PER_TICK
+        self._max_templates = max_templates
+        self._candidates: BoundedCache[int, None] = BoundedCache(_MAX_CANDIDATES)
+        """Hashes of the signatures that have been seen before. A signature that never repeats is not compiled."""
+
+    def learn(self, signature: Signature, head: bytes, method: str, *, keep_alive: bool) -> None:
+        if hash(signature) not in self._candidates:
+            self._candidates.add(hash(signature), None)
+        elif self.budget and sum(map(len, signature)) <= _MAX_SIGNATURE_BYTES and (parts := _pattern_of(head, method)):
+            self.budget -= 1
+            if len(self.templates) >= self._max_templates:
+                del self.templates[next(iter(self.templates))]
+            self.templates[signature] = HeadTemplate(parts[0], method, parts[1], keep_alive=keep_alive)
+
+
+class HeadTemplates:
+    """The templates of one server. Requests without a valid token have a separate pool, so they cannot evict the others."""
+
+    def __init__(self) -> None:
+        self._authenticated = _Pool(MAX_TEMPLATES)
+        self._anonymous = _Pool(MAX_ANONYMOUS_TEMPLATES)
+
+    def __len__(self) -> int:
+        return len(self._authenticated.templates) + len(self._anonymous.templates)
+
+    def tick(self) -> None:
+        """Renew the compilation budgets."""
+        self._authenticated.budget = self._anonymous.budget = COMPILATIONS_PER_TICK
+
+    def find(self, signature: Signature) -> HeadTemplate | None:
+        """Return the template with this signature, if there is one."""
+        return self._authenticated.templates.get(signature) or self._anonymous.templates.get(signature)
+
+    def learn(self, signature: Signature, head: bytes, request: Request, *, keep_alive: bool) -> None:
+        """Consider compiling a template from an HTTP/1.1 head that ``HeadReader`` and the application have accepted."""
+        pool = self._authenticated if request.principal.has_token else self._anonymous
+        pool.learn(signature, head, request.method, keep_alive=keep_alive)
+
+
+def _pattern_of(head: bytes, method: str) -> tuple[bytes, dict[bytes, int]] | None:
+    """Return the pattern for a head and the group number of each header, or ``None`` if the head cannot have a template."""
+    lines, groups = [_REQUEST_LINE % re.escape(method.encode())], dict[bytes, int]()
+    for line in head.split(b"\r\n")[1:-2]:
+        spelling, _, value = line.partition(b": ")
+        name = spelling.lower()
+        if name in groups or name in _UNSUPPORTED_HEADERS or b":" in name or value != value.strip(b" \t"):
+            return None
+        groups[name] = len(groups) + 3
+        group = re.escape(value) if name in KEY_HEADERS else _LENGTH if name == b"content-length" else _VALUE
+        lines.append(b"%b: (%b)" % (re.escape(spelling), group))
+    return b"\r\n".join(lines) + b"\r\n\r\n", groups

@@ -1,0 +1,72 @@
+"""The entry of one pending response in a connection's response queue."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+import trio
+
+from ayder.http.messages import Deferred, Request, Response, Work
+
+__all__ = ["Slot"]
+
+
+class _Queue(Protocol):
+    """The methods of ``ResponseQueue`` that its slots call."""
+
+    def work_on(self, slot: Slot, work: Work) -> None: ...
+
+    def slot_ready(self, slot: Slot) -> None: ...
+
+    def count_held(self, size: int) -> None: ...
+
+
+class Slot(msgspec.Struct, eq=False):
+    """One pending response. A struct, because one is created for most requests; mypyc cannot compile structs."""
+
+    queue: _Queue
+    request: Request | None
+    keep_alive: bool
+    http11: bool
+    deferred: Deferred | None = None
+    response: Response | None = None
+    held_bytes: int = 0
+    """Size of a body that waits for earlier responses, as counted in ``ServerState.held_answer_bytes``."""
+    scope: trio.CancelScope | None = None
+    streaming: bool = False
+
+    @property
+    def head_only(self) -> bool:
+        """Whether the response is sent without its body."""
+        return self.request is not None and self.request.method == "HEAD"
+
+    def resolved(self) -> None:
+        """Callback of the ``Deferred``: its response is there, or has to be worked for."""
+        assert self.deferred is not None
+        answer, self.deferred = self.deferred.response, None
+        if isinstance(answer, Work):
+            self.queue.work_on(self, answer)
+        else:
+            self.response = answer
+            self.queue.slot_ready(self)
+
+    def give_up(self) -> None:
+        """Drop the answer, and cancel the task that works on it: the connection is over."""
+        if self.deferred is not None:
+            self.deferred.abandon()
+            self.deferred = None
+        if self.scope is not None:
+            self.scope.cancel()
+        self.release()
+
+    def hold(self, response: Response) -> None:
+        """Keep a response that may have to wait for earlier ones."""
+        self.response = response
+        self.held_bytes = len(response.body)
+        self.queue.count_held(self.held_bytes)
+
+    def release(self) -> None:
+        """The response is on its way, or dropped: its bytes no longer count."""
+        self.queue.count_held(-self.held_bytes)
+        self.held_bytes = 0
