@@ -20,9 +20,10 @@ from ayder.http.auth import Authenticator, Principal
 from ayder.http.body_formats import needs_inspection
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.messages import HeadMemo, Request
+from ayder.http.params import decode_segment
 from ayder.http.rate_limits import RateLimiter, Usage
 from ayder.http.route_scopes import required_scope
-from ayder.http.router import Match, Router, path_prefix
+from ayder.http.router import Match, Router, split_path
 from ayder.model.errors import AyderError
 
 __all__ = ["AccessCache"]
@@ -31,6 +32,7 @@ MAX_PATHS: Final = 16_384
 """For each HTTP method."""
 MAX_TOKENS: Final = 16_384
 _MAX_KEY_BYTES: Final = 512
+_PERCENT: Final = ord("%")
 
 
 class _CachedRoute(msgspec.Struct, frozen=True):
@@ -83,12 +85,16 @@ class AccessCache:
             return -1
         route = tables.paths.get(request.path)
         if route is not None:
-            match: Match | None = route.match
+            match = route.match
         else:
-            prefix = path_prefix(request.path)
-            route = tables.prefixes.get(prefix)
-            if route is None or (match := self._router.match_below(prefix, route.match, request.path)) is None:
+            parts = split_path(request.path)
+            if parts is None or (route := tables.prefixes.get(parts[1])) is None:
                 return -1
+            try:
+                rest = decode_segment(parts[2]) if _PERCENT in parts[2] else parts[2]
+            except AyderError:
+                return -1
+            match = Match(route.match.route, (route.match.parameters[0], rest))
         if route.action not in token.unrestricted and not token.principal.allows(route.action, route.resource):
             return -1
         if token.usage is not None:
@@ -117,5 +123,9 @@ class AccessCache:
         route = _CachedRoute(match, action, resource, body_limit)
         if not match.route.open_ended:
             tables.paths.add(path, route)
-        elif (prefix := self._router.stem(request.method, path)) and not self._authenticator.has_open_paths_below(prefix):
-            tables.prefixes.add(prefix, route)
+        elif (parts := split_path(path)) and self._is_uniform(request.method, parts[1]):
+            tables.prefixes.add(parts[1], route)
+
+    def _is_uniform(self, method: str, prefix: bytes) -> bool:
+        """Return whether all paths below a prefix have the same route and require the same scope."""
+        return self._router.is_open_ended(method, prefix) and not self._authenticator.has_open_paths_below(prefix)

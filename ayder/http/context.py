@@ -48,7 +48,16 @@ if TYPE_CHECKING:
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
 
-__all__ = ["Context", "NodeFacts", "demand_ready", "linearizable", "read_as_asked", "topic_cursors", "wants_local"]
+__all__ = [
+    "Context",
+    "NodeFacts",
+    "demand_ready",
+    "linearizable",
+    "read_as_asked",
+    "reads_are_current",
+    "topic_cursors",
+    "wants_local",
+]
 
 
 class NodeFacts(Protocol):
@@ -133,20 +142,24 @@ class Context:
 
 def demand_ready(context: Context) -> None:
     """Raise ``AyderError`` (not_leader, no_quorum) unless this node leads and has applied its log."""
-    if not context.broker.driver.ready:
+    if not context.broker.proposals.driver.ready:
         raise context.broker.not_ready()
+
+
+def reads_are_current(context: Context) -> bool:
+    """Return whether a read is linearizable without asking other nodes, as on a standalone node that is ready."""
+    driver = context.broker.proposals.driver
+    return driver.ready and driver.alone
 
 
 def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answer:
     """Call ``read`` once this node is known to lead. Raises ``AyderError``: not_leader, no_quorum."""
-    broker = context.broker
-    if not broker.driver.ready:
-        raise broker.not_ready()
-    if broker.driver.alone:
+    if reads_are_current(context):
         return read()
+    demand_ready(context)
 
     async def run() -> Response:
-        await broker.read_barrier()
+        await context.broker.read_barrier()
         return await response_of(read())
 
     return Work(run)

@@ -1,4 +1,4 @@
-"""The durability fields of receipts, as JSON, encoded once for each ack level, and the receipt of one record.
+"""The durability fields of receipts, as JSON, encoded once for each ack level.
 
 Owns: what a receipt may claim about the disk (guarantee D-1). Must not know: what was written.
 """
@@ -7,13 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-__all__ = ["DurabilityClaims", "record_receipt"]
-
-
-def record_receipt(offset: int, partition: int, log_index: int, claims: bytes, duplicate: bytes = b"false") -> bytes:
-    """The JSON of one record's receipt; for ``claims`` see ``DurabilityClaims``."""
-    fields = (offset, partition, log_index, claims, duplicate)
-    return b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}' % fields
+__all__ = ["DurabilityClaims"]
 
 
 class DurabilityClaims:

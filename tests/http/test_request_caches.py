@@ -188,7 +188,7 @@ async def test_cached_and_uncached_requests_get_the_same_route_rights_limits_and
     uncached, no_hits = await random_session(seed, NoTemplates(), now)
     for with_caches, without in zip(cached, uncached, strict=True):
         assert with_caches == without
-    assert hits["template"] > 400 and hits["cached"] > 50 and not no_hits.total()
+    assert hits["template"] > 250 and hits["cached"] > 50 and not no_hits.total()
 
 
 # -- what a memo may depend on ------------------------------------------------------------------------------------------

@@ -9,14 +9,13 @@ Each operation is written as its own call takes it, and needs the scope of that 
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
-from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Settle
+from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
@@ -47,16 +46,16 @@ _encode = msgspec.json.Encoder().encode
 
 
 # -- the answer ---------------------------------------------------------------------------------------------------
+class _Summary(NamedTuple):
+    """The parts of a plan that the response needs. The plan itself is not kept, because it holds the records."""
+
+    has_idempotency_key: bool
+    operations: Sequence[Operation]
+    ttls_ms: Sequence[int]
+
+
 class _Receipt(WriteReceipt):
-    """The answer to a transaction. Implements ``ResultWaiter``."""
-
-    __slots__ = ("_keyed", "_operations", "_ttls_ms")
-
-    def __init__(self, context: Context, request: Request, plan: Plan) -> None:
-        super().__init__(context, ack_options(Query(request.query)), None, time.monotonic_ns())
-        self._keyed = bool(plan.idempotency_key)
-        self._operations = plan.operations
-        self._ttls_ms = plan.ttls_ms
+    """The response to a transaction. ``detail`` is a ``_Summary``. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:
         """See ``ResultWaiter``."""
@@ -64,21 +63,21 @@ class _Receipt(WriteReceipt):
         outcome = decode_outcome(result.outcome)
         error = outcome.error
         if error is not None:
-            if self._keyed:
+            if self.detail.has_idempotency_key:
                 error.facts["duplicate"] = result.duplicate
             self.resolve(error_response(error))
             return
-        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self._keyed else b""
+        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
         results = _encode(self._results(result, outcome.offsets))
-        facts = (results, self._context.claims.committed, log_index, tail)
+        facts = (results, self.context.claims.committed, log_index, tail)
         self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % facts, log_index)
 
     def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
         """What each operation did, in their order."""
         found = list[dict[str, object]]()
-        placed, changed = iter(offsets), iter(zip(result.versions, self._ttls_ms, strict=True))
-        now_ms = result.log_time_ms + self._context.broker.state.timestamps.correction_ms
-        for operation in self._operations:
+        placed, changed = iter(offsets), iter(zip(result.versions, self.detail.ttls_ms, strict=True))
+        now_ms = result.log_time_ms + self.context.broker.state.timestamps.correction_ms
+        for operation in self.detail.operations:
             if isinstance(operation, Append):
                 partition, offset = next(placed)
                 found.append({"partition": partition, "offset": offset})
@@ -189,7 +188,8 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
         context.kv.check_room(plan.key_bytes)
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
-    receipt = _Receipt(context, request, plan)
+    summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
+    receipt = _Receipt.start(context, ack_options(Query(request.query)), None, summary)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, receipt, size))
     return receipt
 

@@ -30,8 +30,8 @@ _MAX_CANDIDATES: Final = 4096
 _MAX_SIGNATURE_BYTES: Final = 1024
 _UNSUPPORTED_HEADERS: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
 _REQUEST_LINE: Final = rb'%b (/[!"$->@-~]*+)\??+([!"$-~]*+) HTTP/1\.1'
-_VALUE: Final = rb"[!-~][ -~]*+(?<! )"
-_LENGTH: Final = rb"[0-9]{1,15}+"
+_VALUE: Final = rb"[!-~][ -~]*(?<! )"
+_LENGTH: Final = rb"[0-9]{1,15}"
 _find_literals: Final = re.compile(rb"\n((?i:%b):[^\r]*+|[^:]*+)[^\n]*+" % b"|".join(sorted(KEY_HEADERS))).findall
 
 
