@@ -37,7 +37,8 @@ def choose_partition(
         return asked
     if not idempotency_key:
         return broker.choose_partition(topic, key)
-    return partition_for_key(key or idempotency_key, among or _choices(broker, topic, None, key, idempotency_key))
+    among = among or (_choices(broker, topic, None, key, idempotency_key) if topic.growths else len(topic.partitions))
+    return partition_for_key(key or idempotency_key, among)
 
 
 def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes) -> int:
