@@ -15,7 +15,6 @@ from ayder.config.loading import load_config
 from ayder.model.commands import BLOCK_HEADER_BYTES, CreateTopic, DeleteTopic, Retention
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import Record
 from ayder.model.runs import KEYS, Run, encode_values
 from ayder.raft.driver import Driver
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
@@ -89,7 +88,7 @@ class Queue(RuleBasedStateMachine):
         """It joins bare values in one run."""
         (value,) = self.values(1)
         waiter = self.waiter(wait_ns)
-        self.broker.produce_record(self.broker.topic("t"), number, Record(value, b"k" + value, b""), waiter)
+        self.broker.produce_value(self.broker.topic("t"), number, value, waiter, b"k" + value)
         self.asked.append((number, [value], [waiter]))
 
     @rule(number=st.integers(0, 1), count=st.integers(1, 3), wait_ns=st.integers(1, 9))
@@ -175,7 +174,7 @@ def test_records_that_gathered_are_one_run() -> None:
         if n % 3:
             broker.produce_value(broker.topic("t"), 0, b"%d" % n, waiter)
         else:
-            broker.produce_record(broker.topic("t"), 0, Record(b"%d" % n, b"key", b""), waiter)
+            broker.produce_value(broker.topic("t"), 0, b"%d" % n, waiter, b"key")
     write(broker)
     assert [waiter.told for waiter in waiters] == [[(n, 1, 2, False)] for n in range(100)]
     (read,) = broker.store.read_runs(1 << 16, 0, max_records=1000, max_bytes=10**6)
@@ -205,6 +204,52 @@ def test_a_block_closes_at_its_size_and_one_larger_record_is_a_block_alone() -> 
         sizes.append(len(entry.payload) // 10_000)
         persist(broker, entry)
     assert sizes == [6, 3, 20, 0]
+
+
+def test_small_records_and_runs_stop_at_the_queue_limit() -> None:
+    broker = broker_by_hand(max_queued_bytes=8 << 20)
+    topic, run = broker.topic("t"), encode_values(1, 0, [bytes(1000)], producer=b"d" * 17)
+    broker.produce_value(topic, 0, bytes((8 << 20) - 50_000), Waiter())
+
+    def fill() -> None:
+        for _ in range(50):
+            broker.produce_run(1 << 16, run, Waiter())
+            broker.produce_value(topic, 1, bytes(1000), Waiter(), b"key")
+
+    with pytest.raises(AyderError) as caught:
+        fill()
+    assert caught.value.code is ErrorCode.OVERLOADED
+    assert (8 << 20) - 2000 < broker.proposals.queued_bytes <= 8 << 20
+
+
+def test_an_open_block_takes_no_records_once_the_node_is_stopping() -> None:
+    broker = broker_by_hand()
+    broker.produce_value(broker.topic("t"), 0, b"admitted", Waiter())
+    broker.begin_stop()
+    with pytest.raises(AyderError, match="stopping"):
+        broker.produce_value(broker.topic("t"), 0, b"late", Waiter())
+    with pytest.raises(AyderError, match="stopping"):
+        broker.produce_run(1 << 16, encode_values(1, 0, [b"late"]), Waiter())
+
+
+def test_a_record_does_not_overtake_a_command_that_started_a_new_block() -> None:
+    broker = broker_by_hand(max_block_bytes=64 << 10)
+    topic, late = broker.topic("t"), Waiter()
+    broker.produce_value(topic, 0, bytes(30_000), Waiter())
+    broker.proposals.admit(40_000).add_command(DeleteTopic("t"), Waiter())
+    broker.produce_value(topic, 0, b"late", late)
+    write(broker)
+    assert late.told == [ErrorCode.TOPIC_NOT_FOUND]
+
+
+def test_no_record_joins_a_block_that_failed_on_a_full_disk() -> None:
+    broker = broker_by_hand()
+    first = Waiter()
+    broker.produce_value(broker.topic("t"), 0, b"first", first)
+    vars(broker.driver).update(alone=False, refuse_until_ns=1 << 62)
+    assert take(broker) is None and first.told == [ErrorCode.STORAGE_FULL]
+    with pytest.raises(AyderError, match="disk is full"):
+        broker.produce_value(broker.topic("t"), 0, b"second", Waiter())
 
 
 def test_the_gathered_size_is_that_of_the_block() -> None:

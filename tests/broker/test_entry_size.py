@@ -10,7 +10,7 @@ from ayder.broker.idle_groups import remove_groups
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.commands import KV_CLOCK_TICK, CommitOffset, CommitOffsets, Guard, PutStream, StreamStep
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import Record
+from ayder.model.runs import encode_values
 from tests.streams.stream_calls import produce, put, until_read
 from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
@@ -49,8 +49,8 @@ async def test_every_way_into_the_log_rejects_an_oversized_entry():
         assert broker.proposals.max_entry_bytes == MAX_ENTRY
         calls = [
             lambda: broker.produce_value(topic, 0, large, waiter()),
-            lambda: broker.produce_record(topic, 0, Record(b"", large, b""), waiter()),
-            lambda: broker.produce_records(topic, 0, [Record(large)], waiter()),
+            lambda: broker.produce_value(topic, 0, b"", waiter(), large),
+            lambda: broker.produce_run(topic.partitions[0].uid, encode_values(topic.topic_id, 0, [large]), waiter()),
             lambda: broker.produce_batch([(topic.partitions[0].uid, bytes(KIB))] * 1300, [waiter()] * 1300),
             lambda: broker.submit(KV_CLOCK_TICK, large, waiter()),
             lambda: broker.submit_open(KV_CLOCK_TICK, bytearray(large), waiter()),

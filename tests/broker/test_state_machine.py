@@ -391,6 +391,11 @@ def test_keys_go_where_kafkas_clients_send_them(key: bytes, hash_: int) -> None:
     assert partition_for_key(key, 7) == (hash_ & 0x7FFFFFFF) % 7
 
 
+def test_keys_of_every_length_hash_as_in_release_0_2() -> None:
+    """The expected sum was computed with that release."""
+    assert sum(murmur2(bytes(range(255, 255 - length, -1))) for length in range(130)) == 276_352_709_259
+
+
 def test_a_checkpoint_remembers_the_members_and_has_version_2_only_then() -> None:
     state = applied(log_of_everything())
     state.groups.committed_at.clear()

@@ -41,7 +41,7 @@ from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
 from ayder.model.records import Record
-from ayder.model.runs import encode_records
+from ayder.model.runs import encode_records, encode_values
 from ayder.raft.driver import Driver
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 from tests.broker.model import Sink
@@ -325,7 +325,8 @@ class Serial(RuleBasedStateMachine):
             self.model.ends[uid] += count
             return self.model.ends[uid] - count, count
 
-        self.node.broker.produce_records(topic, number, [Record(b"v")] * count, Told(self.expect(appended)))
+        run = encode_values(topic.topic_id, number, [b"v"] * count)
+        self.node.broker.produce_run(topic.partitions[number].uid, run, Told(self.expect(appended)))
 
     @rule(key=st.sampled_from(KEYS), puts=st.booleans())
     def change_key(self, key: bytes, puts: bool) -> None:

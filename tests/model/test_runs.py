@@ -17,9 +17,13 @@ from ayder.model.runs import (
     TIMESTAMPS,
     Run,
     decode_headers,
+    encode_fields,
+    encode_headers,
+    encode_one,
     encode_records,
     encode_run,
     encode_values,
+    has_producer,
     merge_runs,
     run_length,
 )
@@ -48,6 +52,17 @@ def gapped(lines: list[bytes]) -> bytes:
     """Lines as one run that kept the LF between them."""
     ends = [end + i for i, end in enumerate(accumulate(map(len, lines)))]
     return encode_run(3, 2, len(lines), struct.pack(f"<{len(ends)}I", *ends), b"\n".join(lines), gap=1)
+
+
+@drawn(60)
+@given(record_lists, producers | st.just(bytes(256)))
+def test_all_encoders_produce_the_same_bytes(given_records: list[Record], producer: bytes) -> None:
+    rows = [(one.value, one.key, encode_headers(one.headers)) for one in given_records]
+    records = [Record(*row) for row in rows]
+    assert encode_fields(3, 2, [field for row in rows for field in row]) == encode_records(3, 2, records)
+    single = encode_one(3, 2, *rows[0], producer)
+    assert single == encode_records(3, 2, records[:1], producer=producer)
+    assert has_producer(single) == bool(producer)
 
 
 def assert_holds(run: Run, records: list[Record]) -> None:

@@ -64,8 +64,6 @@ class Line:
         """Of a queue ordered by partition."""
         self.looked_through = 0
         """Records that the last call read and did not give out."""
-        self.has_large_records = False
-        """Whether a response was ever too large to encode on the event loop."""
         self.cold: Cold | None = None
         """The page to read from disk next. After a call that gave out nothing, it is the one that this call needs, if any."""
         self.warm: Page | None = None
