@@ -1,6 +1,4 @@
-"""``ayder query``: filters, groups and sums up the records of a topic, or pairs those of two.
-
-Owns: its flags, reading on where one answer ends. Must not know: the grammar of queries in a line (``query_text.py``).
+"""``ayder query``: filter and aggregate the records of a topic, or join two topics.
 
 Examples:
   ayder query 'orders where n > 3'
@@ -8,7 +6,7 @@ Examples:
   ayder query 'scores group by player select max(score) as best order by best desc' -n 10
   ayder query 'requests window 1m group by path select p95(ms)'
   ayder query 'orders join customers on orders.customer = customers.id select orders.total, customers.name'
-  ayder query -F query.json                     the body of POST /broker/query or /broker/join
+  ayder query -F query.json                     send the body of POST /broker/query or /broker/join
 """
 
 from __future__ import annotations
@@ -28,22 +26,22 @@ from ayder.cli.documents import read_request
 from ayder.cli.join_text import is_join, parse_join
 from ayder.cli.listing import print_table
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, WrongUsage
+from ayder.cli.outcomes import DONE, UsageError
 from ayder.cli.progress import amount, say
 from ayder.cli.query_text import Order, parse_query
 
 __all__ = ["add_arguments", "run"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MOST_RECORDS: Final = 100_000
-"""What a node reads for one query."""
+_MAX_RECORDS: Final = 100_000
+"""Maximum number of records that a node reads for one query."""
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
-"""Numbers come out as they were stored: 12.50 is not 12.5."""
+"""Encodes JSON with numbers exactly as they were stored, so that 12.50 does not become 12.5."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder query``."""
+    """Add the arguments of ``ayder query``."""
     parser.add_argument(
         "query",
         metavar="QUERY",
@@ -51,14 +49,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         help="TOPIC [where …] [group by …] [select …] [window TIME] [order by …] [limit N]",
     )
-    parser.add_argument("-F", "--file", metavar="FILE", help="a query or join in JSON instead; -: standard input")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="at most N rows or groups")
+    parser.add_argument("-F", "--file", metavar="FILE", help="read a JSON query or join from this file (- for standard input)")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="print at most N rows or groups")
 
 
 def run(options: Options) -> int:
-    """Print rows as JSON, a line each, and groups as a table."""
+    """Run the query. Print rows as JSON lines and groups as a table."""
     if bool(options.query) == bool(options.file):
-        raise WrongUsage("either a query or --file is needed: ayder query 'orders where n > 3'")
+        raise UsageError("give either a query or --file, as in: ayder query 'orders where n > 3'")
     if options.file:
         body = read_request(options.file)
         is_pair = isinstance(body, dict) and "left" in body
@@ -70,17 +68,20 @@ def run(options: Options) -> int:
     try:
         body, order, limit = parse_query(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
+        raise UsageError(str(error)) from None
     options.count = limit if options.count is None else options.count
-    body["source"]["limit"] = _MOST_RECORDS
+    body["source"]["limit"] = _MAX_RECORDS
     if "aggregate" in body:
-        answer = _ask(Node(options), body)
-        answer["aggregates"] = _ordered(answer["aggregates"], order or [("window", False)])[: options.count]
-        _show(answer, options, body)
+        response = _ask(Node(options), body)
+        response["aggregates"] = _ordered(response["aggregates"], order or [("window", False)])[: options.count]
+        _show(response, options, body)
         if not options.quiet:
-            _tell_empty_columns(answer["aggregates"])
-        if answer["truncated"]:
-            say(f"only the first {amount(answer['source']['consumed'])} records are in it; a continuous query has no such limit")
+            _warn_of_empty_columns(response["aggregates"])
+        if response["truncated"]:
+            say(
+                f"the result covers only the first {amount(response['source']['consumed'])} records; a continuous query has "
+                "no such limit"
+            )
     else:
         _all_rows(body, options)
     return DONE
@@ -90,16 +91,17 @@ def _join(text: str, options: Options) -> int:
     try:
         body, _, limit = parse_join(text)
     except ValueError as error:
-        raise WrongUsage(str(error)) from None
-    most = body["emit"]["max_rows"] = min(options.count or limit or _MOST_RECORDS, _MOST_RECORDS)
-    answer = _ask(Node(options), body, "join")
+        raise UsageError(str(error)) from None
+    max_rows = body["emit"]["max_rows"] = min(options.count or limit or _MAX_RECORDS, _MAX_RECORDS)
+    response = _ask(Node(options), body, "join")
     if options.output == "text":
         topics = [(side, body[side]["topic"]) for side in ("left", "right") if body["emit"][f"{side}_fields"]]
-        answer["rows"] = [{topic: row[side] for side, topic in topics} for row in answer["rows"]]
-    _show(answer, options, {})
-    if answer["truncated"] and len(answer["rows"]) < most:
+        response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]
+    _show(response, options, {})
+    if response["truncated"] and len(response["rows"]) < max_rows:
         say(
-            f"there is more: a join reads {amount(_MOST_RECORDS)} records of each topic, and stops before its answer is too large"
+            f"the result is incomplete: a join reads up to {amount(_MAX_RECORDS)} records per topic, and its response "
+            "size is limited"
         )
     return DONE
 
@@ -109,13 +111,13 @@ def _ask(node: Node, body: dict[str, Any], what: str = "query") -> Any:
 
 
 def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]:
-    """The groups by these columns: numbers, then texts, and last those that have nothing there."""
+    """Sort groups by the given columns: numbers before strings in ascending order, and missing values always last."""
     for name, is_descending in reversed(order):
         columns = [
             one["window"]["start_ms"] if name == "window" and name in one else {**one, **one["group"]}.get(name) for one in groups
         ]
         if name != "window" and groups and not any(name in one or name in one["group"] for one in groups):
-            raise WrongUsage(f"order by {name}: there is no such column")
+            raise UsageError(f"order by {name}: there is no such column")
         there = [(_rank(value), at) for at, value in enumerate(columns) if value is not None]
         there.sort(key=lambda one: one[0], reverse=is_descending)
         groups = [groups[at] for _, at in there] + [one for one, value in zip(groups, columns, strict=True) if value is None]
@@ -123,7 +125,7 @@ def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]
 
 
 def _rank(value: Any) -> tuple[bool, Any]:
-    """As filters compare: a text that is written as a number is that number."""
+    """Return a sort key that matches how filters compare values, so a numeric string sorts as a number."""
     from ayder.streams.comparisons import comparable  # noqa: PLC0415  (most queries order nothing)
 
     compared = comparable(value)
@@ -131,21 +133,21 @@ def _rank(value: Any) -> tuple[bool, Any]:
 
 
 def _all_rows(body: dict[str, Any], options: Options) -> None:
-    """Ask again where an answer ended, until all records were looked at."""
+    """Print all matching rows, sending further requests until the topic or the row limit is exhausted."""
     node, left = Node(options), options.count
     while left is None or left > 0:
-        body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MOST_RECORDS, left or _MOST_RECORDS)}
-        answer = _ask(node, body)
-        _show(answer, options, body)
-        left = None if left is None else left - len(answer["rows"])
-        if not answer["truncated"]:
+        body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MAX_RECORDS, left or _MAX_RECORDS)}
+        response = _ask(node, body)
+        _show(response, options, body)
+        left = None if left is None else left - len(response["rows"])
+        if not response["truncated"]:
             return
-        body["source"]["offsets"] = answer["source"]["next_offsets"]
+        body["source"]["offsets"] = response["source"]["next_offsets"]
 
 
-def _show(answer: dict[str, Any], options: Options, body: dict[str, Any]) -> None:
-    _print(answer["rows"])
-    groups = answer.get("aggregates", [])[: options.count]
+def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> None:
+    _print(response["rows"])
+    groups = response.get("aggregates", [])[: options.count]
     if groups and options.output == "json":
         _print(groups)
     elif groups:
@@ -154,20 +156,20 @@ def _show(answer: dict[str, Any], options: Options, body: dict[str, Any]) -> Non
         zone = _zone((body.get("window") or {}).get("time_zone"))
         print_table(heads, [_row(one, zone) for one in groups])
     if not options.quiet:
-        for warning in answer.get("warnings", []):
+        for warning in response.get("warnings", []):
             say(warning)
 
 
-def _moment(time_ms: int, zone: tzinfo) -> str:
+def _format_time(time_ms: int, zone: tzinfo) -> str:
     try:
         moment = (_EPOCH + timedelta(milliseconds=time_ms)).astimezone(zone)
-    except OverflowError:  # beyond the year 9999
+    except OverflowError:  # After the year 9999.
         return str(time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
-def _tell_empty_columns(groups: list[dict[str, Any]]) -> None:
-    """A field without any value is likely to be misspelt."""
+def _warn_of_empty_columns(groups: list[dict[str, Any]]) -> None:
+    """Warn about each ``group by`` field that never has a value, because it is probably misspelt."""
     for name in groups[0]["group"] if groups else ():
         if all(one["group"][name] is None for one in groups):
             say(f"no record has a value in {name}")
@@ -179,7 +181,7 @@ def _print(documents: Iterable[Any]) -> None:
 
 
 def _zone(name: str | None) -> tzinfo:
-    """The time zone of the query, in which its days begin at midnight; UTC if this machine does not know it."""
+    """Return the query's time zone, or UTC if it has none or this machine does not know the zone."""
     try:
         return UTC if name is None else ZoneInfo(name)
     except (KeyError, ValueError, OSError):
@@ -187,7 +189,7 @@ def _zone(name: str | None) -> tzinfo:
 
 
 def _row(group: dict[str, Any], zone: tzinfo) -> list[object]:
-    window = [_moment(group["window"]["start_ms"], zone)] if "window" in group else []
+    window = [_format_time(group["window"]["start_ms"], zone)] if "window" in group else []
     return [
         *window,
         *group["group"].values(),

@@ -1,4 +1,4 @@
-"""What a node says of itself leads to a page of the manual that is about it, and is there."""
+"""``ayder doctor`` links each node warning to an existing, relevant manual page."""
 
 from __future__ import annotations
 
@@ -19,5 +19,5 @@ from ayder.cli.diagnosis import findings
 )
 def test_a_warning_names_its_page(warning: str, page: str, about: str) -> None:
     found = next(findings({"ready": {"reasons": [], "warnings": [warning]}}))
-    assert found.mend == f"`ayder docs {page}` has what to do"
+    assert found.mend == f"see `ayder docs {page}`"
     assert manual.found(page).read_text(encoding="utf-8").startswith(about)
