@@ -394,7 +394,7 @@ async def test_settings_of_one_node_are_not_those_of_the_next() -> None:
             assert isinstance(client.application.open(request), int)
             answer = client.application.respond(request)
             assert isinstance(answer, Deferred) and not isinstance(answer, Work)
-            lasts_ns = answer.deadline_ns - answer._started_ns  # type: ignore[attr-defined]
+            lasts_ns = answer.deadline_ns - answer.started_ns  # type: ignore[attr-defined]
             assert lasts_ns == timeout_ms * 1_000_000
             answer.abandon()
             await client.node.driver.quiesce()

@@ -11,6 +11,7 @@ from ayder.config.settings import HttpConfig
 from ayder.http.connection.server_state import ServerState
 from ayder.http.connection.undeclared_body import begins_request
 from ayder.http.messages import Request, Response
+from ayder.http.router import Body, Match, Route
 from tests.http.sockets import connect, read_all, read_some, serving
 from tests.http.toy import Client, Toy
 from tests.support.in_process import running
@@ -36,8 +37,7 @@ class Storing(Toy):
     """Every call stores its body, as produce does."""
 
     def open(self, request: Request) -> int | Response:
-        assert request.memo is not None
-        request.memo.stores_body = True
+        request.route = Match(Route(request.method, "/", self.respond, None, Body.PRODUCE), ())
         return super().open(request)
 
 
