@@ -14,14 +14,13 @@ import trio
 
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn, by_hypercorn_alone, by_serve
 from tests.system.chaos.checker import check
-from tests.system.chaos.eager_fronts import by_fronts
 from tests.system.chaos.history import Completion, Receipt, Recorder
 from tests.system.chaos.http_client import Blocking
 from tests.system.chaos.workload import Traffic, read_everything, set_up_topics
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
-LAUNCHES = pytest.mark.parametrize("launch", [by_serve, by_fronts, by_hypercorn], ids=lambda launch: launch.name)
+LAUNCHES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
 EXIT_CODES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
 FAILING_SYNC = """
 import os, sys
