@@ -1,4 +1,8 @@
-"""One node: its parts wired together, its data directory, members, snapshots, backups and metrics."""
+"""Assembly of a running node, and the offline tools that work on its data directory.
+
+``node.open_node`` opens the data directory, connects the broker to Raft and runs their background tasks. Other modules give
+it the addresses of its peers, its clocks, snapshots, backups and metrics. Restore and verification run without a node.
+"""
 
 from ayder.deprecated_imports import hand_on_old_names
 

@@ -1,7 +1,6 @@
-"""Gives a node its archive: opens the place that the configuration names, and shows the archive what it needs of the node.
+"""Opens the configured archive and connects it to a node.
 
-Owns: which parts of the node the archive sees. Must not know: objects, formats, HTTP. The libraries of the extra
-``ayder[archive]`` are loaded only where an archive is opened.
+The libraries of the ``ayder[archive]`` extra are imported only when an archive is opened.
 """
 
 from __future__ import annotations
@@ -31,11 +30,11 @@ from ayder.storage.snapshots.snapshot_set import PinnedSet
 
 __all__ = ["node_archive", "open_archive"]
 
-_MISSING = "{} is not installed, which archives need: pip install backports-zstd cryptography obstore"
+_MISSING = "archives need {}, which is not installed; run: pip install backports-zstd cryptography obstore"
 
 
 class _Archived:
-    """See ``ArchivedNode``."""
+    """Implementation of ``ArchivedNode`` for a running node."""
 
     def __init__(self, broker: Broker, backups: Backups, eraser: Eraser) -> None:
         self._broker = broker
@@ -44,16 +43,13 @@ class _Archived:
 
     @property
     def node_id(self) -> str:
-        """See ``ArchivedNode.node_id``."""
         return self._broker.config.raft.node_id
 
     @property
     def leads(self) -> bool:
-        """See ``ArchivedNode.leads``."""
         return self._broker.driver.ready
 
     def position(self) -> Position:
-        """See ``ArchivedNode.position``."""
         state = self._broker.state
         mark = Mark(state.applied_index, state.applied_term, state.log_time_ms)
         return Position(
@@ -66,43 +62,38 @@ class _Archived:
 
     @property
     def is_following(self) -> bool:
-        """See ``ArchivedNode.is_following``."""
         driver = self._broker.driver
         return not driver.alone and driver.consensus.leader_id != driver.consensus.node_id
 
     @property
     def is_erasing(self) -> bool:
-        """See ``ArchivedNode.is_erasing``."""
         known = self._broker.state.erasures.known
         return bool(known) and known[-1].index > self._broker.erased.done_index
 
     def oldest_held(self) -> LogIndex:
-        """See ``ArchivedNode.oldest_held``."""
-        room = self._broker.config.archive.max_lag_bytes
+        remaining = self._broker.config.archive.max_lag_bytes
         for info in reversed(self._broker.store.segments()):
-            room -= info.size_bytes
-            if room < 0:
+            remaining -= info.size_bytes
+            if remaining < 0:
                 return info.end_index
         return 0
 
     def erased_everywhere(self) -> LogIndex:
-        """See ``ArchivedNode.erased_everywhere``."""
         return min(self._eraser.reached().values())
 
     def pinned(self) -> AbstractAsyncContextManager[tuple[BackupManifest, PinnedSet]]:
-        """See ``ArchivedNode.pinned``."""
         return self._backups.pinned()
 
 
 def open_archive(url: str, config: ArchiveConfig) -> Archived:
-    """The archive at ``url``, with the keys in ``config``. It is not called yet.
+    """Return a handle for the archive at ``url``, using the keys in ``config``. No request is sent yet.
 
-    Raises ``ConfigError`` where a key is missing, or the extra is not installed.
+    Raises ``ConfigError`` if the URL is invalid, a key is missing, or the ``archive`` extra is not installed.
     """
-    if mistake := archive_url(url) or ("" if url else "no archive is named"):
+    if mistake := archive_url(url) or ("" if url else "no archive URL was given"):
         raise ConfigError([f"{url}: {mistake}"])
     if url.startswith("s3:") and not (config.access_key_id and config.secret_access_key):
-        raise ConfigError(["archive.access_key_id and archive.secret_access_key must be set for a bucket"])
+        raise ConfigError(["archive.access_key_id and archive.secret_access_key must be set for an S3 archive"])
     try:
         from ayder.archive.envelope import Envelope  # noqa: PLC0415  (optional)
 
@@ -112,15 +103,17 @@ def open_archive(url: str, config: ArchiveConfig) -> Archived:
 
 
 def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Callable[[], int]) -> ArchiveWriter | None:
-    """The archive of a node; ``None`` where none is configured. ``clock_ms`` is the wall clock.
+    """Return the node's archive writer, or ``None`` if no archive is configured. ``clock_ms`` is the wall clock.
 
-    Raises as ``open_archive`` does, and ``ConfigError`` for a log store that makes no snapshots.
+    Raises ``ConfigError`` in the same cases as ``open_archive``, and if the log store does not support snapshots.
     """
     config = broker.config.archive
     if not config.url:
         return None
     if not backups.possible:
-        raise ConfigError([f"archive.url: the log store {broker.config.storage.log!r} makes no snapshots to archive"])
+        raise ConfigError(
+            [f"archive.url: archiving needs snapshots, which the log store {broker.config.storage.log!r} does not support"]
+        )
     archived = open_archive(config.url, config)
     node, new_nonce = _Archived(broker, backups, eraser), partial(secrets.token_hex, 4)
     limits = CourseLimits(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))

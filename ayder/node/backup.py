@@ -1,17 +1,15 @@
-"""Takes snapshots on demand, and streams the newest one as an archive: the backup of a node.
+"""Takes snapshots on demand and streams them as backups.
 
-Owns: the order of export, roll, seal and checkpoint; how many backups are under way. Must not know: HTTP, the bytes of an archive
-(``storage/snapshots/archive.py``), how a set is pinned.
-
-A snapshot has everything that this node had applied when it was requested; writes go on meanwhile. First the keys are exported,
-so that the export stands at or before the checkpoint. Then the log goes on in a new segment (``LogStore.end_segment``). When all
-entries of the old one are applied, it is sealed, and the state at its end becomes the checkpoint.
+A snapshot contains everything that this node had applied when it was requested, and writes continue meanwhile. The KV store
+is exported first, so that the export's index is at or before the checkpoint's. Then the log rolls to a new segment
+(``LogStore.end_segment``). Once all entries of the old segment are applied, it is sealed and the state at its end is
+checkpointed.
 
 A member without a leader cannot commit the end of its log. The segment can then not be sealed, and a snapshot of the applied
 entries alone could lack acknowledged writes, so the request fails and names the offline command that keeps those entries.
 
-Invariants: one snapshot is taken at a time, and one archive is read at a time; the files of an archive are pinned from before its
-first byte until the reading ends, also by an error; one piece of it is in memory.
+Only one snapshot is taken, and only one backup is streamed, at a time. A backup's files stay pinned from before its first
+byte until the stream ends or fails, and only one chunk of it is held in memory.
 """
 
 from __future__ import annotations
@@ -38,7 +36,7 @@ from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 __all__ = ["Backups", "SnapshotTaken"]
 
 TIMEOUT_S: Final = 600.0
-"""For one snapshot. The export of many keys takes long."""
+"""Time limit for one snapshot, in seconds. Exporting a large KV store is slow."""
 _LEADER_WAIT_S: Final = 3.0
 """Minimum time that a snapshot waits for a leader to commit the end of the log. Longer where elections take longer."""
 _LEADER_POLL_S: Final = 0.05
@@ -46,19 +44,19 @@ _LEADER_POLL_S: Final = 0.05
 
 @attrs.frozen(slots=True)
 class SnapshotTaken:
-    """The index and the size of the newest snapshot of a node."""
+    """The index, size and duration of a completed snapshot."""
 
     index: LogIndex
     size_bytes: int
     kv_index: LogIndex
-    """The index of the export of the keys; 0: there never was a key."""
+    """Log index of the KV export, or 0 if the KV store has never been used."""
     milliseconds: int
 
 
 class Backups:
-    """Takes snapshots and streams archives, for one node.
+    """Takes snapshots and streams backups for one node.
 
-    ``snapshots`` is ``None`` where the log store makes none. ``clock_ms`` is the wall clock, milliseconds since 1970.
+    ``snapshots`` is ``None`` if the log store does not support them. ``clock_ms`` returns Unix time in milliseconds.
     """
 
     def __init__(
@@ -72,11 +70,11 @@ class Backups:
         self._taking = trio.Lock()
         self._pinning = trio.Lock()
         self.busy = False
-        """Whether an archive is being read."""
+        """Whether a backup is being streamed."""
 
     @property
     def possible(self) -> bool:
-        """Whether the log store makes snapshots."""
+        """Whether the log store supports snapshots."""
         return self._snapshots is not None
 
     async def snapshot(self) -> SnapshotTaken:
@@ -84,7 +82,7 @@ class Backups:
 
         Raises ``AyderError``: not_supported, storage_full, no_quorum, shutting_down.
         """
-        snapshots = self._demand_snapshots()
+        snapshots = self._require_snapshots()
         started = trio.current_time()
         try:
             with trio.fail_after(TIMEOUT_S):
@@ -96,13 +94,13 @@ class Backups:
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
         except LookupError:
-            raise AyderError(ErrorCode.NO_QUORUM, "nothing was committed here yet") from None
+            raise AyderError(ErrorCode.NO_QUORUM, "no snapshot was taken: this node has not committed any entries yet") from None
         except trio.TooSlowError:
             raise AyderError(ErrorCode.NO_QUORUM, f"the snapshot did not finish within {TIMEOUT_S:.0f} s") from None
         return SnapshotTaken(index, size, kv_index, round((trio.current_time() - started) * 1000))
 
     async def _wait_until_current(self) -> None:
-        """Wait until this member follows a leader or has applied its whole log, which after a restart it has not."""
+        """Wait until this member follows a leader or has applied its whole log. Neither is true right after a restart."""
         broker, driver = self._broker, self._broker.driver
         while not (driver.alone or driver.consensus.hears_leader or broker.applied_index >= broker.store.last_index):
             with trio.move_on_after(_LEADER_POLL_S):
@@ -143,51 +141,51 @@ class Backups:
             "directory",
         )
 
-    def _demand_snapshots(self) -> NodeSnapshots:
+    def _require_snapshots(self) -> NodeSnapshots:
         if self._snapshots is None:
-            reason = "this node keeps its log in memory: there is nothing on disk"
+            reason = "this node keeps its log in memory, so it cannot take snapshots or backups"
             if self._broker.store.survives_restart:
-                reason = f"the log store {self._broker.config.storage.log!r} makes no snapshots"
+                reason = f"the log store {self._broker.config.storage.log!r} does not support snapshots"
             raise AyderError(ErrorCode.NOT_SUPPORTED, reason)
         return self._snapshots
 
     async def send(self, send: Callable[[bytes], Awaitable[None]]) -> None:
-        """Take a snapshot and stream it to ``send`` as an archive, piece by piece; ``send`` returns when it can take more.
+        """Take a snapshot and pass it to ``send`` as a tar stream, one chunk at a time. ``send`` provides the backpressure.
 
-        Raises ``AyderError`` (overloaded, and those of ``snapshot``), ``CorruptLog``, ``OSError`` and what ``send`` raises; the
-        archive is incomplete then.
+        Raises ``AyderError`` (overloaded, or any code of ``snapshot``), ``CorruptLog``, ``OSError``, or any exception from
+        ``send``. The backup is incomplete in all of these cases.
         """
-        self._demand_snapshots()
-        self.demand_free()
+        self._require_snapshots()
+        self.require_idle()
         self.busy = True
         try:
-            async with self.pinned() as (facts, pinned):
-                pieces = archive_pieces(facts, pinned.read)
-                while piece := await trio.to_thread.run_sync(next, pieces, b""):
-                    await send(piece)
+            async with self.pinned() as (manifest, pinned):
+                chunks = archive_pieces(manifest, pinned.read)
+                while chunk := await trio.to_thread.run_sync(next, chunks, b""):
+                    await send(chunk)
         finally:
             self.busy = False
 
     @asynccontextmanager
     async def pinned(self) -> AsyncIterator[tuple[BackupManifest, PinnedSet]]:
-        """Take a snapshot and pin its files for the length of the block. Raises as ``send`` does."""
-        snapshots = self._demand_snapshots()
+        """Take a snapshot and keep its files pinned until the block exits. Raises the same exceptions as ``Backups.send``."""
+        snapshots = self._require_snapshots()
         async with self._pinning:
             with self._cleaner.keeping_records():
-                await self.snapshot()  # whoever asked for a backup took one earlier: records may have been collected since
+                await self.snapshot()  # Records may have been garbage-collected since the caller took its own snapshot.
                 pinned = await trio.to_thread.run_sync(snapshots.pin)
         try:
-            yield self._facts(pinned.manifest), pinned
+            yield self._backup_manifest(pinned.manifest), pinned
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(pinned.release)
 
-    def demand_free(self) -> None:
-        """Raise ``AyderError`` (overloaded) while an archive is being read."""
+    def require_idle(self) -> None:
+        """Raise ``AyderError`` (overloaded) if a backup is being streamed."""
         if self.busy:
-            raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is being read")
+            raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is in progress; retry when it has finished")
 
-    def _facts(self, manifest: Manifest) -> BackupManifest:
+    def _backup_manifest(self, manifest: Manifest) -> BackupManifest:
         driver = self._broker.driver
         return make_backup_manifest(
             manifest,

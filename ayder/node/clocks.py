@@ -1,7 +1,6 @@
-"""The clocks of a node: reads them, keeps log time over restarts, and has it compared with the wall clocks of the members.
+"""Preserves log time across restarts, compares it with the members' wall clocks, and warns about clock problems.
 
-Owns: which clock is which, the task that looks at them every second, the warnings about clocks. Must not know: what a difference
-means (``broker/timekeeping.py``), how log time passes (``model/clocks.py``).
+``broker/timekeeping.py`` decides how to react to a difference, and ``model/clocks.py`` defines how log time advances.
 """
 
 from __future__ import annotations
@@ -30,15 +29,15 @@ __all__ = ["NodeClocks", "start_log_clock"]
 logger = logging.getLogger("ayder.clocks")
 
 _CHECK_INTERVAL_S = 1.0
-_PEER_CLOCK_HOLDS_MS = 60_000
+_PEER_CLOCK_MAX_AGE_MS = 60_000
 _SAVE_INTERVAL_MS = 600_000
-"""After a reboot log time goes on from the last reading that was saved, or from the newest entry."""
+"""Maximum interval between saved clock readings. After a reboot, log time resumes from the last one or from the newest entry."""
 
 
 def start_log_clock(saved: ClockReading | None, newest_entry_ms: int, *, paused: bool = False) -> tuple[LogClock, bool]:
-    """Log time of a node that starts, and whether it counts all time since the newest entry (``log_time_at_start``).
+    """Return the log clock for a starting node, and whether it includes all the time since the newest entry.
 
-    A ``paused`` clock stands still at the last log time known to this node.
+    See ``log_time_at_start`` for the rules. A ``paused`` clock stays at the last log time known to this node.
     """
     now = _reading(system_clocks.boot_id(), 0)
     log_time_ms, counts_all = log_time_at_start(saved, now, newest_entry_ms, now.wall_ms)
@@ -53,9 +52,10 @@ def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
 
 
 class NodeClocks:
-    """Saves log time in ``directory`` (empty: this node keeps nothing), and has it compared with the clocks of the members.
+    """Saves log time periodically and compares it with the members' wall clocks.
 
-    ``saved`` is the reading from which ``start_log_clock`` made ``clock``.
+    Nothing is saved if ``directory`` is empty. ``saved`` is the reading that was passed to ``start_log_clock`` to create
+    ``clock``.
     """
 
     def __init__(
@@ -79,22 +79,22 @@ class NodeClocks:
         self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all, resuming=resuming)
         self._explained_until_ms = 0 if saved is None else saved.explained_until_ms
         self._expects_correction = resuming
-        """Whether the next correction accounts for a restore, a pause or downtime, and not for a clock that was set."""
+        """Whether the next correction is due to a restore, a pause or downtime rather than to a clock change."""
         self._saved: ClockReading | None = None
         self._refusal = ""
-        """Why the timestamps of new records cannot be corrected now."""
+        """The reason why record timestamps cannot be corrected at present, or an empty string."""
         self._corrections = 0
         self._followed: PeerClocks | None = None
-        """What the leader told when log time was set by it last."""
+        """The leader's clock report that was last used to set log time."""
         self._had_entries = broker.driver.consensus.last_time_ms > 0
-        """Else log time is what a wall clock said."""
+        """Whether the log has had an entry. Until then, log time comes only from the local wall clock."""
 
     def connected(self, network: PeerNetwork) -> None:
-        """This node was alone and is a member from now on."""
+        """Start using ``network`` after this standalone node has become a cluster member."""
         self._network = network
 
     def entry_received(self, log_time_ms: int) -> None:
-        """An entry with this log time came from the leader."""
+        """Update the log clock with the log time of an entry received from the leader."""
         if self._had_entries:
             self._log_clock.entry_received(log_time_ms)
         else:
@@ -102,23 +102,23 @@ class NodeClocks:
             self._had_entries = True
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
-        """Register the gauges of the clocks, which are read at each scrape."""
+        """Register the clock gauges, which are read at each scrape."""
         supply("ayder_log_clock_behind_seconds", lambda: self.behind_ms / 1000)
         supply("ayder_clock_uncounted_seconds", lambda: max(0, self._broker.state.timestamps.uncounted_ms or 0) / 1000)
         supply("ayder_clock_corrections", lambda: self._corrections)
 
     def timestamp_ms(self) -> int:
-        """The timestamp of a record that is stored now."""
+        """Return the timestamp that a record would get if it were stored now."""
         return self._log_clock.now_ms() + self._broker.state.timestamps.correction_ms
 
     @property
     def behind_ms(self) -> int:
-        """How far the timestamps of new records are behind the wall clock of this node; negative where they are ahead."""
+        """Milliseconds by which new record timestamps lag this node's wall clock; negative if they are ahead."""
         return system_clocks.wall_clock_ms() - self.timestamp_ms()
 
-    # -- the task -------------------------------------------------------------------------------------------------
+    # -- periodic check -----------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Look at the clocks every second, until cancelled."""
+        """Check the clocks every second until cancelled."""
         while True:
             self.check()
             await self._save_if_due()
@@ -130,7 +130,7 @@ class NodeClocks:
                 await trio.sleep_forever()
 
     def check(self) -> None:
-        """Compare the wall clocks, and correct timestamps if this node leads; a follower sets its log time by the leader's."""
+        """Compare the members' wall clocks. A leader corrects timestamps if needed; a follower adopts the leader's log time."""
         self._follow_leader()
         if not self._log_clock.paused:
             self._compare_clocks()
@@ -147,11 +147,11 @@ class NodeClocks:
         try:
             self._keeper.check(timestamps, clocks, len(voters), self._oldest_ms())
             self._refusal = ""
-        except AyderError as error:  # the next turn tries again
+        except AyderError as error:  # the next check retries
             self._refusal = error.message
 
     def count(self) -> int:
-        """Count the time that passed while no node could; returns it in milliseconds. Raises ``AyderError``."""
+        """Add unconfirmed downtime to log time, and return the number of milliseconds added. Raises ``AyderError``."""
         if self._keeper.resuming:
             return 0
         self._note_expected_correction()
@@ -166,20 +166,20 @@ class NodeClocks:
 
     def _follow_leader(self) -> None:
         leader_id = self._broker.driver.consensus.leader_id
-        told = [clocks for name, clocks in self._told() if name == leader_id]
-        if told and told[0] is not self._followed:
-            self._followed = told[0]
-            self._log_clock.follow(told[0].log_time_ms + (0 if self._log_clock.paused else _age_ms(told[0])))
+        reports = [clocks for name, clocks in self._recent_reports() if name == leader_id]
+        if reports and reports[0] is not self._followed:
+            self._followed = reports[0]
+            self._log_clock.follow(reports[0].log_time_ms + (0 if self._log_clock.paused else _age_ms(reports[0])))
 
     def _peer_clocks(self, voters: Collection[NodeId]) -> list[int]:
-        """What the wall clocks of the other voters say now, as far as they told theirs lately."""
-        return [clocks.wall_ms + _age_ms(clocks) for name, clocks in self._told() if name in voters]
+        """Return the estimated current wall-clock time of each other voter that reported its clock recently."""
+        return [clocks.wall_ms + _age_ms(clocks) for name, clocks in self._recent_reports() if name in voters]
 
-    def _told(self) -> list[tuple[NodeId, PeerClocks]]:
-        """The clocks of the peers that told theirs lately."""
+    def _recent_reports(self) -> list[tuple[NodeId, PeerClocks]]:
+        """Return the recent clock reports of the peers."""
         peers = self._network.status().peers if self._network is not None else {}
-        told = [(name, facts.clocks) for name, facts in peers.items() if facts.clocks is not None]
-        return [(name, clocks) for name, clocks in told if _age_ms(clocks) < _PEER_CLOCK_HOLDS_MS]
+        reports = [(name, status.clocks) for name, status in peers.items() if status.clocks is not None]
+        return [(name, clocks) for name, clocks in reports if _age_ms(clocks) < _PEER_CLOCK_MAX_AGE_MS]
 
     def _oldest_ms(self) -> int:
         return min((segment.first_time_ms for segment in self._broker.store.segments()), default=0)
@@ -190,7 +190,7 @@ class NodeClocks:
         self._corrections += 1
         logger.log(
             logging.INFO if self._keeper.resuming else logging.WARNING,
-            "the wall clock and the log differ: new records get corrected timestamps",
+            "correcting the timestamps of new records, because log time differs from the wall clock",
             extra={
                 "by_s": (command.correction_ms - before.correction_ms) / 1000,
                 "uncounted_s": (command.uncounted_ms or 0) / 1000,
@@ -198,7 +198,7 @@ class NodeClocks:
         )
 
     async def _save_if_due(self) -> None:
-        is_known = self._had_entries or self._broker.driver.alone  # else it is what a wall clock says, which may be wrong
+        is_known = self._had_entries or self._broker.driver.alone  # otherwise it comes from an unverified wall clock
         log_time_ms = self._log_clock.now_ms() if is_known else 0
         now = ClockReading.stopped_at(log_time_ms) if self._log_clock.paused else _reading(self._boot_id, log_time_ms)
         now = attrs.evolve(now, resuming=self._keeper.resuming, explained_until_ms=self._explained_until_ms)
@@ -208,12 +208,12 @@ class NodeClocks:
         if self._directory:
             try:
                 await trio.to_thread.run_sync(partial(save_clock, self._directory, now))
-            except OSError as error:  # the earlier reading holds, or the newest entry
-                logger.info("the reading of the clock was not saved", extra={"reason": str(error)})
+            except OSError as error:  # the next start uses the previous reading or the newest entry
+                logger.info("cannot save the clock reading", extra={"reason": str(error)})
 
     # -- warnings -------------------------------------------------------------------------------------------------
     def warnings(self) -> Iterator[str]:
-        """What an operator should know about clocks."""
+        """Yield the clock warnings for ``/ready``."""
         timestamps, behind_ms = self._broker.state.timestamps, self.behind_ms
         if self._log_clock.paused:
             yield (
@@ -221,20 +221,21 @@ class NodeClocks:
                 "every node without this setting"
             )
         if self._refusal:
-            yield f"timestamps of new records are {_duration(behind_ms)} off and cannot be corrected: {self._refusal}"
+            yield f"timestamps of new records are off by {_duration(behind_ms)} and cannot be corrected: {self._refusal}"
         if self._keeper.resuming:
             return
         if not self._refusal and not self._broker.driver.alone and abs(behind_ms) > 2 * STEP_MS:
             side = "ahead of" if behind_ms > 0 else "behind"
-            yield f"the clock of this node is {_duration(behind_ms)} {side} that of the cluster"
+            yield f"this node's clock is {_duration(behind_ms)} {side} the cluster's; check its time synchronisation"
         if (timestamps.uncounted_ms or 0) >= STEP_MS:
             yield (
-                f"the machine was off for {_duration(timestamps.uncounted_ms or 0)}, says its clock. Records and keys age by "
-                "that time only after a day without a change of the clock, or after POST /admin/clock/confirm"
+                f"the machine was off for {_duration(timestamps.uncounted_ms or 0)}, according to its clock. That time "
+                "counts towards retention and TTLs only after a day without a clock change. If the clock is right, "
+                "POST /admin/clock/confirm counts it now"
             )
         elif set_by := self._recent_step_ms():
             side = "ahead" if set_by > 0 else "back"
-            yield f"the clock was set {side} by {_duration(set_by)} within the last day: look whether it is right"
+            yield f"the clock was set {side} by {_duration(set_by)} within the last day; check that it is correct"
 
     def _recent_step_ms(self) -> int:
         stretches = self._broker.state.timestamps.stretches
@@ -247,7 +248,7 @@ class NodeClocks:
 
 
 def _is_outdated(saved: ClockReading, now: ClockReading) -> bool:
-    """Whether a start would draw another conclusion from ``now`` than from ``saved``, or ``saved`` is simply old."""
+    """Return whether ``saved`` is too old, or would give a restarted node a different log time or state than ``now``."""
     if not (now.log_time_ms or saved.log_time_ms):
         return False
     passed_ms = (now.boot_ns - saved.boot_ns) // 1_000_000
@@ -264,5 +265,5 @@ def _age_ms(clocks: PeerClocks) -> int:
 
 
 def _duration(milliseconds: int) -> str:
-    """As ``1 day, 2:00:00``."""
+    """Format a duration, for example as ``1 day, 2:00:00``."""
     return str(timedelta(seconds=round(abs(milliseconds) / 1000)))

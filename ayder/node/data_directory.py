@@ -1,7 +1,7 @@
-"""Opens the data directory of a node: log, checkpoints and keys, and brings the state to the newest checkpoint.
+"""Opens a node's log, checkpoints and KV store, and restores its state from the newest checkpoint.
 
-Owns: the order of opening, and what is dropped where the disk lost bytes. Must not know: tasks, HTTP, how any of the three lies
-on disk. Everything here blocks and runs in a worker thread.
+This module decides the order of opening and which files are discarded after data loss. All functions block and run in a
+worker thread.
 """
 
 from __future__ import annotations
@@ -39,7 +39,13 @@ from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 
 __all__ = [
-    "DataDirectory", "StartingPoint", "load_checkpoint", "logged_memberships", "mend", "older_checkpoint", "open_data_directory",
+    "DataDirectory",
+    "StartingPoint",
+    "load_checkpoint",
+    "logged_memberships",
+    "older_checkpoint",
+    "open_data_directory",
+    "reconcile_log",
     "restore_state",
 ]  # fmt: skip
 
@@ -50,41 +56,41 @@ _SCAN_BYTES = 4 << 20
 
 @attrs.frozen
 class DataDirectory:
-    """The open parts of a data directory."""
+    """The opened stores and files of a data directory."""
 
     log: LogStore
     checkpoints: CheckpointStore
     keys: KvStateMachine
-    """They may be behind the newest checkpoint, or ahead of it."""
+    """The KV store. Its applied index may be lower or higher than that of the newest checkpoint."""
     exports: KvExports | None
-    """``None`` for a node that keeps everything in memory."""
+    """The KV exports, or ``None`` for an in-memory node."""
     start: StartRecord | None = None
-    """This start and what is remembered of the ones before; ``None`` for a node alone."""
+    """The record of this start and of earlier ones, or ``None`` for a standalone node."""
     start_file: StartFile | None = None
     kept: MemberFile | None = None
-    """The file ``member``."""
+    """The contents of the ``member`` file, if it exists."""
 
 
 @attrs.frozen
 class StartingPoint:
-    """Where the state of a node stands before the rest of its log is applied."""
+    """The position and membership of a starting node, before it applies the rest of its log."""
 
     checkpoint_index: LogIndex
-    """0: there is no checkpoint."""
+    """Index of the newest checkpoint, or 0 if there is none."""
     collectable_index: LogIndex
-    """Where the checkpoint before the newest stands: what lies behind both may be collected."""
+    """Index of the second-newest checkpoint. Entries covered by both checkpoints may be garbage-collected."""
     memberships: list[tuple[LogIndex, Membership]]
-    """Of the entries behind the checkpoint, committed or not."""
-    place: members.OwnPlace | None
-    """Where this node listens for the other members; ``None`` for a node alone."""
+    """The membership entries after the checkpoint, whether committed or not."""
+    endpoint: members.PeerEndpoint | None
+    """The endpoint on which this node listens for peers, or ``None`` for a standalone node."""
     founders: tuple[NodeId, ...]
-    """The voters before the first configuration of the log; empty where only the other members know them."""
+    """The voters before the log's first membership entry. Empty if only the other members know them."""
 
 
 def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
-    """Lock and open it. ``files`` closes everything, in reverse order.
+    """Lock and open the data directory, registering everything that must be closed with ``files``.
 
-    Raises ``DirectoryInUse``, ``ConfigError`` when the log store cannot serve this node, ``CorruptLog``, ``StorageFull``,
+    Raises ``DirectoryInUse``, ``ConfigError`` (the log store is unsuitable for this node), ``CorruptLog``, ``StorageFull`` or
     ``OSError``.
     """
     log, checkpoints, kept = _open_log(config, files)
@@ -96,9 +102,10 @@ def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
 
 
 def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> StartingPoint:
-    """Put state and keys where the newest checkpoint stands. Raises ``CorruptLog`` when log, keys and it do not go together.
+    """Restore the state machine and the KV store to the newest checkpoint.
 
-    The file ``member`` of a node that is alone again, or still, is removed.
+    Removes the ``member`` file if the node turns out to be standalone. Raises ``CorruptLog`` if the log, the KV store and the
+    checkpoint are inconsistent.
     """
     log, checkpoints = data.log, data.checkpoints
     checkpoint_index = load_checkpoint(state, log, checkpoints)
@@ -108,10 +115,10 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     is_member = members.check_identity(config, log, state.membership, memberships, data.kept)
     if data.kept is not None and not is_member:
         remove_member(config.storage.data_dir)
-    place = members.own_place(config, data.kept) if is_member else None
+    endpoint = members.peer_endpoint(config, data.kept) if is_member else None
     lost = is_member and data.kept is not None and members.newest_membership(state.membership, memberships) is None
     founders = () if lost else members.founders(config)
-    return StartingPoint(checkpoint_index, older_checkpoint(checkpoints, checkpoint_index), memberships, place, founders)
+    return StartingPoint(checkpoint_index, older_checkpoint(checkpoints, checkpoint_index), memberships, endpoint, founders)
 
 
 # -- the log ----------------------------------------------------------------------------------------------------------
@@ -133,26 +140,30 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
         monotonic_ns=time.monotonic_ns,
         node_id=config.raft.node_id,
         cluster_id=_cluster_id(config, kept),
-        incarnation=time.time_ns() // 1000 if is_member else 0,  # above those of all earlier starts, if clocks do not go back
+        # Greater than any earlier incarnation, unless the clock was set back.
+        incarnation=time.time_ns() // 1000 if is_member else 0,
     )
     if storage.log == "memory":
         return open_log(), MemoryCheckpointStore(), None
     refuse_unfinished(storage.data_dir)
     installed = finish_switch(storage.data_dir)
     if installed is not None:
-        logger.info("the installation of a snapshot was completed", extra={"index": installed})
+        logger.info("completed an interrupted snapshot installation", extra={"index": installed})
     checkpoints = FileCheckpointStore(directory / "checkpoints")
     log = open_log()
-    _demand_protocol(storage.log, log, is_member=is_member)
+    _require_protocol(storage.log, log, is_member=is_member)
     exports = KvExports(f"{storage.data_dir}/checkpoints").indexes()
-    if is_member and serves_member(log) and not mend(log, checkpoints, exports):
-        logger.error("what is left of the log cannot be used without a checkpoint: it starts empty")
+    if is_member and serves_member(log) and not reconcile_log(log, checkpoints, exports):
+        logger.error("no checkpoint matches the remaining log; discarding it and starting with an empty log")
         log.close()
         log = open_log(start_over=True)
         checkpoints.drop_after(0)
     files.callback(log.close)
     if log.damaged and not is_member:
-        raise CorruptLog(f"{directory} belongs to a cluster that has not repaired it yet: start it with its cluster.nodes")
+        raise CorruptLog(
+            f"{directory} belongs to a cluster member that lost data and has not been repaired yet. Start it with its "
+            "cluster.nodes setting, so that the other members can repair it"
+        )
     reserve = reserve_of(log)
     if reserve is not None:
         checkpoints = FileCheckpointStore(directory / "checkpoints", reserve.for_metadata)
@@ -160,7 +171,7 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
 
 
 def _cluster_id(config: Config, kept: MemberFile | None) -> str:
-    """The id that a new log gets, and that of a member must have."""
+    """Return the cluster id to give to a new log. A member's existing log must have the same id."""
     if kept is not None:
         return kept.cluster_id
     return (members.cluster_id(config) if config.cluster.nodes else os.urandom(16)).hex()
@@ -169,7 +180,11 @@ def _cluster_id(config: Config, kept: MemberFile | None) -> str:
 def _begin_start(
     config: Config, log: LogStore, applied_index: LogIndex, files: ExitStack
 ) -> tuple[StartRecord, StartFile | None]:
-    """Count the start of a member. ``applied_index`` is that of the keys: they hold what was committed, as sealed segments do."""
+    """Record that a member has started.
+
+    ``applied_index`` is that of the KV store. The KV store and the sealed segments contain only committed entries, so both
+    give a lower bound for the commit index.
+    """
     run_id = int.from_bytes(os.urandom(8), "little")
     if not log.survives_restart:
         return StartRecord(log.incarnation, 1, run_id), None
@@ -183,34 +198,41 @@ def _begin_start(
     return start, start_file
 
 
-def _demand_protocol(name: str, log: LogStore, *, is_member: bool) -> None:
-    """Raise ``ConfigError`` for a log store that lacks what this node is going to call."""
+def _require_protocol(name: str, log: LogStore, *, is_member: bool) -> None:
+    """Raise ``ConfigError`` if the log store lacks methods that this node needs."""
     missing = missing_names(log, MemberLogStore if is_member else LogStore)
     if missing:
-        served = "a member of a cluster" if is_member else "a node"
-        raise ConfigError([f"storage.log: {name!r} cannot serve {served}, it lacks {', '.join(missing)}"])
+        served = "a cluster member" if is_member else "a node"
+        raise ConfigError([f"storage.log: {name!r} cannot serve {served}, because it lacks {', '.join(missing)}"])
 
 
-def mend(log: MemberLogStore, checkpoints: CheckpointStore, exports: Sequence[LogIndex] = ()) -> bool:
-    """Report what a member's disk lost, and drop the checkpoints beyond a cut. False: no state goes with what is left."""
+def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Sequence[LogIndex] = ()) -> bool:
+    """Log any data loss on a member, and drop the checkpoints after the point where its log was truncated.
+
+    Returns ``False`` if the state cannot be rebuilt from the remaining log.
+    """
     for warning in log.opening_warnings:
-        logger.warning("opening the log", extra={"reason": warning})
+        logger.warning("found a problem while opening the log", extra={"reason": warning})
     if log.damaged:
         level, text = (logging.ERROR, "synced bytes were lost") if log.last_index else (logging.WARNING, "the disk is empty")
-        logger.log(level, "%s: no vote until this node is repaired, or all founders began together", text)
-        # A segment that was cut has no footer any more: what is in it is known again when it is applied again, so no checkpoint
-        # may cover it.
+        logger.log(
+            level,
+            "%s: this node cannot vote until a leader has repaired it or, in a new cluster, all initial members have started",
+            text,
+        )
+        # A truncated segment has lost its footer. Its metadata is rebuilt by applying its entries again, so no checkpoint may
+        # cover it.
         checkpoints.drop_after(log.unsealed_first_index - 1)
     newest = checkpoints.newest()
-    stands = 0 if newest is None else newest[0]
-    return log.first_index - 1 <= stands <= log.last_index and _continues_an_export(log, exports)
+    checkpoint_index = 0 if newest is None else newest[0]
+    return log.first_index - 1 <= checkpoint_index <= log.last_index and _continues_an_export(log, exports)
 
 
 def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
-    """Whether what is left of the log goes on from an export of the keys.
+    """Return whether the KV store can be rebuilt from one of the exports and the remaining log.
 
-    Behind the newest one, entries leave the log only if they changed no key (``KvFlusher.release``). Behind an older one keys may
-    have changed, and after a cut the newest may stand where there is no log any more.
+    Entries after the newest export are removed from the log only if they changed no KV key (``KvFlusher.release``). That is
+    not true of older exports, and after a truncation the newest export may lie beyond the end of the log.
     """
     if not exports or log.first_index == 1 or max(exports) <= log.last_index:
         return True
@@ -226,39 +248,41 @@ def _open_keys(config: Config, log: LogStore, files: ExitStack) -> tuple[KvState
     keys = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
 
     def close() -> None:
-        keys.backend.close()  # another one by then, where a snapshot was installed
+        keys.backend.close()  # looked up late, because installing a snapshot replaces the backend
 
     files.callback(close)
     return keys, exports
 
 
 def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointStore) -> LogIndex:
-    """Put the state where the newest checkpoint stands; returns its index, 0 without one. Raises ``CorruptLog``."""
+    """Restore ``state`` from the newest checkpoint and return its index, or 0 if there is none. Raises ``CorruptLog``."""
     newest = checkpoints.newest()
     for sentence in checkpoints.damaged:
-        logger.error("checkpoint passed over", extra={"reason": sentence})
+        logger.error("skipped a damaged checkpoint", extra={"reason": sentence})
     if newest is None:
         if log.first_index > 1:
-            raise CorruptLog("the log begins after its first entry and there is no checkpoint that verifies: restore a backup")
+            raise CorruptLog(
+                "the oldest log entries have been removed and there is no valid checkpoint that covers them: restore a backup"
+            )
         return 0
     index, image = newest
     state.restore(image)
     if not log.first_index - 1 <= index <= log.last_index:
         raise CorruptLog(
-            f"the newest checkpoint stands at entry {index}, the log holds {log.first_index} to {log.last_index}: "
-            "entries are missing. Keep the directory as it is and restore a backup"
+            f"log entries are missing: the newest checkpoint is at entry {index}, but the log holds entries "
+            f"{log.first_index} to {log.last_index}. Leave this directory unchanged and restore a backup into a new one"
         )
     return index
 
 
 def older_checkpoint(checkpoints: CheckpointStore, newest: LogIndex) -> LogIndex:
-    """Where the checkpoint before the newest stands; 0 without one."""
+    """Return the index of the second-newest checkpoint, or 0 if there is none."""
     older = checkpoints.newest_until(newest - 1) if newest else None
     return 0 if older is None else older[0]
 
 
 def logged_memberships(config: Config, log: LogStore, checkpoint_index: LogIndex) -> list[tuple[LogIndex, Membership]]:
-    """The configurations in the log behind the checkpoint, committed or not: the newest is in force (guarantee R-14)."""
+    """Return the membership entries after the checkpoint. The newest one applies even if uncommitted (guarantee R-14)."""
     found: list[tuple[LogIndex, Membership]] = []
     if not members.may_have_memberships(config, log):
         return found

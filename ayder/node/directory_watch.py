@@ -1,7 +1,6 @@
-"""Task that ends the node when its data directory is removed or replaced, as by ``rm -r data`` in another terminal.
+"""Stops the node if its data directory is removed or replaced, for example by ``rm -r data``.
 
-Owns: how that is noticed. Must not know: what is in the directory. The files stay open without a name, so writes and syncs go on
-to succeed, and everything that they store is gone when the process ends.
+Unlinked files stay open, so writes and syncs would keep succeeding and their data would vanish when the process exits.
 """
 
 from __future__ import annotations
@@ -19,21 +18,21 @@ INTERVAL_S = 5.0
 
 
 class DirectoryGone(Exception):
-    """What the node stores would not be found again."""
+    """The data directory was removed or replaced while the node was running."""
 
 
 async def watch_directory(directory: str) -> None:
-    """Run until cancelled. Raises ``DirectoryGone``."""
+    """Check the directory periodically until cancelled. Raises ``DirectoryGone`` if it was removed or replaced."""
     path = f"{directory}/{LOCK_FILE}"
     first = await trio.to_thread.run_sync(os.stat, path)
     while True:
         await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
         if not await trio.to_thread.run_sync(_is_there, path, first):
-            raise DirectoryGone(f"{directory} was removed or replaced while the node ran: what it stored since then is lost")
+            raise DirectoryGone(f"{directory} was removed or replaced while the node was running; all writes since then are lost")
 
 
 def _is_there(path: str, first: os.stat_result) -> bool:
-    """Whether it is still the same file. An error that says nothing about that ends no node."""
+    """Return whether ``path`` is still the same file. Inconclusive errors count as yes, so that they do not stop the node."""
     try:
         return os.path.samestat(os.stat(path), first)
     except FileNotFoundError:

@@ -1,10 +1,7 @@
-"""Makes a node that runs alone the first member of a cluster, while it serves.
+"""Converts a running standalone node into the first member of a cluster, and maintains its ``member`` file.
 
-Owns: the order in which a running node gets what a member has beside the rules, and the file ``member`` from then on. Must not
-know: HTTP, which nodes are added (``raft/membership_change.py``).
-
-Invariants: what can be refused is refused before anything is changed; a crash leaves a node alone until the log names another
-member; from then on the file ``member`` is there. Source: ADR 0035, which lists the steps.
+All checks happen before anything is changed. After a crash the node is still standalone unless its log names another member,
+and in that case the ``member`` file exists. ADR 0035 lists the steps.
 """
 
 from __future__ import annotations
@@ -22,9 +19,9 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.model.errors import AyderError, ErrorCode, LostBytes
-from ayder.node.joining import Joining
+from ayder.node.joining import ClusterIdLearner
 from ayder.node.member_directory import MemberDirectory
-from ayder.node.members import OwnPlace, located
+from ayder.node.members import PeerEndpoint, with_known_addresses
 from ayder.node.snapshots import NodeSnapshots
 from ayder.raft.membership import MemberAddress
 from ayder.raft.peers.frames import ProtocolError
@@ -36,18 +33,19 @@ from ayder.storage.member_file import MemberFile, OtherMember, save_member
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 
-__all__ = ["Growth"]
+__all__ = ["ClusterConversion"]
 
 _RETRY_S: Final = 5.0
-_LAST_ANSWERS_S: Final = 0.2
-"""Between the discovery of damage and the end of the node: answers that are complete leave."""
+_EXIT_DELAY_S: Final = 0.2
+"""Delay, in seconds, between detecting corruption and exiting, so that finished responses can still be sent."""
 logger = logging.getLogger("ayder.node")
 
 
-class Growth:
-    """The step from a node alone to a member. ``kept`` is the file ``member``, if the log names other members.
+class ClusterConversion:
+    """Starts the tasks of a cluster member, either at start-up or when a standalone node is converted.
 
-    ``connected`` are called when the node has become a member, for the parts that use its network.
+    ``kept`` is the ``member`` file, if the log names other members. The ``connected`` callbacks receive the peer network
+    after a conversion.
     """
 
     def __init__(
@@ -68,27 +66,27 @@ class Growth:
         self._files = ExitStack()
         self._begins = trio.Lock()
         self._changed = trio.Event()
-        """Wakes ``_keep_file``: other members may vote now."""
+        """Wakes ``_maintain_member_file`` after a membership change."""
 
     @property
-    def place(self) -> OwnPlace | None:
-        """Where this node listens for the other members; ``None`` while it is alone."""
-        return self._directory.place
+    def endpoint(self) -> PeerEndpoint | None:
+        """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
+        return self._directory.endpoint
 
     @property
     def address(self) -> MemberAddress | None:
-        """What the other members must know of this node, where only its file ``member`` says it."""
+        """This node's addresses according to its ``member`` file, or ``None`` if it has no such file."""
         kept = self._kept
         return None if kept is None else MemberAddress(self._broker.config.raft.node_id, kept.advertise_addr, kept.http_url)
 
     async def start(self, nursery: trio.Nursery, files: ExitStack) -> None:
-        """Start the tasks of a member, if the node is one. ``nursery`` gets them if it becomes one; ``files`` closes its files.
+        """Start the member tasks in ``nursery`` if this node is a cluster member.
 
-        Raises ``OSError`` when the address for the other members cannot be bound.
+        ``nursery`` and ``files`` are kept for a later conversion. Raises ``OSError`` if the peer address cannot be bound.
         """
         self._nursery, self._files = nursery, files
         if self._directory.network is not None:
-            nursery.start_soon(Joining(self._broker, self._directory).run)
+            nursery.start_soon(ClusterIdLearner(self._broker, self._directory).run)
             await nursery.start(self._directory.network.run)
             self._start_tasks(nursery)
 
@@ -96,55 +94,55 @@ class Growth:
         nursery.start_soon(self._directory.run)
         log = self._broker.store
         assert serves_member(log), log
-        nursery.start_soon(_stop_on_rot, log)
+        nursery.start_soon(_stop_on_corruption, log)
         if self._kept is not None:
             self._broker.driver.membership_listeners.append(self._members_changed)
             self._members_changed()
-            nursery.start_soon(self._keep_file)
+            nursery.start_soon(self._maintain_member_file)
 
     # -- becoming a member ------------------------------------------------------------------------------------------
-    async def begin(self, place: OwnPlace, address: MemberAddress) -> None:
-        """Make this node a member, the only one so far; nothing happens if it is one.
+    async def begin(self, endpoint: PeerEndpoint, address: MemberAddress) -> None:
+        """Convert this node into the only member of a cluster. Does nothing if it is already a member.
 
-        ``address`` is what the others are going to know of it. Raises ``AyderError``: not_supported, invalid_request,
-        storage_full. Then this node is alone as before.
+        ``address`` is advertised to the other members. Raises ``AyderError`` (not_supported, invalid_request or
+        storage_full), in which case the node remains standalone.
         """
         async with self._begins:
             if self._directory.network is not None:
                 return
-            self._demand_able()
-            network = await self._listen(place)
+            self._require_convertible()
+            network = await self._listen(endpoint)
             try:
                 incoming = await trio.to_thread.run_sync(IncomingSet, self._data_directory)
-                record, starts = await self._prepare(place, address)
+                record, starts = await self._prepare(endpoint, address)
             except BaseException:
                 network.stop()
                 raise
-            self._become_member(place, network, incoming, record, starts)
+            self._become_member(endpoint, network, incoming, record, starts)
 
-    def _demand_able(self) -> None:
-        """Raise ``AyderError`` when the log of this node cannot be a member's."""
+    def _require_convertible(self) -> None:
+        """Raise ``AyderError`` if this node's storage is unsuitable for a cluster member."""
         store, driver = self._broker.store, self._broker.driver
         if not store.survives_restart:
-            reason = "it keeps its log in memory, and would begin anew beside the cluster when it is started again"
+            reason = "it keeps its log in memory, so after a restart it would come back as an empty standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if self._snapshots is None or not can_join_cluster(store):
-            reason = f"the log store {self._broker.config.storage.log!r} cannot serve one that was alone"
+            reason = f"the log store {self._broker.config.storage.log!r} does not support converting a standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if driver.refuse_until_ns:
-            raise AyderError(ErrorCode.STORAGE_FULL, "the disk is full: make room before you add nodes")
+            raise AyderError(ErrorCode.STORAGE_FULL, "the disk is full: free some space before adding nodes")
 
-    async def _listen(self, place: OwnPlace) -> PeerNetwork:
-        """Bind the address for the other members."""
-        assert self._nursery is not None, "the node does not run"
-        host, port = place.bind
+    async def _listen(self, endpoint: PeerEndpoint) -> PeerNetwork:
+        """Create the peer network and start listening on ``endpoint``."""
+        assert self._nursery is not None, "the node is not running"
+        host, port = endpoint.bind
         try:
-            if place.tls is not None:
-                files = PeerTls(**attrs.asdict(place.tls))
+            if endpoint.tls is not None:
+                files = PeerTls(**attrs.asdict(endpoint.tls))
                 await trio.to_thread.run_sync(files.verified_contexts, self._broker.config.raft.node_id)
-            network = self._directory.new_network(place)
+            network = self._directory.new_network(endpoint)
         except (OSError, ProtocolError) as error:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"the certificate files of this node cannot be used: {error}") from error
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"this node's certificate files cannot be used: {error}") from error
         try:
             await self._nursery.start(network.run)
         except OSError as error:
@@ -152,9 +150,9 @@ class Growth:
             raise AyderError(ErrorCode.INVALID_REQUEST, reason) from error
         return network
 
-    async def _prepare(self, place: OwnPlace, address: MemberAddress) -> tuple[StartRecord, StartFile | None]:
-        """Write down what the next start needs. Until the log names another member, it is not used."""
-        store, tls = self._broker.store, place.tls
+    async def _prepare(self, endpoint: PeerEndpoint, address: MemberAddress) -> tuple[StartRecord, StartFile | None]:
+        """Write the files that a member needs at its next start. They are ignored until the log names another member."""
+        store, tls = self._broker.store, endpoint.tls
         assert can_join_cluster(store), store
         kept = MemberFile(
             cluster_id=store.cluster_id,
@@ -175,14 +173,17 @@ class Growth:
         except OSError as error:
             if error.errno not in NO_SPACE:
                 raise
-            raise AyderError(ErrorCode.STORAGE_FULL, f"no room in {self._data_directory}: {error.strerror}") from error
+            raise AyderError(
+                ErrorCode.STORAGE_FULL,
+                f"cannot write to {self._data_directory}: {error.strerror}; free some space before adding nodes",
+            ) from error
         self._kept = kept
         return record, starts
 
     def _become_member(
-        self, place: OwnPlace, network: PeerNetwork, incoming: IncomingSet, record: StartRecord, starts: StartFile | None
+        self, endpoint: PeerEndpoint, network: PeerNetwork, incoming: IncomingSet, record: StartRecord, starts: StartFile | None
     ) -> None:
-        """In one step of the event loop, so no part sees another one half connected."""
+        """Connect all components to the peer network. This is synchronous, so no task sees a partly converted node."""
         driver, nursery = self._broker.driver, self._nursery
         assert nursery is not None and self._snapshots is not None
         if starts is not None:
@@ -190,23 +191,26 @@ class Growth:
         driver.consensus.begin_reports(record)
         driver.connect(network, has_polled_peers=network.is_polled, starts=starts)
         nursery.start_soon(self._snapshots.exchange(network, incoming).run)
-        self._directory.connected(place, network)
-        for tell in self._connected:
-            tell(network)
+        self._directory.connected(endpoint, network)
+        for callback in self._connected:
+            callback(network)
         self._start_tasks(nursery)
-        logger.info("ready for other members", extra={"listens": f"{place.bind[0]}:{place.bind[1]}"})
+        logger.info("listening for other cluster members", extra={"listens": f"{endpoint.bind[0]}:{endpoint.bind[1]}"})
 
-    # -- the file -----------------------------------------------------------------------------------------------------
+    # -- the member file ----------------------------------------------------------------------------------------------
     def _members_changed(self) -> None:
         self._changed.set()
 
     def _others(self) -> tuple[OtherMember, ...]:
         consensus = self._broker.driver.consensus
-        known = located(self._broker.config, consensus.membership).addresses
+        known = with_known_addresses(self._broker.config, consensus.membership).addresses
         return tuple(OtherMember(*attrs.astuple(one)[:3]) for one in known if one.node_id != consensus.node_id)
 
-    async def _keep_file(self) -> None:
-        """Keep in the file ``member`` who the others are, and whether they vote and so could repair this log. Until cancelled."""
+    async def _maintain_member_file(self) -> None:
+        """Keep the ``member`` file up to date until cancelled.
+
+        The file lists the other members and says whether any of them votes, and could therefore repair this node's log.
+        """
         consensus, store = self._broker.driver.consensus, self._broker.store
         assert self._kept is not None and can_join_cluster(store)
         while True:
@@ -221,7 +225,7 @@ class Growth:
             try:
                 await trio.to_thread.run_sync(save_member, self._data_directory, kept)
             except OSError as error:
-                logger.warning("the file member was not written", extra={"reason": str(error)})
+                logger.warning("cannot write the member file; retrying", extra={"reason": str(error)})
                 await trio.sleep(_RETRY_S)
                 self._members_changed()
                 continue
@@ -229,10 +233,12 @@ class Growth:
             store.serve_member(others_vote)
 
 
-async def _stop_on_rot(log: MemberLogStore) -> None:
-    """End the node when a reader finds bytes that do not verify: at its next start it cuts its log there and is repaired."""
+async def _stop_on_corruption(log: MemberLogStore) -> None:
+    """Stop the node when a read finds corrupt data. The next start truncates the log there, and the leader repairs it."""
     token, found = trio.lowlevel.current_trio_token(), trio.Event()
     log.on_rot(lambda: token.run_sync_soon(found.set))
     await found.wait()
-    await trio.sleep(_LAST_ANSWERS_S)
-    raise LostBytes("the disk lost bytes that had been synced. Start this node again: it repairs itself from the other nodes")
+    await trio.sleep(_EXIT_DELAY_S)
+    raise LostBytes(
+        "the disk lost or corrupted data that had been synced. Restart this node: it will repair itself from the other nodes"
+    )

@@ -1,7 +1,4 @@
-"""Histogram of measured values, as each request adds to one.
-
-Owns: counting into buckets, quantiles, the cumulative form that Prometheus reads. Must not know: what is measured.
-"""
+"""A fixed-bucket histogram that is cheap enough to update on every request."""
 
 from __future__ import annotations
 
@@ -12,7 +9,7 @@ __all__ = ["Histogram"]
 
 
 class Histogram:
-    """Counts of values by bucket, not cumulative. The last bucket is for values above all bounds."""
+    """Non-cumulative counts per bucket. The last bucket holds values above the highest bound."""
 
     __slots__ = ("bounds", "counts", "total")
 
@@ -22,13 +19,13 @@ class Histogram:
         self.total = 0.0
 
     def observe(self, value: float, count: int = 1) -> None:
-        """Count a value, once or as often as it occurred."""
+        """Record ``count`` occurrences of ``value``."""
         self.counts[bisect_left(self.bounds, value)] += count
         self.total += value * count
 
     @property
     def count(self) -> int:
-        """The number of counted values."""
+        """The number of recorded values."""
         return sum(self.counts)
 
     def add(self, other: Histogram) -> None:
@@ -38,20 +35,20 @@ class Histogram:
         self.total += other.total
 
     def copy(self) -> Histogram:
-        """A copy that later counting does not change."""
+        """Return an independent copy."""
         copy = Histogram(self.bounds)
         copy.counts, copy.total = list(self.counts), self.total
         return copy
 
     def since(self, before: Histogram) -> Histogram:
-        """What was counted since ``before`` was copied."""
+        """Return a histogram of the values recorded since the copy ``before`` was taken."""
         grown = Histogram(self.bounds)
         grown.counts = [now - then for now, then in zip(self.counts, before.counts, strict=True)]
         grown.total = self.total - before.total
         return grown
 
     def quantile(self, share: float) -> float | None:
-        """The value below which this share of the values lies, as Prometheus reckons it; ``None`` without any value."""
+        """Estimate a quantile (``share`` is 0 to 1) by interpolation, as Prometheus does. Returns ``None`` if empty."""
         wanted, seen, below = share * self.count, 0, 0.0
         for bound, count in zip(self.bounds, self.counts, strict=False):
             if count and seen + count >= wanted:
@@ -60,7 +57,7 @@ class Histogram:
         return below if seen < self.count else None
 
     def cumulative(self, bounds: Sequence[float] = ()) -> list[tuple[str, float]]:
-        """Cumulative buckets for Prometheus; of those at ``bounds``, if any are given."""
+        """Return cumulative buckets for Prometheus, restricted to ``bounds`` if any are given."""
         buckets, running = [], 0
         for bound, count in zip((*self.bounds, float("inf")), self.counts, strict=True):
             running += count

@@ -1,7 +1,7 @@
-"""Stops this process when its standard input ends: who holds the other end of the pipe may be killed, and leaves no node behind.
+"""Stops this process when its standard input closes, so that a killed parent leaves no orphaned node.
 
-Owns: the thread that reads it. Must not know: what runs in the process. A parent's death signal would not do: Linux sends it when
-the *thread* ends that started the process, and Trio starts processes in threads that it borrows.
+The parent-death signal is unsuitable: Linux sends it when the *thread* that started the process exits, and Trio starts
+processes from temporary worker threads.
 """
 
 from __future__ import annotations
@@ -16,16 +16,16 @@ from typing import Final
 __all__ = ["stop_with_standard_input"]
 
 _STOP_TIMEOUT_S: Final = 30.0
-"""As long as ``ayder cluster`` gives a node that it stops itself."""
+"""Seconds between SIGTERM and SIGKILL; the same grace period that ``ayder cluster`` uses."""
 
 
 def stop_with_standard_input() -> None:
-    """From now on SIGTERM comes when standard input has ended, and SIGKILL if the process still runs half a minute later."""
+    """Start a thread that sends this process SIGTERM when standard input closes, and SIGKILL 30 seconds later."""
     threading.Thread(target=_watch, name="standard input", daemon=True).start()
 
 
 def _watch() -> None:
-    with contextlib.suppress(OSError):  # there is none: it has ended
+    with contextlib.suppress(OSError):  # a missing standard input counts as closed
         while os.read(0, 1 << 16):
             pass
     os.kill(os.getpid(), signal.SIGTERM)

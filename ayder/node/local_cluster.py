@@ -1,12 +1,11 @@
-"""Runs a cluster on this machine for trying things out: one child process for each node, all on loopback.
+"""Runs a development cluster on loopback, with one child process per node.
 
-Owns: the list of nodes, their processes and log files. Must not know: what a node does, or its settings beyond the flags it is
-given. A node that was killed, or ended by itself after it had run, is started again: it stops when its disk fails (ADR 0006), and
-repairs itself at its next start. One that was told to stop (SIGTERM) stays down.
+A node that is killed, or that fails after running for a while, is restarted: nodes exit when their disk fails (ADR 0006) and
+repair themselves at the next start. A node that is stopped with SIGTERM stays down.
 
-Invariants: when ``LocalCluster.run`` returns or raises, no child is left; a child gets each signal once, from here, because its
-session is not that of the terminal; every wait for a child that was told to stop is bounded. When this process is killed, the
-pipes to its children end, and they stop by themselves (``lifeline.py``).
+No child is left when ``LocalCluster.run`` returns or raises, and every wait for a stopping child is bounded. Children run in
+their own sessions, so they receive each signal once, from this process and not from the terminal. If this process is killed,
+their standard input closes and they stop by themselves (``lifeline.py``).
 """
 
 from __future__ import annotations
@@ -29,15 +28,15 @@ __all__ = ["LocalCluster", "LocalNode", "local_members", "local_nodes", "members
 
 HOST = "127.0.0.1"
 STOP_WITH_STDIN = "--stop-with-stdin"
-"""The flag of ``ayder serve``."""
+"""The ``ayder serve`` flag that stops the node when its standard input closes."""
 STOP_TIMEOUT_S = 30.0
-"""A child that has not ended this long after it was told to stop is killed."""
+"""Seconds that a child gets to stop before it is killed."""
 SERVE_TIMEOUT_S = 10.0
-"""The announcement waits this long for nodes to listen."""
-RAN_S = 3.0
-"""A child that failed sooner after its start is not started again: it would fail again."""
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 1.0, 30.0
-"""Before one is started again that was killed so soon: twice as long each time."""
+"""Maximum time, in seconds, to wait for the nodes to listen before printing the announcement."""
+MIN_UPTIME_S = 3.0
+"""A child that fails within this many seconds of starting is not restarted, because it would fail again."""
+FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 30.0
+"""Limits, in seconds, of the exponential backoff for restarting a child that was killed soon after it started."""
 
 _POLL_S = 0.05
 _TAIL_BYTES = 2_000
@@ -47,7 +46,7 @@ _CLEAN_STATUSES = {0, -signal.SIGINT, -signal.SIGTERM, 130}
 
 @attrs.frozen
 class LocalNode:
-    """A node: its entry in ``cluster.nodes``, the command that runs it alone, and the file for its output."""
+    """One node's entry in ``cluster.nodes``, the command that starts it, and the path of its log file."""
 
     member: MemberConfig
     command: tuple[str, ...]
@@ -55,12 +54,18 @@ class LocalNode:
 
 
 def local_members(count: int, base_port: int) -> list[MemberConfig]:
-    """``node-1`` … on loopback: peers on ``base_port``, + 2, + 4 …, clients one above. Raises ``ValueError`` for other ports."""
+    """Return ``count`` loopback members with peer ports ``base_port``, ``base_port + 2``, and so on.
+
+    Each client port is one above the peer port. Raises ``ValueError`` if a port is out of range.
+    """
     return [MemberConfig(id=f"node-{number + 1}", host=HOST, raft_port=base_port + 2 * number) for number in range(count)]
 
 
 def members_for_clients(count: int, port: int) -> list[MemberConfig]:
-    """``node-1`` … on loopback: clients on ``port``, + 1, + 2 …, peers on those that follow. Raises ``ValueError`` for others."""
+    """Return ``count`` loopback members with consecutive client ports from ``port``, followed by their peer ports.
+
+    Raises ``ValueError`` if a port is out of range.
+    """
     return [
         MemberConfig(id=f"node-{at + 1}", host=HOST, raft_port=port + count + at, http_url=f"http://{HOST}:{port + at}")
         for at in range(count)
@@ -68,7 +73,7 @@ def members_for_clients(count: int, port: int) -> list[MemberConfig]:
 
 
 def serve_flags(member: MemberConfig, members: Sequence[MemberConfig], data_dir: str) -> list[str]:
-    """The flags with which ``ayder serve`` runs this member. They override every other source of settings."""
+    """Return the ``ayder serve`` flags for this member. They override every other source of settings."""
     host, port = member.client_address
     settings = {"raft.node_id": member.id, "cluster.nodes": json.dumps([attrs.asdict(one) for one in members])}
     flags = ["--bind", f"{host}:{port}", "--data", os.path.join(data_dir, member.id)]
@@ -76,7 +81,7 @@ def serve_flags(member: MemberConfig, members: Sequence[MemberConfig], data_dir:
 
 
 def local_nodes(members: Sequence[MemberConfig], data_dir: str, more_flags: Sequence[str] = ()) -> list[LocalNode]:
-    """A ``LocalNode`` for each member; ``more_flags`` are added to every command."""
+    """Return a ``LocalNode`` for each member, with ``more_flags`` appended to every command."""
     serve = (*module_command("ayder"), "serve")
     return [
         LocalNode(
@@ -90,7 +95,7 @@ def local_nodes(members: Sequence[MemberConfig], data_dir: str, more_flags: Sequ
 
 @attrs.define(eq=False)
 class LocalCluster:
-    """The processes of a cluster. ``say`` prints a line; ``announcement`` is printed once the nodes listen."""
+    """Supervises the node processes. ``say`` prints a line, and ``announcement`` is printed once the nodes listen."""
 
     nodes: Sequence[LocalNode]
     say: Callable[[str], None]
@@ -102,13 +107,13 @@ class LocalCluster:
     """Every child that was started, by node id."""
 
     async def run(self) -> int:
-        """Run until all children have ended; SIGINT and SIGTERM are forwarded to them, SIGHUP as SIGTERM.
+        """Run until all children have exited, forwarding SIGINT and SIGTERM to them, and SIGHUP as SIGTERM.
 
-        Returns the exit status: 0 when all stopped as told, 1 when all ended by themselves or one failed to stop. Raises
-        ``OSError``, with no child left, when one cannot be started or another process listens on its port.
+        Returns the exit status: 0 if all stopped on request, 1 if all exited by themselves or one failed to stop cleanly.
+        Raises ``OSError``, leaving no child running, if a child cannot be started or its port is in use.
         """
         for node in self.nodes:
-            await _demand_free_ports(node.member)
+            await _require_free_ports(node.member)
         with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
             try:
                 async with trio.open_nursery() as nursery:
@@ -131,7 +136,7 @@ class LocalCluster:
 
     @property
     def running(self) -> list[str]:
-        """The ids of the nodes whose process runs."""
+        """The ids of the nodes whose process is running."""
         return [node_id for node_id, process in self.processes.items() if process.returncode is None]
 
     async def _forward(self, signals: AsyncIterator[int], nursery: trio.Nursery) -> None:
@@ -156,7 +161,7 @@ class LocalCluster:
             self.say(line)
 
     async def _listens(self, member: MemberConfig) -> None:
-        """Wait until clients can connect to the node, or its process has ended."""
+        """Wait until the node accepts client connections or its process has exited."""
         while member.id in self.running:
             if await _accepts(*member.client_address):
                 return
@@ -167,11 +172,11 @@ class LocalCluster:
         while True:
             began = trio.current_time()
             status = await self.processes[node.member.id].wait()
-            ran = trio.current_time() - began >= RAN_S
+            ran = trio.current_time() - began >= MIN_UPTIME_S
             if self.told_to_stop or status in _CLEAN_STATUSES or (status > 0 and not ran):
                 break
-            pause_s = 0.0 if ran else min(2 * pause_s or FIRST_PAUSE_S, LONGEST_PAUSE_S)
-            self.say(f"{node.member.id} {_ended(status)} and is started again{f' in {pause_s:g} s' if pause_s else ''}")
+            pause_s = 0.0 if ran else min(2 * pause_s or FIRST_PAUSE_S, MAX_PAUSE_S)
+            self.say(f"{node.member.id} {_describe_exit(status)}; restarting it{f' in {pause_s:g} s' if pause_s else ''}")
             if status > 0:
                 await self._show_last_lines(node)
             with trio.move_on_after(pause_s):
@@ -188,11 +193,11 @@ class LocalCluster:
     async def _report(self, node: LocalNode, status: int) -> None:
         if self.told_to_stop:
             self.failed |= status not in _CLEAN_STATUSES
-            self.say(f"{node.member.id} stopped" if status in _CLEAN_STATUSES else f"{node.member.id} {_ended(status)}")
+            self.say(f"{node.member.id} stopped" if status in _CLEAN_STATUSES else f"{node.member.id} {_describe_exit(status)}")
             return
         left = self.running
-        others = f"the others go on: {', '.join(left)}" if left else "no node is left"
-        self.say(f"{node.member.id} {_ended(status)}; {others}")
+        others = f"still running: {', '.join(left)}" if left else "no node is left"
+        self.say(f"{node.member.id} {_describe_exit(status)}; {others}")
         if status > 0:
             await self._show_last_lines(node)
         if left:
@@ -215,7 +220,7 @@ async def _start(node: LocalNode) -> trio.Process:
     log = await trio.to_thread.run_sync(_open_log, node.log_path)
     try:
         return await trio.lowlevel.open_process(
-            (*node.command, STOP_WITH_STDIN),  # the pipe ends with this process
+            (*node.command, STOP_WITH_STDIN),  # the pipe closes when this process exits
             stdin=subprocess.PIPE,
             stdout=log,
             stderr=subprocess.STDOUT,
@@ -236,7 +241,7 @@ def _last_lines(path: str) -> list[str]:
         return file.read().decode(errors="replace").splitlines()[-_TAIL_LINES:]
 
 
-async def _demand_free_ports(member: MemberConfig) -> None:
+async def _require_free_ports(member: MemberConfig) -> None:
     for host, port in (member.client_address, (member.host, member.raft_port)):
         if await _accepts(host, port):
             raise OSError(errno.EADDRINUSE, os.strerror(errno.EADDRINUSE), f"{host}:{port}")
@@ -251,5 +256,5 @@ async def _accepts(host: str, port: int) -> bool:
     return True
 
 
-def _ended(status: int) -> str:
-    return f"was ended by {signal.Signals(-status).name}" if status < 0 else f"ended with status {status}"
+def _describe_exit(status: int) -> str:
+    return f"was terminated by {signal.Signals(-status).name}" if status < 0 else f"exited with status {status}"

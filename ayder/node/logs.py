@@ -1,9 +1,9 @@
-"""Formats log lines: one event a line with its fields, as text for people or as JSON for machines.
+"""Formats each log event as one line of text or JSON.
 
-The fields are what a logging call passes in ``extra``. Messages are constant sentences, so that events can be counted.
+An event's fields are those passed in ``extra``. Messages are constant strings, so that events can be counted.
 
-Invariants: what a client wrote begins no line and sends no control character to a terminal, whichever field, message or exception
-it is part of. An exception takes further lines, each indented, so that none looks like an event.
+Client-supplied text can never start a new line or send control characters to a terminal, whether it appears in a field, a
+message or an exception. Tracebacks take further lines, which are indented so that they cannot be mistaken for events.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class _JsonFormatter(logging.Formatter):
 
 
 def set_up_logging(config: LoggingConfig) -> None:
-    """Log to standard error in the configured format, from the configured level on."""
+    """Send log events at or above the configured level to standard error, in the configured format."""
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(_JsonFormatter() if config.format == "json" else _TextFormatter())
     root = logging.getLogger()

@@ -1,7 +1,6 @@
-"""Facts about the machine and the process of a node that `ayder doctor` judges: limits, disk, clock, certificates, tokens.
+"""Collects the host information that ``ayder doctor`` evaluates: limits, disk, clock, certificates and tokens.
 
-Owns: how they are found out. Must not know: which of them is a problem. Everything here blocks on small files at most, except for
-``sync_times``, which waits for the disk.
+These functions read only small files, except for ``sync_times``, which waits for the disk.
 """
 
 from __future__ import annotations
@@ -19,18 +18,18 @@ from ayder.model.certificates import common_validity
 from ayder.node.process import RESERVED_FILES
 from ayder.runtime import platform
 
-__all__ = ["machine_facts", "sync_times"]
+__all__ = ["machine_info", "sync_times"]
 
-_TIMES: Final = 40
-_PIECE: Final = bytes(4096)
-_MOST_S: Final = 5.0
-"""A disk that is slow is known after less than 40 pieces."""
+_SYNC_SAMPLES: Final = 40
+_SAMPLE_DATA: Final = bytes(4096)
+_MAX_SYNC_TEST_S: Final = 5.0
+"""Time limit, in seconds, for measuring syncs. A slow disk is evident from fewer samples."""
 _PROCESS_BYTES: Final = 96 << 20
-"""A node without any data."""
+"""Approximate memory use of a node that holds no data."""
 
 
-def machine_facts(config: Config) -> dict[str, Any]:
-    """What `GET /admin/checkup` says about machine and settings, for a process that runs with these settings."""
+def machine_info(config: Config) -> dict[str, Any]:
+    """Return the part of the ``GET /admin/checkup`` response that describes the host and the settings."""
     files = _limit(resource.RLIMIT_NOFILE, hard=True)
     return {
         "clock_synchronised": platform.clock_is_synchronised(),
@@ -45,31 +44,34 @@ def machine_facts(config: Config) -> dict[str, Any]:
 
 
 def sync_times(directory: str) -> list[float]:
-    """How long each of some small writes and its sync took, in seconds: to a file without a name, of which nothing stays."""
+    """Time a series of small synced writes to a temporary file in ``directory``, and return each duration in seconds."""
     taken: list[float] = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        while len(taken) < _TIMES and sum(taken) < _MOST_S:
+        while len(taken) < _SYNC_SAMPLES and sum(taken) < _MAX_SYNC_TEST_S:
             began = time.perf_counter()
-            os.write(file.fileno(), _PIECE)
+            os.write(file.fileno(), _SAMPLE_DATA)
             platform.fdatasync(file.fileno())
             taken.append(time.perf_counter() - began)
     return taken
 
 
 def _limit(kind: int, *, hard: bool = False) -> int | None:
-    """A limit of this process; ``None``: there is none. A node raises its own limit of open files to the hard one."""
+    """Return a resource limit of this process, or ``None`` if it is unlimited.
+
+    Use ``hard`` for open files, because a node raises its soft limit to the hard one.
+    """
     found = resource.getrlimit(kind)[hard]
     return None if found == resource.RLIM_INFINITY else found
 
 
 def _memory_limit() -> int:
-    """The smallest of physical memory, the cgroup limit and the process's data limit, in bytes."""
+    """Return the smallest of physical memory, the cgroup limit and the process's data limit, in bytes."""
     available = platform.memory_bytes()
     return min(available, _limit(resource.RLIMIT_DATA) or available)
 
 
 def _wanted_memory(config: Config) -> int:
-    """What the settings let a node take, all at once."""
+    """Return the memory, in bytes, that a node would use if all its configured buffers and caches were full."""
     http, storage, kv = config.http, config.storage, config.kv
     caches = storage.tail_cache_bytes + storage.read_cache_bytes + kv.history_memory_bytes
     waiting = config.raft.max_queued_bytes + http.max_bodies_in_flight_bytes + http.max_answers_in_flight_bytes
@@ -77,7 +79,7 @@ def _wanted_memory(config: Config) -> int:
 
 
 def _disk(config: Config) -> dict[str, int] | None:
-    """The file system of the data directory; ``None`` where that does not exist."""
+    """Return the size and free space of the data directory's file system, or ``None`` if they cannot be read."""
     try:
         found = os.statvfs(config.storage.data_dir)
     except OSError:
@@ -87,7 +89,7 @@ def _disk(config: Config) -> dict[str, int] | None:
 
 
 def _certificates(config: Config) -> Iterable[dict[str, Any]]:
-    """The files of certificates, each with its end, or with the reason why that cannot be read."""
+    """Yield each configured certificate file with its expiry time, or with the error that prevented reading it."""
     for used_for, path in (("clients", config.http.tls_certificate), ("nodes", config.cluster.tls_certificate)):
         if path:
             try:
@@ -98,7 +100,7 @@ def _certificates(config: Config) -> Iterable[dict[str, Any]]:
 
 
 def _who_may_use_dev(config: Config) -> str:
-    """Who may use the token that the manual prints: ``nobody``, ``this machine`` or ``everybody`` who reaches the node."""
+    """Return which clients can use the documented development token: ``nobody``, ``this machine`` or ``everybody``."""
     if all(one.sha256 != token_hash(DEV_TOKEN) for one in config.auth.tokens):
         return "nobody"
     return "this machine" if config.dev_is_local or is_loopback(config.http.host) else "everybody"

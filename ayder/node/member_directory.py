@@ -1,15 +1,12 @@
-"""Keeps the addresses of the other nodes, and asks the peers for those that configuration and log do not name.
+"""Tracks the addresses of the other nodes, and asks peers for any that the configuration and the log do not give.
 
-Owns: the addresses of the peer network and those for redirects, the exchange of ``MembersQuery`` and ``MembersReply``. Must not
-know: which nodes vote, HTTP.
+While a node is down, a new node may be added and become leader. The returning node finds that leader in neither its
+configuration nor its log, so it would refuse the leader's connections, and no other node would send it the entries that name
+the leader. A node that has no leader, or lacks a member's address, therefore sends its peers a ``MembersQuery``.
 
-While a node is away, a new node may be added and become leader. The returning node finds it neither in its configuration nor in
-its log: it would refuse the connections of that leader, and no other node sends it the entries that name it. So a node that hears
-no leader, or lacks the address of a member, asks its peers for the members of the cluster.
-
-Invariants: an answer only opens connections and explains a silence, the log alone says which nodes vote; an address in the
-configuration precedes one in the log, and that one precedes an answer; a node answers with what it has *applied*. Source: thesis
-4.1; guarantees R-17 and H-8.
+A reply is used only to open connections and to explain why there is no leader; the log alone determines which nodes vote.
+Addresses from the configuration take precedence over those from the log, and those over addresses from a reply. A node
+replies with the membership that it has *applied*. See section 4.1 of the Raft thesis, and guarantees R-17 and H-8.
 """
 
 from __future__ import annotations
@@ -26,7 +23,14 @@ from ayder.broker.broker import Broker
 from ayder.model.clocks import next_wake
 from ayder.model.entries import EntryKind, LogIndex, NodeId
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
-from ayder.node.members import OwnPlace, client_urls, located, may_call, older_copy, peer_addresses
+from ayder.node.members import (
+    PeerEndpoint,
+    client_urls,
+    may_connect,
+    peer_addresses,
+    stale_directory_message,
+    with_known_addresses,
+)
 from ayder.node.missing_quorum import missing_quorum
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport
@@ -46,43 +50,43 @@ logger = logging.getLogger("ayder.node")
 
 
 class MemberDirectory:
-    """The peer network of a node, and the addresses it uses.
+    """A node's peer network and the addresses that it uses.
 
-    The broker has its driver already. ``place`` is that of this node, ``None`` for a node alone. ``kept``: other members, for a
-    node whose log names none any more. Raises ``OSError`` when a certificate cannot be used.
+    The broker must already have its driver. ``endpoint`` is ``None`` for a standalone node. ``kept`` lists the other members
+    for a node whose log no longer names any. Raises ``OSError`` if a certificate cannot be used.
     """
 
-    def __init__(self, broker: Broker, place: OwnPlace | None, kept: tuple[MemberAddress, ...] = ()) -> None:
+    def __init__(self, broker: Broker, endpoint: PeerEndpoint | None, kept: tuple[MemberAddress, ...] = ()) -> None:
         self._broker = broker
-        self.place = place
-        """Where this node listens for the others; ``None`` while it is alone."""
+        self.endpoint = endpoint
+        """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
-        """Called when a peer knows this node by its name, but in another cluster."""
+        """Called when a peer addresses this node by its id but has a different cluster id."""
         self._kept = kept
         self._takes_snapshots = has_segment_files(broker.store)
         self._refused_snapshot_at: LogIndex | None = None
-        """Where the log ended when a leader offered a snapshot that the log store cannot take."""
+        """The last log index at the time when a leader offered a snapshot that the log store cannot install."""
         self._newest_reply: MembersReply | None = None
-        """With the addresses of all equally new replies."""
+        """The newest ``MembersReply``, with the addresses of all replies for the same index merged in."""
         self._logged: set[str] = set()
         self._knows_leaving = False
-        """Whether there are addresses of nodes that are removed by a change that is not committed yet."""
-        self.network = None if place is None else self.new_network(place)
-        """``None`` while this node is alone."""
-        if place is not None:
+        """Whether the current addresses include nodes whose removal is not committed yet."""
+        self.network = None if endpoint is None else self.new_network(endpoint)
+        """The peer network, or ``None`` while this node is standalone."""
+        if endpoint is not None:
             _mark_stored_entries(broker.driver.consensus.log, broker.store)
         self.renew()
         broker.removal = self.removal
 
-    def new_network(self, place: OwnPlace) -> PeerNetwork:
-        """A network for this node that knows no peer yet. Raises ``OSError``, ``ValueError`` as ``PeerNetwork`` does."""
+    def new_network(self, endpoint: PeerEndpoint) -> PeerNetwork:
+        """Create a peer network with no peers yet. Raises ``OSError`` or ``ValueError``, as ``PeerNetwork`` does."""
         config, driver = self._broker.config, self._broker.driver
         return PeerNetwork(
             node_id=config.raft.node_id,
             cluster_id=bytes.fromhex(self._broker.store.cluster_id),
             addresses={},
-            bind=place.bind,
-            tls=PeerTls(**attrs.asdict(place.tls)) if place.tls else None,
+            bind=endpoint.bind,
+            tls=PeerTls(**attrs.asdict(endpoint.tls)) if endpoint.tls else None,
             limits=PeerLimits(),
             receive=self.receive,
             next_append=driver.next_append,
@@ -92,28 +96,28 @@ class MemberDirectory:
             unreachable=self._cannot_reach,
             log_time_ms=driver.clock_ms,
             erased_index=lambda: self._broker.erased.clean_index,
-            foreign_cluster=self._called_by_stranger,
+            foreign_cluster=self._on_foreign_cluster,
             poller=driver.poller,
         )
 
-    def connected(self, place: OwnPlace, network: PeerNetwork) -> None:
-        """This node was alone and is a member from now on."""
-        self.place, self.network = place, network
+    def connected(self, endpoint: PeerEndpoint, network: PeerNetwork) -> None:
+        """Start using ``network`` after this standalone node has become a cluster member."""
+        self.endpoint, self.network = endpoint, network
         self.renew()
 
     def erased_by_peers(self) -> dict[NodeId, LogIndex]:
-        """Up to which erasure the other nodes are done, as they reported."""
+        """Return the log index up to which each peer reports that it has completed erasures."""
         peers = {} if self.network is None else self.network.status().peers
-        return {name: facts.erased_index for name, facts in peers.items()}
+        return {name: status.erased_index for name, status in peers.items()}
 
     def _cannot_reach(self, peer: NodeId) -> None:
         self._broker.driver.consensus.rollback.cannot_reach(peer)
 
-    def _called_by_stranger(self, peer: NodeId, cluster_id: bytes) -> None:
+    def _on_foreign_cluster(self, peer: NodeId, cluster_id: bytes) -> None:
         self.foreign_cluster(peer, cluster_id)
 
     def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
-        """The first message of a connection to a peer, if it knows reports."""
+        """Return the report that opens a connection to ``peer``, or ``None`` if its protocol version has no reports."""
         consensus = self._broker.driver.consensus
         if version >= FIRST_WITH_REPORTS:
             return consensus.report_to(peer)
@@ -121,10 +125,10 @@ class MemberDirectory:
         return None
 
     def renew(self) -> None:
-        """Compute the addresses again: the configuration in force changed, or a reply came."""
+        """Recompute the peer addresses and client URLs after a membership change or a reply."""
         config, consensus = self._broker.config, self._broker.driver.consensus
         *before, membership = consensus.possible_memberships
-        # A leader that removes itself needs the answers of the others until the change is committed.
+        # A leader that removes itself needs responses from the others until the change is committed.
         leaving = [one for older in before for one in older.addresses if one.node_id not in membership.members]
         self._knows_leaving = bool(leaving)
         told = (*leaving, *self._told_addresses())
@@ -133,7 +137,7 @@ class MemberDirectory:
             self.network.set_addresses(peer_addresses(config, membership, told))
 
     def _told_addresses(self) -> tuple[MemberAddress, ...]:
-        """The addresses in the newest reply: all of them if it is newer than the log, else those of members in the log."""
+        """Return the addresses in the newest reply. Unless it is newer than the log, only current members are included."""
         reply, members = self._newest_reply, self._broker.driver.consensus.membership.members
         if reply is None:
             return () if members else self._kept
@@ -143,13 +147,13 @@ class MemberDirectory:
         return reply.index > self._broker.state.membership_index
 
     def reasons(self) -> list[str]:
-        """Why this node hears no leader, as far as it can tell; for ``/ready``."""
+        """Return the known reasons why this node has no leader, for ``/ready``."""
         removal = self.removal()
         if removal is not None:
             return [removal.message]
-        facts = self.network.status().peers if self.network is not None else {}
-        refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(facts.items()) if one.refusal]
-        connected = [name for name, one in facts.items() if one.connected and one.connected_to_us]
+        status = self.network.status().peers if self.network is not None else {}
+        refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(status.items()) if one.refusal]
+        connected = [name for name, one in status.items() if one.connected and one.connected_to_us]
         consensus = self._broker.driver.consensus
         if unrelated := ", ".join(sorted(consensus.rollback.unrelated.intersection(connected))):
             refusals.append(
@@ -159,9 +163,10 @@ class MemberDirectory:
         return refusals or missing_quorum(consensus, connected)
 
     def removal(self) -> AyderError | None:
-        """What a node answers that was removed; ``None``: it was not, as far as it knows.
+        """Return the error to send to clients if this node knows that it was removed from the cluster, or else ``None``.
 
-        It says where a member is, because its clients can go on there. One that waits to be added has no log yet.
+        The error includes the URL of a current member, so that clients can continue there. A node with an empty log is
+        waiting to be added and does not count as removed.
         """
         consensus, reply = self._broker.driver.consensus, self._newest_reply
         if reply is None or consensus.hears_leader or not consensus.last_index:
@@ -169,21 +174,21 @@ class MemberDirectory:
         if reply.index < self._broker.state.membership_index or consensus.node_id in reply.membership.members:
             return None
         urls, members = self._broker.client_urls, reply.membership.members
-        told = [reply.sender] if reply.sender in members else []  # it surely runs
+        told = [reply.sender] if reply.sender in members else []  # prefer the sender, which is known to be up
         where = next((urls[name] for name in (*told, *members) if name in urls), None)
-        text = f"this node was removed from the cluster, {reply.sender} says; ask {where or 'another one'}"
+        text = f"this node was removed from the cluster, according to {reply.sender}; send requests to {where or 'another node'}"
         return AyderError(ErrorCode.REMOVED, text, member_url=where)
 
     @property
     def needs_snapshot(self) -> bool:
-        """Whether this node lacks entries that only a snapshot has, and its log store takes none."""
+        """Whether this node can catch up only from a snapshot, which its log store cannot install."""
         return self._refused_snapshot_at == self._broker.driver.consensus.last_index
 
     # -- messages -------------------------------------------------------------------------------------------------
     def receive(self, peer: NodeId, message: Message) -> Callable[[], Awaitable[None]] | None:
-        """Handle queries and replies about members; all other messages go to ``Driver.receive``. Raises ``ProtocolError``."""
+        """Handle membership queries and replies, and pass other messages to ``Driver.receive``. Raises ``ProtocolError``."""
         if isinstance(message, MembersQuery):
-            self._answer(peer)
+            self._reply(peer)
         elif isinstance(message, MembersReply):
             self._learn(message)
         elif not self._takes_snapshots and isinstance(message, InstallSnapshot):
@@ -197,36 +202,39 @@ class MemberDirectory:
             return self._broker.driver.receive(peer, message)
         return None
 
-    def _answer(self, peer: NodeId) -> None:
+    def _reply(self, peer: NodeId) -> None:
         state, consensus = self._broker.state, self._broker.driver.consensus
-        members = located(self._broker.config, consensus.membership_at(state.applied_index))
+        members = with_known_addresses(self._broker.config, consensus.membership_at(state.applied_index))
         assert self.network is not None
         self.network.send(peer, MembersReply(consensus.current_term, consensus.node_id, state.membership_index, members))
 
     def _learn(self, message: MembersReply) -> None:
-        assert self.place is not None
+        assert self.endpoint is not None
         for one in message.membership.addresses:
-            if not may_call(self.place, one):
-                raise ProtocolError(f"it says that {one.node_id} is at {one.advertise_addr}, which cannot be called")
+            if not may_connect(self.endpoint, one):
+                raise ProtocolError(
+                    f"the peer gave {one.advertise_addr} as the address of {one.node_id}, which is invalid or, without "
+                    "TLS, not a loopback address"
+                )
         before = self._newest_reply
         if before is not None and message.index < before.index:
             return
         if before is not None and message.index == before.index:
-            message = attrs.evolve(message, membership=_joined(before.membership, message.membership))
+            message = attrs.evolve(message, membership=_merged(before.membership, message.membership))
         self._newest_reply = message
         self.renew()
         self._broker.driver.became_answerable()
 
     async def run(self) -> None:
-        """Ask the peers every second while this node hears no leader or lacks an address, report to them now and then.
+        """Send the peers periodic reports, and query them every second while a leader or an address is missing.
 
-        Until cancelled.
+        Runs until cancelled.
         """
         consensus = self._broker.driver.consensus
         report_at = 0.0
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _QUERY_INTERVAL_S))
-            self._notice_doubles()
+            self._detect_duplicates()
             self._log_findings()
             if self._knows_leaving:
                 self.renew()
@@ -241,25 +249,28 @@ class MemberDirectory:
         for name in self.network.peers:
             self.network.send(name, self._broker.driver.consensus.report_to(name))
 
-    def _notice_doubles(self) -> None:
-        """While a peer prefers another process of this name, this node has no vote."""
+    def _detect_duplicates(self) -> None:
+        """Suspend this node's vote while any peer is connected to another process with the same node id."""
         assert self.network is not None
         refusing = frozenset(name for name, one in self.network.status().peers.items() if one.has_duplicate)
         self._broker.driver.consensus.rollback.refused_by = refusing
 
     def _log_findings(self) -> None:
-        """Log once that this node, or the cluster, lost what it had acknowledged."""
+        """Log each detected loss of acknowledged data, on this node or in the cluster, once."""
         consensus = self._broker.driver.consensus
-        together = "a majority of the nodes were started on older copies: all go on with the most complete log among them"
+        together = (
+            "a majority of the nodes were started on stale data directories; all nodes continue from the most complete "
+            "log among them"
+        )
         findings = (
-            older_copy(consensus) if consensus.rollback.reason else "",
+            stale_directory_message(consensus) if consensus.rollback.reason else "",
             together if consensus.repair.begins_anew else "",
             consensus.rollback.contradiction,
         )
         for finding in findings:
             if finding and finding not in self._logged:
                 self._logged.add(finding)
-                logger.error("the disk or the cluster lost what was acknowledged", extra={"reason": finding})
+                logger.error("this node or the cluster has lost acknowledged data", extra={"reason": finding})
 
     def _ask(self) -> None:
         assert self.network is not None
@@ -268,7 +279,7 @@ class MemberDirectory:
             self.network.send(name, MembersQuery(consensus.current_term, consensus.node_id))
 
     def _lacks_addresses(self) -> bool:
-        """Whether the address of a member is unknown."""
+        """Return whether the address of any member is unknown."""
         assert self.network is not None
         consensus = self._broker.driver.consensus
         return not {consensus.node_id, *self.network.peers}.issuperset(consensus.membership.members)
@@ -287,7 +298,7 @@ def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
                     break
 
 
-def _joined(known: Membership, told: Membership) -> Membership:
-    """The configuration ``told``, with the addresses that either reply has."""
-    places = {one.node_id: one for one in (*known.addresses, *told.addresses) if one.node_id in told.members}
-    return attrs.evolve(told, addresses=tuple(places.values()))
+def _merged(known: Membership, told: Membership) -> Membership:
+    """Return the membership ``told``, with the addresses from both replies."""
+    addresses = {one.node_id: one for one in (*known.addresses, *told.addresses) if one.node_id in told.members}
+    return attrs.evolve(told, addresses=tuple(addresses.values()))

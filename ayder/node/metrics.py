@@ -1,13 +1,10 @@
-"""Counts requests, appends and records, and renders all metrics of a node as Prometheus text.
+"""Counts requests, appends and records, and renders all of a node's metrics in the Prometheus text format.
 
-Owns: the names, helps and buckets of all metrics, the counters of the hot path. Must not know: the parts that are measured (they
-pass plain numbers), HTTP.
+Counting costs a dictionary lookup and a few integer additions. A scrape is rendered from a ``Sample``, which is a copy, so
+rendering can run in a worker thread. The number of series is bounded: at most ``MAX_LABELS`` topics and groups get their own
+label and the rest are summed under ``_other``, and routes are labelled by their template instead of the request path.
 
-Counting is a dictionary look-up and a few additions of integers. A scrape is rendered from a ``Sample``, which is a copy, so it
-may be rendered in a worker thread. The number of series is bounded: at most ``MAX_LABELS`` topics and groups have their own, the
-others are summed under ``_other``; a route is labelled by its template, not by the path of a request.
-
-Invariants: ``+Inf`` equals ``_count`` in every histogram; counters never go back within one life of the process.
+In every histogram ``+Inf`` equals ``_count``, and counters never decrease while the process runs.
 """
 
 from __future__ import annotations
@@ -41,10 +38,10 @@ _MAX_TRACKED_TOPICS: Final = 16_384
 _MAX_REQUEST_SERIES: Final = 2048
 
 OLD_BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
-"""Seconds; the buckets of the predecessor."""
+"""The latency buckets of the C implementation, in seconds."""
 LATENCY_BOUNDS: Final = (0.0001, 0.00025, *OLD_BOUNDS, 1.0, 2.5, 5.0, 10.0, 60.0)
 SIZE_BOUNDS: Final = tuple(float(1 << power) for power in range(8, 25, 2))
-"""Bytes; 256 B to 16 MiB."""
+"""Size buckets in bytes, from 256 B to 16 MiB."""
 
 _PRODUCE_ROUTES: Final = frozenset({"/broker/topics/{topic}/produce", "/broker/topics/{topic}/produce-ndjson"})
 
@@ -69,7 +66,7 @@ class TopicTraffic:
 
 @attrs.frozen(slots=True)
 class PeerSample:
-    """Metrics of the connection to another node. Only a leader has ``match_index`` and ``lag``."""
+    """Metrics for the connection to one peer. ``match_index`` and ``lag`` are set only on the leader."""
 
     connected: bool
     queued_bytes: int
@@ -81,7 +78,7 @@ class PeerSample:
 
 @attrs.frozen(slots=True)
 class QueueSample:
-    """Records of one queue, and for how long its oldest unfinished record has been in the topic."""
+    """A queue's record counts, and the age in seconds of its oldest unacknowledged record."""
 
     ready: int
     in_flight: int
@@ -93,19 +90,19 @@ class QueueSample:
 
 @attrs.define(slots=True)
 class Sample:
-    """All numbers of one scrape. The caller fills in its own; ``Metrics.sample`` adds the counters."""
+    """All values for one scrape. The caller fills in its own, and ``Metrics.sample`` adds the counters."""
 
     gauges: dict[str, float] = attrs.field(factory=dict)
-    """Values of gauges in ``GAUGES``; one that is missing here is not exported."""
+    """Values for the gauges in ``GAUGES``. Missing gauges are not exported."""
     counters: dict[str, float] = attrs.field(factory=dict)
     """Values of counters in ``COUNTERS``."""
     topics: dict[str, TopicTraffic] = attrs.field(factory=dict)
     group_lag: dict[tuple[str, str], int] = attrs.field(factory=dict)
-    """(group, topic) → records not yet processed."""
+    """Number of unprocessed records, by (group, topic)."""
     queues: dict[tuple[str, str], QueueSample] = attrs.field(factory=dict)
-    """By group and topic."""
+    """Queue metrics, by (group, topic)."""
     peers: dict[str, PeerSample] = attrs.field(factory=dict)
-    """By node id."""
+    """Peer metrics, by node id."""
     requests: dict[tuple[str, int], Histogram] = attrs.field(factory=dict)
     append: Histogram = attrs.field(factory=lambda: Histogram(LATENCY_BOUNDS))
     block_bytes: Histogram = attrs.field(factory=lambda: Histogram(SIZE_BOUNDS))
@@ -114,22 +111,22 @@ class Sample:
 GAUGES: Final[dict[str, str]] = {
     "ayder_http_active_connections": "Open client connections",
     "ayder_http_bodies_in_flight_bytes": "Bytes of request bodies that are being received",
-    "ayder_http_answers_in_flight_bytes": "Bytes of answers that wait for slow clients",
+    "ayder_http_answers_in_flight_bytes": "Bytes of responses buffered for slow clients",
     "ayder_stream_subscribers": "Open SSE tails",
-    "ayder_kv_watchers": "Open streams of changes to keys",
-    "ayder_aof_pending_writes": "Blocks that wait for the disk",
-    "ayder_sealed_queue_depth": "Blocks that wait for the disk (old name)",
-    "ayder_queue_bytes": "Bytes of records that wait for the disk or to be applied",
-    "ayder_aof_files_total": "Segment files of the log",
+    "ayder_kv_watchers": "Open KV watch streams",
+    "ayder_aof_pending_writes": "Blocks waiting to be written to disk",
+    "ayder_sealed_queue_depth": "Blocks waiting to be written to disk (old name)",
+    "ayder_queue_bytes": "Bytes of records waiting to be written to disk or applied",
+    "ayder_aof_files_total": "Number of log segment files",
     "ayder_aof_generation": "Number of the segment that is being written; grows as segments fill",
-    "ayder_log_bytes": "Bytes of all segments",
-    "ayder_log_segments": "Segment files of the log",
-    "ayder_log_first_index": "Oldest index of the log",
-    "ayder_log_last_index": "Newest index on disk",
-    "ayder_log_collectable_index": "Segments that end here or before may be dropped or rewritten",
-    "ayder_tail_cache_bytes": "Newest records kept in memory",
-    "ayder_rocket_memory_bytes": "Memory that the records of rocket topics take",
-    "ayder_rocket_memory_limit_bytes": "Memory they may take; beyond it produce calls are refused",
+    "ayder_log_bytes": "Total size of all log segments",
+    "ayder_log_segments": "Number of log segment files",
+    "ayder_log_first_index": "Index of the oldest log entry",
+    "ayder_log_last_index": "Index of the newest log entry on disk",
+    "ayder_log_collectable_index": "Segments that end at or before this index may be deleted or rewritten",
+    "ayder_tail_cache_bytes": "Memory used to cache the newest records",
+    "ayder_rocket_memory_bytes": "Memory used by the records of rocket topics",
+    "ayder_rocket_memory_limit_bytes": "Memory limit for rocket topics; produce requests beyond it are rejected",
     "ayder_idempotency_memory_bytes": "Memory used by the idempotency keys of all topics",
     "ayder_idempotency_excess_bytes": "Memory used beyond the ordinary windows to keep every key for two minutes",
     "ayder_idempotency_excess_limit_bytes": "Limit of ayder_idempotency_excess_bytes; beyond it new keys get 429",
@@ -137,72 +134,72 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_topics": "Topics",
     "ayder_partitions": "Partitions of all topics",
     "ayder_consumer_groups": "Consumer groups with a committed offset",
-    "ayder_schemas": "Names in the schema registry",
+    "ayder_schemas": "Schemas in the registry",
     "ayder_schema_versions": "Versions of all schemas",
     "ayder_streams": "Continuous queries",
-    "ayder_streams_failed": "Continuous queries that cannot go on until somebody acts",
-    "ayder_streams_running": "Continuous queries at work on this node: on the leader only",
-    "ayder_kv_keys": "Keys of the key-value store, those that expired and are not removed yet included",
-    "ayder_kv_ttl_keys": "Keys that expire",
-    "ayder_kv_live_bytes": "Bytes of keys and values",
-    "ayder_kv_overlay_bytes": "Changes in memory that are not written to the store yet",
-    "ayder_kv_fill_ratio": "Share of kv.map_bytes in use; at 0.9 puts are refused",
-    "ayder_kv_revision": "Newest version given to a key",
-    "ayder_kv_oldest_revision": "Oldest change that can still be watched",
-    "ayder_kv_history_bytes": "Bytes of changes kept on disk",
-    "ayder_kv_stored_index": "Log index up to which the store is written",
-    "ayder_log_clock_behind_seconds": "How far the timestamps of new records are behind the wall clock of this node",
-    "ayder_clock_uncounted_seconds": "Time that may have passed while the machine was off, and does not count for ages yet",
-    "ayder_clock_corrections": "How often this node has corrected timestamps since its start, because a clock was set",
-    "ayder_archive_lag_entries": "On the leader: entries that are applied and not archived yet",
-    "ayder_archive_lag_seconds": "On the leader: how long ago the archive had everything",
-    "ayder_scrub_last_pass_seconds": "When everything on disk had been read again last, seconds since 1970; 0: not yet",
-    "ayder_scrub_damaged_files": "Files whose bytes did not verify when they were read again",
+    "ayder_streams_failed": "Continuous queries that have failed and need operator action",
+    "ayder_streams_running": "Continuous queries running on this node; they run only on the leader",
+    "ayder_kv_keys": "Keys in the KV store, including expired keys that have not been removed yet",
+    "ayder_kv_ttl_keys": "KV keys that have a TTL",
+    "ayder_kv_live_bytes": "Total size of KV keys and values",
+    "ayder_kv_overlay_bytes": "Bytes of KV changes that have not been flushed to the store yet",
+    "ayder_kv_fill_ratio": "Fraction of kv.map_bytes in use; puts are rejected at 0.9",
+    "ayder_kv_revision": "Newest revision of the KV store",
+    "ayder_kv_oldest_revision": "Oldest KV revision that can still be watched",
+    "ayder_kv_history_bytes": "Bytes of KV change history kept on disk",
+    "ayder_kv_stored_index": "Log index up to which the KV store has been flushed",
+    "ayder_log_clock_behind_seconds": "Seconds by which the timestamps of new records lag this node's wall clock",
+    "ayder_clock_uncounted_seconds": "Apparent machine downtime that does not count towards retention and TTLs yet",
+    "ayder_clock_corrections": "Timestamp corrections that this process has made because of clock changes",
+    "ayder_archive_lag_entries": "Entries applied but not yet archived (leader only)",
+    "ayder_archive_lag_seconds": "Seconds since the archive was last up to date (leader only)",
+    "ayder_scrub_last_pass_seconds": "Unix time at which the last full scrub of the disk finished; 0 if none has",
+    "ayder_scrub_damaged_files": "Files in which the scrubber found corruption",
     "ayder_raft_role": "0 leader, 1 follower, 2 candidate, 3 learner",
     "ayder_raft_term": "Current term",
     "ayder_raft_commit_index": "Newest committed log index",
     "ayder_raft_applied_index": "Newest applied log index",
-    "ayder_raft_voters": "Members whose votes and copies count",
-    "ayder_raft_learners": "Members that follow without a vote",
-    "ayder_raft_joint": "1 while a change of the voters is not finished",
-    "ayder_raft_damaged": "1 while this node repairs lost bytes and has no vote",
-    "ayder_raft_snapshots_installing": "1 while a snapshot is on its way to this node or takes the place of its log",
-    "ayder_raft_snapshots_pinned_index": "The entry at which the snapshot stands that is kept for followers; 0: none is",
-    "ayder_renewals_failing": "Tokens and certificates whose new files cannot be used, so that the old ones stay in force",
-    "ayder_http_certificate_expires_seconds": "When the certificate for clients ends, seconds since 1970",
-    "ayder_peer_certificate_expires_seconds": "When the certificate between nodes ends, seconds since 1970",
-    "ayder_ready": "1 when the node takes reads and writes",
-    "ayder_tick_lateness_seconds": "How late the last tick of the consensus clock came",
+    "ayder_raft_voters": "Voting members of the cluster",
+    "ayder_raft_learners": "Non-voting members of the cluster",
+    "ayder_raft_joint": "1 while a membership change is in progress",
+    "ayder_raft_damaged": "1 while this node has lost data and cannot vote until it is repaired",
+    "ayder_raft_snapshots_installing": "1 while this node is receiving or installing a snapshot",
+    "ayder_raft_snapshots_pinned_index": "Log index of the snapshot pinned for followers; 0 if there is none",
+    "ayder_renewals_failing": "Token and certificate files that failed to reload; the previous ones remain in use",
+    "ayder_http_certificate_expires_seconds": "Unix time at which the HTTP certificate expires",
+    "ayder_peer_certificate_expires_seconds": "Unix time at which the peer certificate expires",
+    "ayder_ready": "1 when the node is ready for reads and writes",
+    "ayder_tick_lateness_seconds": "Delay of the most recent Raft tick",
     "ramforge_ha_role": "0 leader, 1 follower, 2 candidate, 3 learner",
     "ramforge_ha_state": "0 initializing, 1 ready, 2 syncing, 3 degraded, 4 failed",
     "ramforge_ha_term": "Current term",
-    "ramforge_ha_epoch": "Number of the membership",
-    "ramforge_ha_joint_active": "1 while the membership changes",
-    "ramforge_ha_fresh_quorum": "1 when a majority was heard of lately",
+    "ramforge_ha_epoch": "Version number of the cluster membership",
+    "ramforge_ha_joint_active": "1 while a membership change is in progress",
+    "ramforge_ha_fresh_quorum": "1 when this node has heard from a majority recently",
 }
-"""Every gauge and its help."""
+"""Help text for each gauge."""
 
 COUNTERS: Final[dict[str, str]] = {
-    "ayder_cold_reads": "Reads that went to the disk",
-    "ayder_rocket_epochs": "Epochs of rocket topics begun by this process",
-    "ayder_rocket_refused": "Produce calls refused because the memory of rocket topics was full",
-    "ayder_stream_steps": "Steps of continuous queries that this process put through the log",
-    "ayder_stream_records": "Records these steps took in",
-    "ayder_raft_snapshots_pinned": "Snapshots made ready for followers that need entries which are gone",
-    "ayder_raft_snapshots_installed": "Snapshots of other nodes that took the place of this node's log",
-    "ayder_raft_snapshots_failed": "Transfers to this node that were given up; the next offer goes on",
+    "ayder_cold_reads": "Reads served from disk",
+    "ayder_rocket_epochs": "Rocket topic epochs started by this process",
+    "ayder_rocket_refused": "Produce requests rejected because rocket topics were at their memory limit",
+    "ayder_stream_steps": "Continuous query steps that this process wrote to the log",
+    "ayder_stream_records": "Input records processed by continuous query steps",
+    "ayder_raft_snapshots_pinned": "Snapshots prepared for followers that need entries no longer in the log",
+    "ayder_raft_snapshots_installed": "Snapshots from other nodes installed on this node",
+    "ayder_raft_snapshots_failed": "Aborted snapshot transfers to this node; the next attempt resumes them",
     "ayder_raft_snapshots_sent_bytes": "Bytes of snapshots sent",
     "ayder_raft_snapshots_received_bytes": "Bytes of snapshots received",
-    "ayder_schema_mismatches": "Produce calls refused because a value is not what the topic's schema says",
-    "ayder_scrub_bytes": "Bytes read again to see whether they verify",
-    "ayder_scrub_damages": "Files found damaged by that",
-    "ayder_kv_changes_sent": "Changes to keys sent to watchers, to each",
+    "ayder_schema_mismatches": "Produce requests rejected because a value did not match the topic's schema",
+    "ayder_scrub_bytes": "Bytes verified by the scrubber",
+    "ayder_scrub_damages": "Corrupt files found by the scrubber",
+    "ayder_kv_changes_sent": "KV changes sent to watchers, counted once per watcher",
 }
-"""Every plain counter and its help; the exported name ends in ``_total``."""
+"""Help text for each unlabelled counter. The exported name ends in ``_total``."""
 
 
 class Metrics:
-    """The counters of a node. All methods but ``render`` are called on the event loop and take well under a microsecond."""
+    """A node's counters. All methods except ``render`` are called on the event loop and must be fast."""
 
     def __init__(self) -> None:
         self._requests: dict[tuple[str, int], Histogram] = {}
@@ -213,11 +210,11 @@ class Metrics:
         self._process = ProcessCollector(registry=None)
 
     def observe_request(self, route: str, status: int, seconds: float, count: int = 1) -> None:
-        """A request was answered, or so many were; ``route`` is the template that matched."""
+        """Record ``count`` completed requests. ``route`` is the matched route template."""
         self.request_seconds(route, status).observe(seconds, count)
 
     def request_seconds(self, route: str, status: int) -> Histogram:
-        """Where to count the answers of a route with this status. It stays the same."""
+        """Return the latency histogram for a route and status. It is always the same object, so callers may cache it."""
         histogram = self._requests.get((route, status))
         if histogram is not None:
             return histogram
@@ -226,13 +223,13 @@ class Metrics:
         return self._requests.setdefault((route, status), Histogram(LATENCY_BOUNDS))
 
     def observe_append(self, seconds: float, block_bytes: int) -> None:
-        """A write to the log and its sync took this long."""
+        """Record the duration and size of one log append, including its sync."""
         self._append.observe(seconds)
         if block_bytes:
             self._block_bytes.observe(block_bytes)
 
     def records_out(self, topic_id: int, records: int, body_bytes: int = 0) -> None:
-        """Records were read from a topic, in an answer of this size."""
+        """Count records read from a topic, and the size of the response that carried them."""
         out = self._out.get(topic_id)
         if out is None:
             out = self._out.setdefault(topic_id if len(self._out) < _MAX_TRACKED_TOPICS else 0, [0, 0])
@@ -240,31 +237,31 @@ class Metrics:
         out[1] += body_bytes
 
     def out_of(self, topic_id: int) -> tuple[int, int]:
-        """The records and bytes that were read from a topic."""
+        """Return the number of records and bytes read from a topic."""
         records, body_bytes = self._out.get(topic_id, (0, 0))
         return records, body_bytes
 
     def out_of_all(self) -> tuple[int, int]:
-        """The records and bytes that were read from all topics together."""
+        """Return the number of records and bytes read from all topics."""
         return sum(records for records, _ in self._out.values()), sum(body_bytes for _, body_bytes in self._out.values())
 
-    def answers_by_class(self) -> dict[int, int]:
-        """How many requests were answered with 2xx, 4xx and so on, by the first digit."""
+    def responses_by_class(self) -> dict[int, int]:
+        """Return response counts keyed by the first digit of the status code."""
         by_class: dict[int, int] = {}
         for (_, status), histogram in self._requests.items():
             by_class[status // 100] = by_class.get(status // 100, 0) + histogram.count
         return by_class
 
     def durable_produces(self) -> Histogram:
-        """A copy of the seconds that produce requests took until their durable, applied answer."""
+        """Return a copy of the latency histogram of successful produce requests, in seconds."""
         return _durable(self._requests)
 
     def appends(self) -> Histogram:
-        """A copy of the seconds that writes to the log and their syncs took."""
+        """Return a copy of the latency histogram of log appends, including their syncs, in seconds."""
         return self._append.copy()
 
     def forget_topics(self, live: Iterable[int]) -> None:
-        """Drop the counters of all topics but ``live``."""
+        """Drop the counters of all topics that are not in ``live``."""
         keep = {0, *live}
         for topic_id in [topic_id for topic_id in self._out if topic_id not in keep]:
             del self._out[topic_id]
@@ -284,21 +281,21 @@ class Metrics:
         return sample
 
     def render(self, sample: Sample) -> bytes:
-        """The text of ``/metrics``. Any thread; takes some milliseconds with many topics."""
+        """Render the body of ``/metrics``. Safe in any thread; takes a few milliseconds with many topics."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(_Families(sample))
         return generate_latest(registry) + generate_latest(self._process)
 
     @staticmethod
     def render_gauges(gauges: dict[str, float], peers: dict[str, PeerSample]) -> bytes:
-        """The text of these gauges and peers only."""
+        """Render only the given gauges and peer metrics."""
         registry = CollectorRegistry(auto_describe=False)
         registry.register(_Families(Sample(gauges=gauges, peers=peers), gauges_only=True))
         return generate_latest(registry)
 
 
 def bounded(values: dict[str, TopicTraffic]) -> dict[str, TopicTraffic]:
-    """The first ``MAX_LABELS`` values; the others are summed under ``_other``."""
+    """Return the first ``MAX_LABELS`` items, with the rest summed under ``_other``."""
     if len(values) <= MAX_LABELS:
         return values
     names = list(values)
@@ -315,7 +312,6 @@ class _Families(Collector):
         self._gauges_only = gauges_only
 
     def collect(self) -> Iterator[Metric]:
-        """See ``prometheus_client.registry.Collector``."""
         for name, value in self._sample.gauges.items():
             yield GaugeMetricFamily(name, GAUGES[name], value=value)
         if self._gauges_only:
@@ -331,7 +327,7 @@ class _Families(Collector):
 
     def _http(self) -> Iterator[Metric]:
         requests = self._sample.requests
-        by_route = CounterMetricFamily("ayder_http_route_requests", "Answers by route and status", labels=("route", "status"))
+        by_route = CounterMetricFamily("ayder_http_route_requests", "Responses by route and status", labels=("route", "status"))
         by_class: dict[str, int] = {}
         latency: dict[str, Histogram] = {}
         for (route, status), histogram in requests.items():
@@ -339,14 +335,16 @@ class _Families(Collector):
             by_route.add_metric((route, str(status)), count)
             by_class[_code(status)] = by_class.get(_code(status), 0) + count
             latency.setdefault(route, Histogram(LATENCY_BOUNDS)).add(histogram)
-        yield CounterMetricFamily("ayder_http_requests", "Requests answered", value=sum(by_class.values()))
-        responses = CounterMetricFamily("ayder_http_responses", "Answers by class; each is counted once", labels=("code",))
+        yield CounterMetricFamily("ayder_http_requests", "Requests completed", value=sum(by_class.values()))
+        responses = CounterMetricFamily(
+            "ayder_http_responses", "Responses by status class; each is counted once", labels=("code",)
+        )
         for code in ("2xx", "3xx", "4xx", "401", "429", "5xx", "503"):
             responses.add_metric((code,), by_class.get(code, 0))
         yield responses
         yield by_route
         seconds = HistogramMetricFamily(
-            "ayder_http_request_duration_seconds", "From a complete head to the answer", labels=("route",)
+            "ayder_http_request_duration_seconds", "Time from receiving the request headers to the response", labels=("route",)
         )
         for route, histogram in latency.items():
             seconds.add_metric((route,), histogram.cumulative(), histogram.total)
@@ -354,20 +352,22 @@ class _Families(Collector):
 
     def _log(self) -> Iterator[Metric]:
         sample = self._sample
-        yield _histogram("ayder_fsync_duration_seconds", "Write and sync of one append to the log", sample.append, OLD_BOUNDS)
+        yield _histogram("ayder_fsync_duration_seconds", "Time to write and sync one log append", sample.append, OLD_BOUNDS)
         yield _histogram("ayder_block_bytes", "Size of the blocks written", sample.block_bytes)
         durable = _durable(sample.requests)
-        yield _histogram("ayder_commit_latency_seconds", "From a produce request to its durable, applied answer", durable)
-        yield _histogram("ayder_sealed_durable_latency_seconds", "The same with the old buckets", durable, OLD_BOUNDS)
+        yield _histogram("ayder_commit_latency_seconds", "Time until a produce request is durable, applied and answered", durable)
+        yield _histogram("ayder_sealed_durable_latency_seconds", "Commit latency with the old buckets", durable, OLD_BOUNDS)
 
     def _peers(self) -> Iterator[Metric]:
         labels = ("peer",)
-        connected = GaugeMetricFamily("ayder_raft_peer_connected", "1 when this node has a connection to it", labels=labels)
-        queued = GaugeMetricFamily("ayder_raft_peer_queued_bytes", "Bytes that wait to be sent to it", labels=labels)
-        sent = CounterMetricFamily("ayder_raft_peer_sent_bytes", "Bytes sent to it", labels=labels)
-        received = CounterMetricFamily("ayder_raft_peer_received_bytes", "Bytes received from it", labels=labels)
-        match = GaugeMetricFamily("ayder_raft_peer_match_index", "On the leader: newest index on its disk", labels=labels)
-        lag = GaugeMetricFamily("ayder_raft_peer_lag_entries", "On the leader: entries it does not have yet", labels=labels)
+        connected = GaugeMetricFamily("ayder_raft_peer_connected", "1 when this node is connected to the peer", labels=labels)
+        queued = GaugeMetricFamily("ayder_raft_peer_queued_bytes", "Bytes waiting to be sent to the peer", labels=labels)
+        sent = CounterMetricFamily("ayder_raft_peer_sent_bytes", "Bytes sent to the peer", labels=labels)
+        received = CounterMetricFamily("ayder_raft_peer_received_bytes", "Bytes received from the peer", labels=labels)
+        match = GaugeMetricFamily(
+            "ayder_raft_peer_match_index", "Newest log index on the peer's disk (leader only)", labels=labels
+        )
+        lag = GaugeMetricFamily("ayder_raft_peer_lag_entries", "Entries that the peer still lacks (leader only)", labels=labels)
         for name, peer in self._sample.peers.items():
             connected.add_metric((name,), int(peer.connected))
             queued.add_metric((name,), peer.queued_bytes)
@@ -382,10 +382,10 @@ class _Families(Collector):
         families = [
             CounterMetricFamily(name, help, labels=("topic",))
             for name, help in (
-                ("ayder_topic_records_in", "Records taken"),
-                ("ayder_topic_bytes_in", "Bytes taken, as stored"),
+                ("ayder_topic_records_in", "Records produced"),
+                ("ayder_topic_bytes_in", "Bytes produced, as stored"),
                 ("ayder_topic_records_out", "Records read"),
-                ("ayder_topic_bytes_out", "Bytes of answers with records"),
+                ("ayder_topic_bytes_out", "Bytes of responses that carried records"),
             )
         ]
         for topic, traffic in bounded(self._sample.topics).items():
@@ -401,15 +401,17 @@ class _Families(Collector):
     def _queues(self) -> Iterator[Metric]:
         labels = ("group", "topic")
         families: dict[str, GaugeMetricFamily | CounterMetricFamily] = {
-            "ready": GaugeMetricFamily("ayder_queue_ready_records", "Records that no worker was given yet", labels=labels),
-            "in_flight": GaugeMetricFamily("ayder_queue_in_flight_records", "Records that are with a worker", labels=labels),
+            "ready": GaugeMetricFamily("ayder_queue_ready_records", "Records available for delivery", labels=labels),
+            "in_flight": GaugeMetricFamily("ayder_queue_in_flight_records", "Records leased to a worker", labels=labels),
             "delayed": GaugeMetricFamily(
-                "ayder_queue_delayed_records", "Records that wait for a time or for others of their key", labels=labels
+                "ayder_queue_delayed_records",
+                "Records that are delayed or waiting for earlier records with the same key",
+                labels=labels,
             ),
-            "oldest_s": GaugeMetricFamily("ayder_queue_oldest_seconds", "Age of the oldest unfinished record", labels=labels),
-            "dead": CounterMetricFamily("ayder_queue_dead_records", "Records that became dead letters", labels=labels),
+            "oldest_s": GaugeMetricFamily("ayder_queue_oldest_seconds", "Age of the oldest unacknowledged record", labels=labels),
+            "dead": CounterMetricFamily("ayder_queue_dead_records", "Records that were dead-lettered", labels=labels),
             "removed": CounterMetricFamily(
-                "ayder_queue_removed_records", "Unfinished records that retention removed", labels=labels
+                "ayder_queue_removed_records", "Unacknowledged records removed by retention", labels=labels
             ),
         }
         for names, queue in self._sample.queues.items():
@@ -419,7 +421,7 @@ class _Families(Collector):
 
 
 def _durable(requests: Mapping[tuple[str, int], Histogram]) -> Histogram:
-    """The histograms of produce requests that were answered with 200, in one."""
+    """Return the merged latency histogram of produce requests with status 200."""
     durable = Histogram(LATENCY_BOUNDS)
     for (route, status), histogram in requests.items():
         if route in _PRODUCE_ROUTES and status == 200:

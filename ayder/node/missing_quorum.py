@@ -16,9 +16,10 @@ _NEW_CLUSTER = (
 
 
 def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[str]:
-    """Why this voter sees no majority that can vote; empty if it sees one. ``connected``: the peers connected both ways.
+    """Return the reason why this voter cannot reach a voting majority, or an empty list if it can.
 
-    An unreachable peer is assumed to be intact, because it may have been repaired since its last report.
+    ``connected`` lists the peers that are connected in both directions. An unreachable peer is assumed to be intact, because
+    it may have been repaired since its last report.
     """
     membership, own = consensus.membership, consensus.node_id
     if not membership.is_voter(own):

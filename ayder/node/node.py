@@ -1,9 +1,8 @@
-"""Puts the parts of a node together and runs their tasks in nested nurseries.
+"""Assembles a node's components and runs their tasks in nested nurseries.
 
-Owns: which object gets which, the order of starting and stopping. Must not know: any rule of any part. Lifetimes nest, the inner
-ends first: HTTP stops before the log cleaner, that before Raft, Raft before the files are closed. An exception of any task of the
-log leaves through ``open_node`` and ends the process, because a node that cannot keep its promises must not go on answering
-(ADR 0006).
+Shutdown proceeds from the inside out: HTTP stops first, then the log cleaner, then Raft, and then the files are closed. An
+exception in any of the log's tasks propagates through ``open_node`` and terminates the process, because a node that cannot
+keep its guarantees must not keep serving requests (ADR 0006).
 """
 
 from __future__ import annotations
@@ -43,7 +42,7 @@ from ayder.node.backup import Backups
 from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.node.data_directory import DataDirectory, StartingPoint, open_data_directory, restore_state
 from ayder.node.directory_watch import watch_directory
-from ayder.node.growth import Growth
+from ayder.node.growth import ClusterConversion
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
 from ayder.node.peer_releases import PeerReleases, versions_at_start
@@ -69,7 +68,7 @@ _FINAL_SYNC_S = 5.0
 
 @attrs.define(slots=True, eq=False, kw_only=True)
 class Node:
-    """The parts of a running node, as HTTP uses them."""
+    """The components of a running node, as used by the HTTP layer."""
 
     config: Config
     broker: Broker
@@ -82,7 +81,7 @@ class Node:
     metrics: Metrics
     traffic: TrafficRecorder
     directory: MemberDirectory
-    growth: Growth
+    growth: ClusterConversion
     eraser: Eraser
     clocks: NodeClocks
     releases: PeerReleases
@@ -94,24 +93,28 @@ class Node:
     queues: QueueDesk
     schemas: SchemaRegistry
     snapshots: NodeSnapshots | None
-    """``None`` for a node whose log store has no segment files."""
+    """``None`` if the log store has no segment files."""
     backups: Backups
     archive: ArchiveWriter | None = None
-    """``None`` where none is configured."""
+    """``None`` if no archive is configured."""
     standing_listeners: list[Callable[[], None]] = attrs.field(factory=list)
-    """Called when the term, the role or the leader changed."""
+    """Callbacks to run when the term, the role or the leader changes."""
     warning_sources: list[Callable[[], Iterable[str]]] = attrs.field(factory=list)
-    """Each says what is wrong at the moment though the node serves requests; nothing, when all is well."""
+    """Functions that return the current warnings of one component each."""
 
     @property
     def warnings(self) -> list[str]:
-        """What an operator should look at, though the node serves requests."""
-        full = ["the disk is full: writes are refused, reads and deletions go on"] if self.driver.refuse_until_ns else []
+        """Problems that need an operator's attention but do not stop the node from serving requests."""
+        full = (
+            ["the disk is full: writes are rejected until space is freed; reads and deletions still work"]
+            if self.driver.refuse_until_ns
+            else []
+        )
         return [*full, *(warning for source in self.warning_sources for warning in source())]
 
     @property
     def starting_reasons(self) -> list[str]:
-        """The reasons for which the node is not ready; empty when it is."""
+        """The reasons why the node is not ready; empty if it is ready."""
         reasons = []
         if self.broker.shutting_down:
             reasons.append("the node is stopping")
@@ -124,15 +127,17 @@ class Node:
             if consensus.node_id not in consensus.membership.members:
                 reasons.append("this node is not a member of the cluster")
             if self.directory.needs_snapshot:
-                reasons.append("the leader offers a snapshot, and the log store of this node takes none")
+                reasons.append(
+                    "this node needs a snapshot from the leader to catch up, but its log store cannot install snapshots"
+                )
         elif not self.driver.ready:
-            reasons.append("the log of the last run is being applied")
+            reasons.append("this node is replaying its log")
         if self.driver.snapshots is not None and self.driver.snapshots.receiver.installing:
-            reasons.append("this follower installs a snapshot")
+            reasons.append("this follower is installing a snapshot")
         return reasons + members.damage_reasons(consensus)
 
     def supply_gauges(self) -> None:
-        """Register the gauges that are read from the parts at each scrape."""
+        """Register the gauges that are read from the components at each scrape."""
         supply, broker = self.metrics.supply, self.broker
         supply("ayder_queue_bytes", lambda: broker.proposals.queued_bytes)
         supply("ayder_aof_pending_writes", lambda: broker.proposals.queued_blocks)
@@ -144,47 +149,47 @@ class Node:
             supply("ayder_archive_lag_entries", lambda: archive.lag_entries)
             supply("ayder_archive_lag_seconds", lambda: archive.lag_seconds)
 
-    def peer_facts(self) -> Mapping[str, PeerStatus]:
-        """The state of the connections to the other nodes, by node id; empty for a node alone."""
+    def peer_status(self) -> Mapping[str, PeerStatus]:
+        """Return the status of each peer connection by node id. Empty for a standalone node."""
         network = self.directory.network
         return {} if network is None else network.status().peers
 
     @property
     def traffic_history(self) -> TrafficHistory:
-        """What this node did in the last hour."""
+        """This node's traffic statistics for the last hour."""
         return self.traffic.history
 
     def group_reads(self, group: str) -> None:
-        """See ``IdleGroups.has_read``."""
+        """Record that ``group`` has read, so that it does not count as idle."""
         self.idle_groups.has_read(group)
 
     def confirm_clock(self) -> int:
-        """See ``NodeClocks.count``."""
+        """Add unconfirmed downtime to log time, and return the number of milliseconds added."""
         return self.clocks.count()
 
     def begin_stop(self) -> None:
-        """Refuse new work from now on, and end event streams and long polls."""
+        """Reject new work from now on, and close event streams and long polls."""
         self.broker.begin_stop()
         self.kv.begin_stop()
 
     def standing_changed(self) -> None:
-        """The term, the role or the leader changed: end what belonged to this leadership, then call ``standing_listeners``."""
+        """Handle a change of term, role or leader: discard leader-only state, then call the listeners."""
         self.rocket.standing_changed()
         self.queues.standing_changed()
         for tell in self.standing_listeners:
             tell()
 
     async def hand_over(self) -> None:
-        """Transfer the leadership before this node stops, so that clients find a leader at once.
+        """Transfer leadership before this node stops, so that clients find a new leader immediately.
 
-        Takes at most three election timeouts. Does nothing on a node that does not lead or is alone.
+        Takes at most three election timeouts. Does nothing on a follower or a standalone node.
         """
         consensus = self.driver.consensus
         if self.driver.alone:
             return
         with trio.move_on_after(3 * self.config.raft.election_timeout_ms / 1000):
             while consensus.role is Role.LEADER:
-                if consensus.transfer_to is None:  # not yet, or the one chosen did not take over
+                if consensus.transfer_to is None:  # no transfer has started, or the last one failed
                     try:
                         consensus.transfer_leadership()
                     except AyderError:
@@ -193,11 +198,11 @@ class Node:
                 await self.driver.wait_moved()
 
     async def wait_ready(self) -> None:
-        """Wait until a node alone leads and has applied its log. A member of a cluster serves as a follower too: no wait."""
+        """Wait until a standalone node is leader and has applied its log. Returns immediately on a cluster member."""
         if not self.driver.alone:
             return
         await self.driver.wait_ready()
-        self.clocks.check()  # before the first record
+        self.clocks.check()  # correct timestamps before the first record is written
         consensus = self.driver.consensus
         logger.info(
             "leads", extra={"node": consensus.node_id, "term": consensus.current_term, "applied_index": self.broker.applied_index}
@@ -206,10 +211,10 @@ class Node:
 
 @asynccontextmanager
 async def open_node(config: Config) -> AsyncIterator[Node]:
-    """Open the data directory and run the log's tasks for the length of the block.
+    """Open the data directory and run the node's background tasks until the block exits.
 
-    Raises ``DirectoryInUse``, ``ConfigError``, ``CorruptLog``, ``StorageFull``, ``OSError`` before the block; inside it, what
-    ends the node.
+    Opening can raise ``DirectoryInUse``, ``ConfigError``, ``CorruptLog``, ``StorageFull`` or ``OSError``. A fatal error in a
+    background task cancels the block and propagates.
     """
     started = time.perf_counter()
     with ExitStack() as files:
@@ -220,7 +225,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
         directory = config.storage.data_dir if data.log.survives_restart else ""
         saved = await trio.to_thread.run_sync(load_clock, directory) if directory else None
         node = _assemble(broker, data, start, saved)
-        _introduce(node, versions)
+        _connect_components(node, versions)
         logger.info(
             "opened",
             extra={
@@ -232,7 +237,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
         )
         if node.snapshots is None and data.log.survives_restart:
             logger.warning(
-                "the log store makes no snapshots: no backups, and a member of a cluster keeps its whole log",
+                "the log store does not support snapshots: backups are unavailable, and a cluster member keeps its whole log",
                 extra={"log_store": config.storage.log},
             )
         async with trio.open_nursery() as raft_nursery:
@@ -267,15 +272,15 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
         logger.info("stopped", extra={"applied_index": broker.applied_index})
 
 
-# -- putting the parts together ---------------------------------------------------------------------------------------
+# -- assembly ---------------------------------------------------------------------------------------------------------
 def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None) -> Node:
-    """Make the parts of the node whose state was restored. Nothing runs yet."""
+    """Create the components of a node whose state has been restored, without starting any task."""
     config, metrics = broker.config, Metrics()
     consensus = _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics)
     broker.attach(driver)
-    directory = MemberDirectory(broker, start.place, members.kept_addresses(data.kept))
+    directory = MemberDirectory(broker, start.endpoint, members.saved_addresses(data.kept))
     if directory.network is not None:
         driver.connect(directory.network, has_polled_peers=directory.network.is_polled)
     kept_in = config.storage.data_dir if data.log.survives_restart else ""
@@ -296,7 +301,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     snapshots = _snapshots(broker, data, start, cleaner, flusher, directory.network)
     fetcher, kv = Fetcher(broker), KvApi(broker)
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
-    kept = data.kept if start.place else None
+    kept = data.kept if start.endpoint else None
     return Node(
         config=config,
         broker=broker,
@@ -314,7 +319,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
         directory=directory,
-        growth=Growth(broker, directory, snapshots, kept, connected=(clocks.connected, releases.connected)),
+        growth=ClusterConversion(broker, directory, snapshots, kept, connected=(clocks.connected, releases.connected)),
         eraser=Eraser(broker, cleaner, levels, directory.erased_by_peers, new_salt=_new_salt, directory=kept_in),
         clocks=clocks,
         releases=releases,
@@ -334,8 +339,8 @@ def _new_salt() -> bytes:
     return secrets.token_bytes(SALT_BYTES)
 
 
-def _introduce(node: Node, peer_versions: Mapping[str, int]) -> None:
-    """Tell the parts of a node what they want to know of each other."""
+def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
+    """Register the listeners and callbacks that connect the node's components."""
     cleaner, flusher = node.cleaner, node.kv_flusher
     node.driver.standing_listeners += [node.standing_changed, node.releases.save_soon]
     node.releases.assume(peer_versions)
@@ -365,7 +370,7 @@ def _snapshots(
 
 
 def _ticks(config: Config) -> tuple[int, int]:
-    """The election timeout and the interval of heartbeats, in ticks."""
+    """Return the election timeout and the heartbeat interval, in ticks."""
     raft = config.raft
     return max(1, raft.election_timeout_ms // raft.tick_ms), max(1, raft.heartbeat_interval_ms // raft.tick_ms)
 
@@ -389,9 +394,9 @@ def _consensus(broker: Broker, data: DataDirectory, start: StartingPoint) -> Con
         incarnation=log.incarnation,
         damaged=log.damaged,
         had_log=serves_member(log) and log.had_log,
-        start=data.start if start.place else None,
+        start=data.start if start.endpoint else None,
     )
-    for info in log.segments():  # the entries behind the checkpoint carry later times than the state does
+    for info in log.segments():  # entries after the checkpoint have later log times than the restored state
         consensus.observe_log_time(info.last_time_ms)
     consensus.observe_log_time(state.log_time_ms)
     return consensus

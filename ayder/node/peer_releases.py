@@ -33,7 +33,10 @@ _SAVE_INTERVAL_S: Final = 1.0
 
 
 def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
-    """The members' protocol versions as known before any of them connects. Blocks; call it before the founders are recorded."""
+    """Return the members' protocol versions as known before any of them connects.
+
+    This function blocks, and must be called before the founders are recorded.
+    """
     log, is_first_start = data.log, data.start is not None and data.start.starts == 1
     if not log.survives_restart:
         return {}
@@ -63,13 +66,13 @@ class PeerReleases:
         self._versions = dict(versions)
 
     def connected(self, network: PeerNetwork) -> None:
-        """This node was standalone and is a cluster member from now on."""
+        """Start using ``network`` after this standalone node has become a cluster member."""
         self._network = network
         if self._broker.state.level:
             self.level_raised(self._broker.state.level)
 
     def member_levels(self) -> dict[NodeId, int | None]:
-        """The highest feature level of each other member, including learners; ``None`` if it has never connected."""
+        """Return the highest feature level of each other member, including learners; ``None`` if it has never connected."""
         if self._network is None:
             return {}
         consensus, versions = self._broker.driver.consensus, self._current_versions()

@@ -1,15 +1,13 @@
-"""Tunes the process of a node: switch interval of the interpreter, heaps of the C library, limit of open files.
+"""Tunes a node's process: the interpreter's switch interval, malloc arenas and the open file limit.
 
-Owns: these settings, and the file descriptors that clients cannot have. Must not know: what runs in the process.
+*Switch interval.* A CPU-bound worker thread (sealing a segment, planning retention) holds the GIL for a whole switch interval
+each time the event loop makes a system call. With the default of 5 ms, one event-loop iteration then takes 50 ms.
 
-*Switch interval.* A worker thread that computes (a seal, a retention plan) keeps the interpreter for a whole switch interval each
-time the event loop makes a system call. With the default of 5 ms a turn of the loop then takes 50 ms.
+*Arenas.* glibc gives each thread its own arena, and each arena retains the memory freed in it. Few threads allocate at once
+under the GIL, so all but the main thread share one arena, which saves a tenth of the memory under load.
 
-*Heaps.* The C library gives each thread a heap of its own, and each keeps what was freed there. Under the interpreter's lock few
-threads allocate at once, so all but the first share one, which saves a tenth of the memory under load.
-
-*Open files.* The node ends when it cannot open its next segment, so clients must not take the last descriptors. Nothing is
-counted for that: the kernel gives the lowest free number, so a high one says that all below it are in use.
+*Open files.* The node exits if it cannot open its next segment, so clients must not take the last descriptors. No counting is
+needed: the kernel assigns the lowest free number, so a high descriptor means that all lower ones are in use.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ from ayder.runtime import platform
 __all__ = ["RESERVED_FILES", "is_reserved", "raise_limit", "share_heaps", "tune_process"]
 
 RESERVED_FILES: Final = 384
-"""Descriptors for segments and their readers, keys, peers, and calls to the leader (``http/forwarding.py`` has up to 256)."""
+"""Descriptors reserved for segments, the KV store, peers, and forwarded requests (up to 256, see ``http/forwarding.py``)."""
 _WANTED_FILES: Final = 1 << 20
 
 _SWITCH_INTERVAL_S: Final = 0.0005
@@ -32,13 +30,13 @@ _HEAPS: Final = 2
 
 
 def tune_process() -> None:
-    """Set the switch interval, and free what only the start needed. For a process that runs a node only."""
+    """Set the switch interval and collect start-up garbage. Call this only in a process dedicated to a node."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.collect()
 
 
 def share_heaps() -> None:
-    """Limit the number of heaps, before there are other threads. Only glibc has so many."""
+    """Limit the number of glibc malloc arenas. Call this before any other thread starts."""
     platform.limit_malloc_arenas(_HEAPS)
 
 
@@ -56,6 +54,6 @@ def raise_limit() -> None:
 
 
 def is_reserved(descriptor: int) -> bool:
-    """Whether a connection with this descriptor must be closed, to leave enough descriptors for the node."""
+    """Return whether a connection with this descriptor must be closed to leave enough descriptors for the node."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return limit != resource.RLIM_INFINITY and descriptor >= limit - min(RESERVED_FILES, limit // 2)

@@ -55,24 +55,26 @@ class _Position:
 
 
 def restore_directory(source: str, config: Config, new_identity: Callable[[str], MetaState]) -> Findings:
-    """Make the empty data directory of ``config`` a founder of a new cluster with the data in ``source``.
+    """Restore ``source`` into the empty data directory of ``config``, as an initial member of a new cluster.
 
-    ``new_identity`` is called with the old cluster id. Raises what it raises, ``CorruptLog``, ``DirectoryInUse``, ``NotEmpty``
-    (nothing was written), ``OSError``.
+    ``new_identity`` is called with the old cluster id, and its exceptions propagate. Raises ``CorruptLog``,
+    ``DirectoryInUse`` or ``NotEmpty`` before writing anything, or ``OSError``.
     """
     with locked_for_reading(source):
         if is_installing(source):
             raise CorruptLog(
-                f"{source} was stopped while it installed a snapshot: start the node once with its old configuration, which "
-                "completes that without the other nodes, stop it, and restore again"
+                f"the node in {source} was stopped while installing a snapshot. Start the node once with its old "
+                "configuration to complete the installation (the other nodes are not needed), stop it, and restore "
+                "again"
             )
         try:
             with open_stopped_log(source) as log:
                 return _restore(source, log, config, new_identity(log.meta.cluster_id))
         except LostBytes as lost:
             raise CorruptLog(
-                f"{lost}. To recover the entries before the damage, start a cluster member once on a copy of the directory, with "
-                "its old configuration: it cuts the log there. Then restore from that copy"
+                f"{lost}. To recover the entries before the damage, start a cluster member once on a copy of the "
+                "directory, with its old configuration, which truncates the log at the damage. Then restore from that "
+                "copy"
             ) from lost
 
 
@@ -93,7 +95,10 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) 
 
 
 def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Position:
-    """The position of the newest checkpoint that verifies, or the start of the log. The log must continue from there."""
+    """Return the position of the newest valid checkpoint, or the start of the log if there is none.
+
+    Raises ``CorruptLog`` if the log does not continue from there.
+    """
     start = _Position()
     if os.path.isdir(f"{source}/{CHECKPOINTS}"):
         checkpoints = FileCheckpointStore(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
@@ -104,13 +109,14 @@ def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Pos
     first, last = log.view.complete_from, log.recovered.last_index
     if not first - 1 <= start.index <= last:
         raise CorruptLog(
-            f"{source} is incomplete: its log has entries {first} to {last}, its newest usable checkpoint is at {start.index}"
+            f"{source} is incomplete: its log has entries {first} to {last}, but its newest usable checkpoint is at "
+            f"entry {start.index}"
         )
     return start
 
 
 def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
-    """The checkpoint at ``index`` and the log files that it covers."""
+    """Return the names of the checkpoint at ``index`` and of the log files that it covers."""
     if not index:
         return []
     segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= index]
@@ -124,17 +130,17 @@ def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
 
 
 def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
-    """The KV exports that verify. Raises ``CorruptLog`` unless the KV store can be rebuilt from them and the log."""
+    """Return the names of the valid KV exports. Raises ``CorruptLog`` if they and the log cannot rebuild the KV store."""
     if not os.path.isdir(f"{source}/{CHECKPOINTS}"):
         return []
     exports = KvExports(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
     indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
-    whole = [index for index in indexes if exports.verifies(index)]
+    intact = [index for index in indexes if exports.verifies(index)]
     # Entries that changed keys leave the log once the newest export covers them.
-    if indexes and indexes[0] not in whole and log.view.complete_from > max(whole, default=0) + 1:
+    if indexes and indexes[0] not in intact and log.view.complete_from > max(intact, default=0) + 1:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
-    findings.facts += [f"{exports.path(index)} is damaged: passed over" for index in indexes if index not in whole]
-    return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in whole]
+    findings.facts += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
+    return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in intact]
 
 
 def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identity: MetaState) -> None:
@@ -157,12 +163,12 @@ def _without_members(entry: LogEntry) -> LogEntry:
     return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
 
 
-# -- what the operator is told ------------------------------------------------------------------------------------------
+# -- the report ---------------------------------------------------------------------------------------------------------
 def _report(source: str, log: StoppedLog, start: _Position) -> list[str]:
     end = _last_entry(log, start)
-    moment = datetime.datetime.fromtimestamp((end.log_time_ms + end.correction_ms) // 1000, datetime.UTC)
+    written_at = datetime.datetime.fromtimestamp((end.log_time_ms + end.correction_ms) // 1000, datetime.UTC)
     lines = [
-        f"data directory of node {log.meta.node_id!r}: last entry {end.index}, written at {moment:%Y-%m-%dT%H:%M:%SZ}",
+        f"data directory of node {log.meta.node_id!r}: last entry {end.index}, written at {written_at:%Y-%m-%dT%H:%M:%SZ}",
         "may be missing: writes that the other nodes acknowledged without this one, because it was behind, cut off or down",
     ]
     if log.meta.damaged:
@@ -174,7 +180,11 @@ def _report(source: str, log: StoppedLog, start: _Position) -> list[str]:
 
 
 def _last_entry(log: StoppedLog, start: _Position) -> _Position:
-    """Decodes every entry after ``start``, so a log that this release cannot apply is refused here and not at the first start."""
+    """Return the position of the last entry.
+
+    Every entry after ``start`` is decoded, so a log that this release cannot apply is rejected now instead of at the first
+    start.
+    """
     end, correction_ms = start, start.correction_ms
     for entries in log.entries_after(start.index):
         for entry in entries:
@@ -186,7 +196,7 @@ def _last_entry(log: StoppedLog, start: _Position) -> _Position:
 
 
 def _recorded_commit(source: str, log: StoppedLog) -> LogIndex:
-    """A lower bound for the commit index; 0 for a standalone node, which records none."""
+    """Return a lower bound for the commit index, or 0 for a standalone node, which records none."""
     with suppress(FileNotFoundError, LostBytes), closing(StartFile.open(ReadOnlyFiles(), source, Poison())) as starts:
         if starts.state.incarnation == log.meta.incarnation:
             return starts.state.committed_index

@@ -1,11 +1,11 @@
-"""Restores the state of any kept moment from an archive into an empty data directory.
+"""Point-in-time restore from an archive into an empty data directory. All functions block.
 
-``archive/restore_point.py`` chooses the history and the point in it. This module writes the files of the newest copy before that
-point, appends the entries after the copy, and verifies the result. Everything here blocks.
+``archive/restore_point.py`` chooses the history and the point in it. This module writes the files of the newest snapshot
+before that point, appends the later entries to the log, and verifies the result. The node applies those entries at its first
+start.
 
-The entries are appended to the log as a node does it, and applied at its first start. Where a copy is damaged, the one before it
-leads to the same state. Where the log is damaged, the newest whole state before that is offered, and nothing is restored unless
-it is asked for.
+If a snapshot is damaged, the previous one is used, which leads to the same state. If the log is damaged, the restore fails
+and the error names the latest point in time that can still be restored.
 """
 
 from __future__ import annotations
@@ -50,19 +50,19 @@ from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 __all__ = ["restore_moment"]
 
 _APPEND_BYTES: Final = 16 << 20
-"""So much goes to disk with one sync."""
+"""Approximate number of bytes written per sync."""
 
 
 @attrs.frozen
-class _Wanted:
-    """What is to be restored, and where to."""
+class _RestoreRequest:
+    """The parameters of one restore attempt."""
 
     config: Config
     new_cluster: bool
     incarnation: int
     told: Callable[[int], None]
     erased: EntryMasks
-    """The erasures that the archive has not carried out yet."""
+    """The erasures that have not been applied to the archive yet."""
     histories: Histories
     point: RestorePoint
 
@@ -78,12 +78,13 @@ def restore_moment(
     history: str | None = None,
     allow_unencrypted: bool = False,
 ) -> Findings:
-    """Restore the archive at ``url`` into the empty data directory of ``config``; returns what was found.
+    """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
 
-    ``until_ms``: the last timestamp that counts; ``None``: all. ``incarnation`` is as for ``restore``. ``told`` is called with
-    the number of bytes that were read. ``history`` names the only line to consider. Raises ``CorruptLog``, ``BucketError``,
-    ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, and ``ConfigError`` where a library is missing; then the
-    directory is empty again.
+    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` is as for ``restore``. ``told``
+    is a progress callback that receives the number of bytes read. ``history`` restricts the restore to one history.
+
+    Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, or
+    ``ConfigError`` if a library is missing. Anything that was written is removed on failure.
     """
     archived = open_archive(url, config.archive)
     if allow_unencrypted:
@@ -91,71 +92,77 @@ def restore_moment(
     erasures = ErasureList(archived)
     erasures.load()
     if erasures.damages:
-        raise CorruptLog(f"{erasures.damages[0]}. It says what was erased: delete it only to restore that too")
+        raise CorruptLog(
+            f"{erasures.damages[0]}. This object lists erased data. Deleting it lets the restore proceed, but may bring "
+            "the erased data back"
+        )
     damages: dict[FoundCopy, str] = {}
     while True:
-        histories = Histories(archived)  # anew for each attempt: an erasure may have rewritten the copy that failed
+        histories = Histories(archived)  # listed again for each attempt: an erasure may have rewritten the failed snapshot
         point = find_restore_point(histories, until_ms, history)
         copy = next((one for one in point.copies if one not in damages), None)
         if copy is None:
             raise CorruptLog("; ".join(list(damages.values())[:3]))
-        wanted = _Wanted(config, new_cluster, incarnation, told, EntryMasks(erasures.erasures), histories, point)
+        request = _RestoreRequest(config, new_cluster, incarnation, told, EntryMasks(erasures.erasures), histories, point)
         try:
-            findings = _restore(archived, copy, wanted)
-        except _DamagedCopy as damage:
+            findings = _restore(archived, copy, request)
+        except _DamagedSnapshot as damage:
             damages[copy] = str(damage)
             continue
-        findings.facts[:0] = [*point.notes, *(f"passed over a damaged copy: {damage}" for damage in damages.values())]
+        findings.facts[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
         return findings
 
 
-class _DamagedCopy(CorruptLog):
-    """The files of a copy are damaged; another one may lead to the same state."""
+class _DamagedSnapshot(CorruptLog):
+    """An archived snapshot is damaged. An earlier one may still lead to the same state."""
 
 
-def _restore(archived: Archived, copy: FoundCopy, wanted: _Wanted) -> Findings:
-    directory = wanted.config.storage.data_dir
+def _restore(archived: Archived, copy: FoundCopy, request: _RestoreRequest) -> Findings:
+    directory = request.config.storage.data_dir
     try:
         manifest = archived.read_copy(copy.line, copy.name)
     except (CorruptLog, MissingObject) as damage:
-        raise _DamagedCopy(str(damage)) from damage
-    identity = identity_for(manifest.backup, wanted.config, wanted.new_cluster, wanted.incarnation)
-    state = without_membership if wanted.new_cluster else bytes
+        raise _DamagedSnapshot(str(damage)) from damage
+    identity = identity_for(manifest.backup, request.config, request.new_cluster, request.incarnation)
+    state = without_membership if request.new_cluster else bytes
     was_there = os.path.isdir(directory)
-    files = ArchivedSet(archived, manifest, str(copy), wanted.told)
-    history = wanted.point.history
+    files = ArchivedSet(archived, manifest, str(copy), request.told)
+    history = request.point.history
     end = LogEnd(manifest.mark, copy.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
-    if identity.damaged and any(one.keys for one in wanted.erased.erasures):
-        # The log of the running cluster names keys as they were, and here some may have other names already.
+    if identity.damaged and any(one.keys for one in request.erased.erasures):
+        # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
         raise CorruptLog(
-            "keys are being erased from the archive: try again when that is done, or start this member on an empty disk"
+            "a member cannot be restored while keys are being erased from the archive: retry when the erasure has "
+            "finished, or start this member on an empty disk"
         )
-    rest = _Rest(archived, copy, end, identity, wanted)
+    rest = _LogAppender(archived, copy, end, identity, request)
     is_done = False
     try:
         restore_archive(files, directory, identity, state, finish=rest.add)
         is_done = True
     except (CorruptLog, MissingObject) as damage:
         if not rest.begun:
-            raise _DamagedCopy(str(damage)) from damage
+            raise _DamagedSnapshot(str(damage)) from damage
         raise
     finally:
-        if files.begun and not is_done:  # else the directory is as it was, and may be somebody else's
+        if files.begun and not is_done:  # otherwise the directory is untouched and may hold another node's data
             _clear(directory, was_there=was_there)
     end = rest.end
-    source = f"archive of node {manifest.backup.node_id!r}: copy at entry {copy.name.index}"
+    source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {copy.name.index}"
     rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
-    if count := len(wanted.erased.erasures):
-        rest.findings.facts.insert(1, f"left out what is being erased from the archive: {count} erasures")
+    if count := len(request.erased.erasures):
+        rest.findings.facts.insert(
+            1, f"applied {count} erasures that are still pending in the archive; their data was not restored"
+        )
     if identity.damaged:
         rest.findings.facts.append(MEMBER_NOTICE)
-    elif wanted.point.log_time_ms is not None:
+    elif request.point.log_time_ms is not None:
         rest.findings.facts.append(EXPIRY_NOTICE)
     return rest.findings
 
 
 def _clear(directory: str, *, was_there: bool) -> None:
-    """Remove what was written into an empty directory."""
+    """Remove the files of a failed restore, and the directory itself if the restore created it."""
     for name in (LOG, CHECKPOINTS):
         shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
     for name in (RESTORING, LOCK_FILE):
@@ -165,26 +172,26 @@ def _clear(directory: str, *, was_there: bool) -> None:
 
 
 @attrs.define
-class _Rest:
-    """What follows the files of a copy: the log behind it."""
+class _LogAppender:
+    """Appends the archived log entries that follow a restored snapshot."""
 
     archived: Archived
     copy: FoundCopy
     end: LogEnd
     identity: MetaState
-    wanted: _Wanted
+    request: _RestoreRequest
     begun: bool = False
     findings: Findings = attrs.field(factory=Findings)
 
     def add(self) -> None:
         """Append the entries and verify the directory. Raises ``CorruptLog``, ``BucketError``, ``OSError``."""
         self.begun = True
-        config, until_ms = self.wanted.config, self.wanted.point.log_time_ms
-        # A member gets later erasures from its running cluster, whose log it must not depart from.
-        is_latest = until_ms is None and len(self.wanted.histories.all) == 1 and not self.wanted.erased.erasures
+        config, until_ms = self.request.config, self.request.point.log_time_ms
+        # A member receives later erasures from its running cluster, and its log must not diverge from the cluster's.
+        is_latest = until_ms is None and len(self.request.histories.all) == 1 and not self.request.erased.erasures
         may_erase = not (self.identity.damaged or is_latest)
         has_queries = may_erase and self._copy_has_queries()
-        if self.wanted.erased.erasures:
+        if self.request.erased.erasures:
             self._erase_files(f"{config.storage.data_dir}/")
         backend = log_store_backend(config.storage.log)
         log = backend.store.open(
@@ -196,9 +203,9 @@ class _Rest:
             incarnation=0,
         )
         try:
-            for entries in _joined(entries_behind(self.archived, self.copy, self.end, until_ms, self._without_erased)):
-                self.wanted.told(sum(len(one.payload) for one in entries))
-                kept = [_founding(one) for one in entries] if self.wanted.new_cluster else entries
+            for entries in _batched(entries_behind(self.archived, self.copy, self.end, until_ms, self._without_erased)):
+                self.request.told(sum(len(one.payload) for one in entries))
+                kept = [_without_members(one) for one in entries] if self.request.new_cluster else entries
                 log.append(kept, HardState(entries[-1].term, None))
                 has_queries = has_queries or (may_erase and any(map(_creates_query, entries)))
             self._require_complete()
@@ -207,38 +214,44 @@ class _Rest:
             log.close()
         self.findings = verify_files(config.storage.data_dir)
         if self.findings.damages:
-            raise CorruptLog("what was archived is damaged: " + "; ".join(self.findings.damages[:3]))
+            raise CorruptLog("the archived data is damaged: " + "; ".join(self.findings.damages[:3]))
         self.findings.facts += notes
 
     def _require_complete(self) -> None:
-        end, point = self.end, self.wanted.point
+        end, point = self.end, self.request.point
         is_short = end.damage and (point.log_time_ms is None or end.mark.log_time_ms < point.log_time_ms)
-        if is_short or point.log_time_ms is not None:  # a log object only has the correction of the time when it was written
+        if is_short or point.log_time_ms is not None:  # a log object has only the clock correction from when it was written
             end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.mark.log_time_ms)
         if is_short:
-            offer = f"The archive is whole up to entry {end.mark.index}: --until {time_text(end.timestamp_ms)} restores that"
+            offer = (
+                f"The archive is intact up to entry {end.mark.index}; to restore up to there, use --until "
+                f"{time_text(end.timestamp_ms)}"
+            )
             raise CorruptLog(f"{end.damage}. {offer}" if end.mark.log_time_ms else end.damage)
 
     def _copy_has_queries(self) -> bool:
-        path = f"{self.wanted.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.copy.name.index)}"
+        path = f"{self.request.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.copy.name.index)}"
         return bool(decode_image(read_checkpoint(read_file(REAL_FILES, path))[1]).streams)
 
     def _repeat_later_erasures(self, log: LogStore) -> list[str]:
-        """Append the erasures that came after the restored point; returns remarks for the operator."""
-        point, end = self.wanted.point, self.end
+        """Append the erasures that came after the restored point, and return notes for the operator."""
+        point, end = self.request.point, self.end
         later = LaterErasures(point.history, end.mark, end.timestamp_ms)
-        later.add(self.wanted.erased.erasures)
-        for history in self.wanted.histories.all:
+        later.add(self.request.erased.erasures)
+        for history in self.request.histories.all:
             if point.log_time_ms is not None if history is point.history else history.written_ms > end.timestamp_ms:
                 later.search(history)
-        notes = [f"could not search for later erasures, so repeat recent ones: {damage}" for damage in later.damages[:3]]
+        notes = [
+            f"could not search for later erasures, so repeat any recent erasures on the restored node: {damage}"
+            for damage in later.damages[:3]
+        ]
         if entries := list(later.entries()):
             log.append(entries, HardState(entries[-1].term, None))
             notes.append("later erasures were appended to the log: continuous queries drop the erased rows when the node starts")
         return notes
 
     def _erase_files(self, root: str) -> None:
-        mask = self.wanted.erased.of(self.copy.line, self.end.timestamp_ms - self.end.mark.log_time_ms)
+        mask = self.request.erased.of(self.copy.line, self.end.timestamp_ms - self.end.mark.log_time_ms)
 
         replaced = []
 
@@ -258,20 +271,20 @@ class _Rest:
             REAL_FILES.fsync_dir(root + folder)
 
     def _without_erased(self, found: LogObject) -> LogObject:
-        return self.wanted.erased.without(self.copy.line, found) if self.wanted.erased.erasures else found
+        return self.request.erased.without(self.copy.line, found) if self.request.erased.erasures else found
 
 
 def _creates_query(entry: LogEntry) -> bool:
     return entry.kind is EntryKind.BLOCK and any(isinstance(command, PutStream) for *_, command in decode_block(entry.payload))
 
 
-def _founding(entry: LogEntry) -> LogEntry:
-    """The entry for a new cluster, whose members are those of the configuration."""
+def _without_members(entry: LogEntry) -> LogEntry:
+    """Turn a membership entry into a no-op, because a new cluster takes its members from the configuration."""
     return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
 
 
-def _joined(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
-    """The same entries in larger blocks: each is one write and one sync."""
+def _batched(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
+    """Regroup entries into larger batches, each of which costs one write and one sync."""
     joined: list[LogEntry] = []
     size = 0
     for entries in blocks:

@@ -1,11 +1,8 @@
-"""Makes snapshot sets of this node, and installs those of another node as its log and state.
+"""Creates this node's snapshots, and installs snapshots from other nodes in place of its log and state.
 
-Owns: which files are in a set, and the order in which log store, state machine, broker and log cleaner are switched to another
-one. Must not know: the bytes of files (``storage/``), their transfer (``raft/snapshot_stream.py``), HTTP.
-
-Invariants: the state of a received set is decoded before anything is replaced, so a damaged one is refused while the old log is
-whole; log and state change in one step of the event loop; term, vote, node id and incarnation are kept.
-Source: thesis 5.1 - 5.3; guarantee R-15.
+A received snapshot is decoded before anything is replaced, so a damaged one is rejected while the old log is still intact.
+The log and the state are switched in a single event-loop step. The term, vote, node id and incarnation are preserved. See
+sections 5.1 to 5.3 of the Raft thesis, and guarantee R-15.
 """
 
 from __future__ import annotations
@@ -36,26 +33,30 @@ __all__ = ["NodeSnapshots", "SnapshotCompanion", "stream_snapshots"]
 
 
 class SnapshotCompanion(Protocol):
-    """A part of the state that is not in the checkpoint, but in files of its own beside it, such as the keys."""
+    """A part of the state, such as the KV store, that is kept in its own files next to the checkpoint."""
 
     def names(self, index: LogIndex) -> Sequence[str]:
-        """The files in ``checkpoints/`` from which, with the log behind them, this part is restored at ``index``. Worker thread.
+        """Return the files in ``checkpoints/`` that, together with the later log entries, restore this part at ``index``.
 
-        They are named ``<word>-<16 hex digits>.<suffix>``. Raises ``LookupError`` when there are none: no set can be made now.
+        Runs in a worker thread. Names have the form ``<word>-<16 hex digits>.<suffix>``. Raises ``LookupError`` if there are
+        no such files, in which case no snapshot can be made at present.
         """
         ...
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """Read this part of a complete set (``incoming.path(name)``). Worker thread. Raises ``CorruptLog``, ``OSError``."""
+        """Load this part from a fully received snapshot, using ``incoming.path(name)``.
+
+        Runs in a worker thread. Raises ``CorruptLog`` or ``OSError``.
+        """
         ...
 
     def installed(self) -> None:
-        """Log and state were replaced: switch to the prepared part. Event loop; the entries behind the set are applied next."""
+        """Switch to the prepared data. Called on the event loop after the log is replaced and before later entries apply."""
         ...
 
 
 class NodeSnapshots:
-    """Implements ``raft.snapshot_stream.SnapshotHolder``. ``founders`` vote while the log has no configuration."""
+    """Implements ``raft.snapshot_stream.SnapshotHolder``. ``founders`` are the voters until the log has a membership entry."""
 
     def __init__(
         self,
@@ -76,41 +77,41 @@ class NodeSnapshots:
         self._founders = founders
         self._sets = SnapshotSets(data_directory)
         self._prepared: StateMachine | None = None
-        """The state of the set that is being installed."""
+        """The decoded state of the snapshot that is being installed."""
         self.companions = list(companions)
-        """The parts of the state that have files of their own in every set."""
+        """The parts of the state that add their own files to every snapshot."""
 
     def exchange(self, network: Network, incoming: IncomingSet) -> SnapshotStreams:
-        """Exchange snapshots with the peers from now on: run what is returned, unless the driver does not run yet."""
+        """Start exchanging snapshots with peers. If the driver is already running, the caller must run the returned object."""
         driver = self._broker.driver
         streams = SnapshotStreams(driver.consensus, self, incoming, network, driver.step)
         driver.exchange_snapshots(streams)
         return streams
 
     def pin(self) -> PinnedSet:
-        """Pin the newest checkpoint that verifies, with the sealed segments up to it. Worker thread.
+        """Pin the newest valid checkpoint and the sealed segments that it covers.
 
-        Reads every file that no earlier call read. Raises ``LookupError`` when there is no checkpoint, ``CorruptLog``,
-        ``OSError``.
+        Runs in a worker thread, and reads every file that no earlier call has read. Raises ``LookupError`` if there is no
+        checkpoint, ``CorruptLog`` or ``OSError``.
         """
         index, data = self._newest_checkpoint()
-        term, log_time_ms, membership = self._known_facts(index) or _decoded_facts(data)
+        term, log_time_ms, membership = self._known_position(index) or _decoded_position(data)
         membership = membership or Membership(voters=self._founders).encode()
         return self._sets.pin(self._store, index, term, log_time_ms, membership, self._companion_files(index))
 
     def _newest_checkpoint(self) -> tuple[LogIndex, bytes]:
         newest = self._checkpoints.newest()
         if newest is None:
-            raise LookupError("there is no checkpoint that verifies")
+            raise LookupError("there is no valid checkpoint")
         return newest
 
     def _companion_files(self, index: LogIndex) -> list[str]:
         return [name for companion in self.companions for name in companion.names(index)]
 
-    def _known_facts(self, index: LogIndex) -> tuple[Term, int, bytes] | None:
-        """Term, log time and membership at a checkpoint, if log and present state have them; else it must be decoded.
+    def _known_position(self, index: LogIndex) -> tuple[Term, int, bytes] | None:
+        """Return the term, log time and membership at ``index``, or ``None`` if the checkpoint must be decoded to get them.
 
-        Decoding keeps the interpreter from the event loop: a tenth of a second for a million keys.
+        Decoding holds the GIL and stalls the event loop, for about a tenth of a second per million keys.
         """
         state = self._broker.state
         membership = state.membership
@@ -123,37 +124,33 @@ class NodeSnapshots:
         return last.term, last.log_time_ms, membership
 
     def measure(self) -> tuple[LogIndex, int]:
-        """The index and the size in bytes of the set that ``pin`` would make. Worker thread. Raises as ``pin`` does."""
+        """Return the index and size in bytes of the snapshot that ``pin`` would pin. Blocks and raises like ``pin``."""
         index, state = self._newest_checkpoint()
         sizes = [os.stat(f"{self._data_directory}/checkpoints/{name}").st_size for name in self._companion_files(index)]
         segments = [info.size_bytes for info in self._broker.store.segments() if info.sealed and info.end_index <= index]
         return index, len(state) + sum(sizes) + sum(segments)
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """See ``SnapshotHolder.prepare``."""
         index, data = read_checkpoint(incoming.read(manifest.checkpoint))
         state = StateMachine(self._broker)
         state.restore(data)
         if not index == state.applied_index == manifest.index or state.applied_term != manifest.term:
-            raise CorruptLog(f"the checkpoint of a snapshot at {manifest.index} holds the state at {state.applied_index}")
+            raise CorruptLog(f"the snapshot at entry {manifest.index} contains a checkpoint for entry {state.applied_index}")
         for companion in self.companions:
             companion.prepare(incoming, manifest)
         self._prepared = state
 
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
-        """See ``SnapshotHolder.exclusive``."""
         async with self._cleaner.resting(), self._broker.driver.applying:
             yield
 
     def install(self, manifest: Manifest) -> None:
-        """See ``SnapshotHolder.install``."""
         directory = self._data_directory
         forget_erased(directory)
         self._store.replace(partial(prepare_switch, directory, manifest), partial(_finish, directory))
 
     def installed(self) -> None:
-        """See ``SnapshotHolder.installed``."""
         state, self._prepared = self._prepared, None
         assert state is not None
         self._broker.restored(state)
@@ -162,7 +159,7 @@ class NodeSnapshots:
         self._cleaner.log_replaced(state.applied_index)
 
 
-def _decoded_facts(data: bytes) -> tuple[Term, int, bytes]:
+def _decoded_position(data: bytes) -> tuple[Term, int, bytes]:
     image = decode_image(data)
     return image.applied_term, image.log_time_ms, image.membership
 
@@ -176,9 +173,10 @@ def stream_snapshots(
     *,
     companions: Sequence[SnapshotCompanion] = (),
 ) -> NodeSnapshots | None:
-    """Make the snapshots of a node, and have a member of a cluster exchange them with its peers. Before the driver runs.
+    """Create the node's ``NodeSnapshots`` and, on a cluster member, connect it to the peers.
 
-    ``None`` for a node whose log store has no segment files. A node alone makes sets for backups only. Raises ``OSError``.
+    Call this before the driver runs. Returns ``None`` if the log store has no segment files. A standalone node uses snapshots
+    only for backups. Raises ``OSError``.
     """
     store = broker.store
     if not has_segment_files(store):
@@ -200,4 +198,4 @@ def stream_snapshots(
 
 def _finish(directory: str) -> None:
     if finish_switch(directory) is None:
-        raise CorruptLog(f"{directory}: the record of the snapshot that is being installed is gone")
+        raise CorruptLog(f"{directory}: cannot finish installing the snapshot, because its installation record is missing")

@@ -1,17 +1,13 @@
-"""Makes objects permanent that survived a collection of the oldest generation, so that the next collections do not visit them.
+"""Freezes objects that survive a full garbage collection, so that later collections skip them.
 
-Owns: which objects Python's collector visits. Must not know: what they are.
+Collecting the oldest generation visits every container and stops all threads, for 10 to 20 ms with 10,000 partitions and
+50,000 keys. Nearly all of these objects live as long as their topic or key and are freed by reference counting, so they are
+frozen and the next collection visits only newer objects. Frozen cycles that later become garbage are missed, so everything is
+unfrozen for one full pass whenever the number of frozen objects has doubled (plus ``_SLACK``). Garbage can therefore at most
+double a node's memory use.
 
-A collection of the oldest generation visits every container, which takes 10 to 20 ms for 10,000 partitions and 50,000 keys, and
-stops all threads. Nearly all of these objects live as long as their topic or key, and are freed by reference counts. So the next
-one visits only newer objects. It misses cycles that become garbage later; they are searched for when the number of permanent
-objects has doubled. So garbage at most doubles the memory of a node, and a full pass is as rare as a doubling.
-
-A task looks whether there was a collection. A function in ``gc.callbacks`` would hear of it at once, but CPython 3.11 collects
-inside of functions written in C, and would then switch threads there: few of them expect that.
-
-Invariants: between two full passes, the number of permanent objects at most doubles, plus ``_SLACK``; any other pass visits only
-the objects created since the one before.
+A task polls for finished collections. A function in ``gc.callbacks`` would be notified immediately, but CPython 3.11 collects
+inside C functions, and a Python callback would allow a thread switch there, which few of them expect.
 """
 
 from __future__ import annotations
@@ -21,19 +17,19 @@ from typing import Any, Final, NoReturn, Protocol
 
 import trio
 
-__all__ = ["Survivors", "keep_survivors"]
+__all__ = ["SurvivorFreezer", "freeze_survivors"]
 
 _OLDEST_GENERATION: Final = 2
-_LOOK_S: Final = 0.25
+_POLL_INTERVAL_S: Final = 0.25
 _SLACK: Final = 100_000
-"""Objects; some 10 to 20 MB."""
+"""Number of extra frozen objects tolerated before a full pass; about 10 to 20 MB."""
 
 
 class Collector(Protocol):
-    """The functions of the module ``gc`` that ``Survivors`` calls."""
+    """The part of the ``gc`` module that ``SurvivorFreezer`` uses."""
 
     def freeze(self) -> None:
-        """Make all tracked objects permanent."""
+        """Move all tracked objects to the permanent generation."""
         ...
 
     def unfreeze(self) -> None:
@@ -41,38 +37,38 @@ class Collector(Protocol):
         ...
 
     def get_freeze_count(self) -> int:
-        """The number of permanent objects. Visits all of them."""
+        """Return the number of frozen objects. This visits all of them."""
         ...
 
     def get_objects(self, generation: int | None = None) -> list[Any]:
-        """The objects of a generation."""
+        """Return the objects in a generation."""
         ...
 
     def get_stats(self) -> list[dict[str, int]]:
-        """For each generation, the number of its ``collections``, and more."""
+        """Return statistics for each generation, including its number of ``collections``."""
         ...
 
 
-class Survivors:
-    """Makes the survivors of each collection of the oldest generation permanent."""
+class SurvivorFreezer:
+    """Freezes the objects that survive each collection of the oldest generation."""
 
     def __init__(self, collector: Collector) -> None:
-        """Make everything that exists now permanent."""
+        """Freeze all objects that exist now."""
         self._collector = collector
         self._is_full_pass = False
         """Whether the next collection visits all objects."""
         self._added = 0
-        """Objects made permanent since the last full pass; some may be freed already."""
+        """Number of objects frozen since the last full pass. Some may already have been freed."""
         collector.freeze()
         self._kept = collector.get_freeze_count()
-        """Permanent objects after the last full pass."""
+        """Number of frozen objects after the last full pass."""
         self._collections = self._count()
 
     def _count(self) -> int:
         return self._collector.get_stats()[_OLDEST_GENERATION]["collections"]
 
-    def look(self) -> None:
-        """To be called often: does nothing where no collection has ended since the last call."""
+    def poll(self) -> None:
+        """Freeze the survivors if the oldest generation has been collected since the last call. Call this frequently."""
         before, self._collections = self._collections, self._count()
         if self._collections == before:
             return
@@ -85,7 +81,7 @@ class Survivors:
             self._plan_full_pass()
 
     def _plan_full_pass(self) -> None:
-        """Have the next collection visit all objects, if the permanent ones really have doubled."""
+        """Unfreeze everything for the next collection, if an exact count confirms that the frozen objects have doubled."""
         permanent = self._collector.get_freeze_count()
         self._added = max(0, permanent - self._kept)
         if self._added > self._kept + _SLACK:
@@ -93,9 +89,9 @@ class Survivors:
             self._collector.unfreeze()
 
 
-async def keep_survivors() -> NoReturn:
-    """Spare the garbage collector what exists now, and what survives it later."""
-    survivors = Survivors(gc)
+async def freeze_survivors() -> NoReturn:
+    """Freeze all existing objects, and then the survivors of each full collection, until cancelled."""
+    survivors = SurvivorFreezer(gc)
     while True:
-        await trio.sleep(_LOOK_S)
-        survivors.look()
+        await trio.sleep(_POLL_INTERVAL_S)
+        survivors.poll()

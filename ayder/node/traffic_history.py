@@ -1,9 +1,6 @@
-"""What a node did in the last hour, in intervals of ten seconds: rates and latencies, for charts that begin with history.
+"""A node's rates and latencies for the last hour, in ten-second intervals, so that charts can start with history.
 
-Owns: how totals become the figures of an interval, and how many intervals are kept. Must not know: clocks, where the totals come
-from, who shows them.
-
-Invariant: at most ``MOST_INTERVALS`` are kept, each a few numbers, so memory is bounded however many topics there are.
+At most ``MAX_INTERVALS`` intervals of a few numbers each are kept, so memory use does not depend on the number of topics.
 """
 
 from __future__ import annotations
@@ -15,15 +12,15 @@ import attrs
 
 from ayder.node.histogram import Histogram
 
-__all__ = ["INTERVAL_S", "MOST_INTERVALS", "Figures", "Totals", "TrafficHistory"]
+__all__ = ["INTERVAL_S", "MAX_INTERVALS", "IntervalStats", "Totals", "TrafficHistory"]
 
 INTERVAL_S: Final = 10.0
-MOST_INTERVALS: Final = 360
+MAX_INTERVALS: Final = 360
 
 
 @attrs.frozen(slots=True)
 class Totals:
-    """Counters of a node since its process started, and the size of its log."""
+    """A node's counters since its process started, and the current size of its log."""
 
     records_in: int
     records_out: int
@@ -31,19 +28,19 @@ class Totals:
     bytes_out: int
     requests: int
     refused: int
-    """Answers 4xx."""
+    """Number of 4xx responses."""
     failed: int
-    """Answers 5xx."""
+    """Number of 5xx responses."""
     log_bytes: int
     produces: Histogram
-    """Seconds from a produce request to its durable answer."""
+    """Latency of successful produce requests, in seconds."""
     appends: Histogram
-    """Seconds that a write to the log and its sync took."""
+    """Latency of log appends, including their syncs, in seconds."""
 
 
 @attrs.frozen(slots=True)
-class Figures:
-    """One interval: rates a second, latencies in milliseconds. A latency is ``None`` where nothing was measured."""
+class IntervalStats:
+    """Per-second rates and latencies in milliseconds for one interval. A latency is ``None`` if there were no samples."""
 
     records_in: float
     records_out: float
@@ -63,35 +60,35 @@ _RATES: Final = ("records_in", "records_out", "bytes_in", "bytes_out", "requests
 
 
 class TrafficHistory:
-    """The newest intervals. Times are seconds of a clock that only goes forward."""
+    """The most recent intervals. Times are in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[float, Figures]] = deque(maxlen=MOST_INTERVALS)
+        self._kept: deque[tuple[float, IntervalStats]] = deque(maxlen=MAX_INTERVALS)
         self._last: tuple[float, Totals] | None = None
 
     def observe(self, now_s: float, totals: Totals) -> None:
-        """Take in the totals as they stand now: what they grew by since the last time is one interval."""
+        """Record an interval from the difference between ``totals`` and those of the previous call."""
         if self._last is not None and now_s > self._last[0]:
             before_s, before = self._last
-            self._kept.append((now_s, _figures(before, totals, now_s - before_s)))
+            self._kept.append((now_s, _interval_stats(before, totals, now_s - before_s)))
         self._last = now_s, totals
 
     def columns(self, now_s: float, now_ms: int) -> dict[str, list[float | None]]:
-        """All intervals, oldest first: by name of a figure its values, and in ``time_ms`` when each ended.
+        """Return one list of values per statistic, oldest first, with each interval's end time under ``time_ms``.
 
-        ``now_ms`` is the wall clock at ``now_s``: a clock that was set meanwhile does not tear the history apart.
+        ``now_ms`` is the wall-clock time at ``now_s``. All end times are derived from it, so a clock change leaves no gap.
         """
-        names = [field.name for field in attrs.fields(Figures)]
+        names = [field.name for field in attrs.fields(IntervalStats)]
         times: list[float | None] = [now_ms - round((now_s - at_s) * 1000) for at_s, _ in self._kept]
         return {"time_ms": times} | {name: [getattr(one, name) for _, one in self._kept] for name in names}
 
 
-def _figures(before: Totals, now: Totals, seconds: float) -> Figures:
-    # the counters of a deleted topic are gone from the totals: that is no negative rate
+def _interval_stats(before: Totals, now: Totals, seconds: float) -> IntervalStats:
+    # Deleting a topic lowers the totals, which must not produce a negative rate.
     rates = {name: round(max(0, getattr(now, name) - getattr(before, name)) / seconds, 3) for name in _RATES}
     produces = now.produces.since(before.produces)
     appends = now.appends.since(before.appends)
-    return Figures(
+    return IntervalStats(
         **rates,
         produce_p50_ms=_milliseconds(produces, 0.5),
         produce_p99_ms=_milliseconds(produces, 0.99),

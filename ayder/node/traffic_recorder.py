@@ -1,7 +1,4 @@
-"""Task that reads the counters of the node every ten seconds, for its history of traffic.
-
-Owns: when they are read, and which they are. Must not know: how long the history is (``traffic_history.py``), HTTP.
-"""
+"""Samples the node's counters every ten seconds for its traffic history."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ __all__ = ["TrafficRecorder"]
 
 
 class TrafficRecorder:
-    """Fills ``history`` as long as ``run`` runs."""
+    """Adds an interval to ``history`` every ten seconds while ``run`` is running."""
 
     def __init__(self, broker: Broker, metrics: Metrics) -> None:
         self.history = TrafficHistory()
@@ -24,7 +21,7 @@ class TrafficRecorder:
         self._metrics = metrics
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Sample the counters until cancelled."""
         while True:
             self.history.observe(trio.current_time(), self._totals())
             await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
@@ -32,15 +29,15 @@ class TrafficRecorder:
     def _totals(self) -> Totals:
         broker, metrics = self._broker, self._metrics
         records_out, bytes_out = metrics.out_of_all()
-        answers = metrics.answers_by_class()
+        responses = metrics.responses_by_class()
         return Totals(
             records_in=sum(broker.records_in.values()),
             records_out=records_out,
             bytes_in=sum(broker.bytes_in.values()),
             bytes_out=bytes_out,
-            requests=sum(answers.values()),
-            refused=answers.get(4, 0),
-            failed=answers.get(5, 0),
+            requests=sum(responses.values()),
+            refused=responses.get(4, 0),
+            failed=responses.get(5, 0),
             log_bytes=sum(segment.size_bytes for segment in broker.store.segments()),
             produces=metrics.durable_produces(),
             appends=metrics.appends(),

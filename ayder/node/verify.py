@@ -1,9 +1,7 @@
-"""Verifies a data directory or a backup: reads every byte, compares every checksum, changes nothing.
+"""Verifies a data directory or a backup by reading every byte and checking every checksum. All functions block.
 
-Owns: the list of checks. Must not know: how damage is repaired, Trio, HTTP. Everything here blocks.
-
-A directory is opened as by the next start, but through files that cannot be written, so the findings are those of the next start.
-LMDB is not read: it is a cache, which is rebuilt from the files that are read here.
+A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems
+that the next start would find. LMDB is not checked, because it is a cache that can be rebuilt from the files that are.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ __all__ = ["Findings", "verify", "verify_archive", "verify_directory", "verify_f
 
 @attrs.define(slots=True)
 class Findings:
-    """What was read, and the damage in it, in sentences."""
+    """A report for the operator: ``facts`` describes the data that was read, and ``damages`` lists the problems found."""
 
     facts: list[str] = attrs.field(factory=list)
     damages: list[str] = attrs.field(factory=list)
@@ -45,7 +43,7 @@ class Findings:
 def verify(path: str) -> Findings:
     """Verify the data directory or backup at ``path``.
 
-    Raises ``CorruptLog`` for damage behind which nothing can be read, ``DirectoryInUse``, ``OSError``.
+    Raises ``CorruptLog`` if damage prevents further reading, ``DirectoryInUse`` or ``OSError``.
     """
     return verify_directory(path) if os.path.isdir(path) else _verify_archive_at(path)
 
@@ -56,7 +54,7 @@ def _verify_archive_at(path: str) -> Findings:
 
 
 def verify_archive(archive: Archive) -> Findings:
-    """Verify the bytes of an archive, and that they are a log with its state. Raises ``CorruptLog``, ``OSError``."""
+    """Verify a backup's checksums, and that its log and state are consistent. Raises ``CorruptLog`` or ``OSError``."""
     archive.check()
     manifest, files = archive.set, ArchiveFiles(archive)
     findings = Findings()
@@ -64,9 +62,11 @@ def verify_archive(archive: Archive) -> Findings:
         f"backup of node {archive.manifest.node_id!r} at entry {manifest.index}, term {manifest.term}: "
         f"{len(manifest.parts)} parts, {archive.size_bytes} bytes"
     )
-    stands = _check_checkpoint(files, manifest.checkpoint, findings)
-    if stands not in (None, manifest.index):
-        findings.damages.append(f"{manifest.checkpoint} stands at entry {stands}")
+    checkpoint_index = _check_checkpoint(files, manifest.checkpoint, findings)
+    if checkpoint_index not in (None, manifest.index):
+        findings.damages.append(
+            f"{manifest.checkpoint} is at entry {checkpoint_index}, but the backup is at entry {manifest.index}"
+        )
     for part in manifest.parts:
         if part.name.startswith(f"{CHECKPOINTS}/kv-"):
             _check_export(files, part.name, manifest.index, findings)
@@ -84,20 +84,20 @@ def verify_directory(path: str) -> Findings:
 
 
 def verify_files(path: str) -> Findings:
-    """Verify the files of a data directory that is locked. Raises ``CorruptLog``, ``OSError``."""
+    """Verify the files of a data directory that the caller has locked. Raises ``CorruptLog`` or ``OSError``."""
     files, findings = ReadOnlyFiles(), Findings()
     last = _check_log(path, findings)
     for name in sorted(files.listdir(f"{path}/{CHECKPOINTS}") if os.path.isdir(f"{path}/{CHECKPOINTS}") else ()):
         if name.endswith(".ckp"):
-            stands = _check_checkpoint(files, f"{path}/{CHECKPOINTS}/{name}", findings)
-            if stands is not None and stands > last:
-                findings.damages.append(f"{name} stands at entry {stands}, the log ends with {last}")
+            checkpoint_index = _check_checkpoint(files, f"{path}/{CHECKPOINTS}/{name}", findings)
+            if checkpoint_index is not None and checkpoint_index > last:
+                findings.damages.append(f"{name} is at entry {checkpoint_index}, but the log ends at entry {last}")
         elif name.endswith(".kvx"):
             _check_export(files, f"{path}/{CHECKPOINTS}/{name}", last, findings)
     return findings
 
 
-# -- parts ------------------------------------------------------------------------------------------------------------
+# -- individual checks ------------------------------------------------------------------------------------------------
 def _read(files: Files, path: str) -> bytes:
     fd = files.open(path, write=False)
     try:
@@ -107,7 +107,7 @@ def _read(files: Files, path: str) -> bytes:
 
 
 def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex | None:
-    """The index of a checkpoint; ``None`` when it is damaged."""
+    """Verify a checkpoint and return its index, or ``None`` if it cannot be decoded."""
     try:
         index, state = read_checkpoint(_read(files, path))
         image = decode_image(state)
@@ -115,7 +115,7 @@ def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex |
         findings.damages.append(f"{path}: {error}")
         return None
     if image.applied_index != index:
-        findings.damages.append(f"{path} says entry {index} and holds the state at {image.applied_index}")
+        findings.damages.append(f"{path} is labelled as entry {index}, but contains the state at entry {image.applied_index}")
     findings.facts.append(f"{path}: state at entry {index}, {len(image.topics)} topics, {len(image.groups)} groups")
     return index
 
@@ -124,31 +124,33 @@ def _check_export(files: Files, path: str, last: LogIndex, findings: Findings) -
     try:
         with closing(ExportReader(path, files)) as export:
             export.verify()
-            facts = export.stats
+            stats = export.stats
     except CorruptLog as error:
         findings.damages.append(str(error))
         return
-    if facts.applied_index > last:
-        findings.damages.append(f"{path} stands at entry {facts.applied_index}, the log ends with {last}")
-    findings.facts.append(f"{path}: {facts.keys} keys (with those of the node itself) at entry {facts.applied_index}")
+    if stats.applied_index > last:
+        findings.damages.append(f"{path} is at entry {stats.applied_index}, but the log ends at entry {last}")
+    findings.facts.append(f"{path}: {stats.keys} keys (including internal keys) at entry {stats.applied_index}")
 
 
 def _check_log(path: str, findings: Findings) -> LogIndex:
-    """Verify all segments of a data directory; returns the last index."""
+    """Verify all segments of a data directory and return the last log index."""
     with open_stopped_log(path) as stopped:
         findings.damages += stopped.damages()
     log, directory = stopped.recovered, f"{path}/{LOG}"
     findings.facts.append(
-        f"{directory}: node {stopped.meta.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} others, last "
-        f"entry {log.last_index}, term {log.hard_state.term}"
+        f"{directory}: node {stopped.meta.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} "
+        f"unsealed, last entry {log.last_index}, term {log.hard_state.term}"
     )
     if log.report.torn_bytes:
-        findings.facts.append(f"{directory}: {log.report.torn_bytes} bytes behind the last entry were never acknowledged")
+        findings.facts.append(
+            f"{directory}: {log.report.torn_bytes} bytes after the last entry are an incomplete write that was never acknowledged"
+        )
     return log.last_index
 
 
 def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> None:
-    """Verify the segments of a set: each continues the one before it, and the last ends with the entry of the checkpoint."""
+    """Verify that a snapshot's segments are intact and contiguous, and that the last one ends at the checkpoint."""
     dropped = DroppedSegments.load(files, LOG, files.listdir(LOG))
     reader = SegmentReader(files, LOG, FileHandles(files, LOG), PageCache())
     before: Trailer | None = None
@@ -163,7 +165,7 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
         before = trailer
     last = 0 if before is None else before.last_index or before.first_index - 1
     if last != manifest.index:
-        findings.damages.append(f"the segments end with entry {last}, the state stands at {manifest.index}")
+        findings.damages.append(f"the segments end at entry {last}, but the checkpoint is at entry {manifest.index}")
     findings.facts.append(f"{LOG}: {len(manifest.segments)} sealed segments, last entry {last}")
 
 

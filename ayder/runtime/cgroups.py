@@ -14,7 +14,7 @@ __all__ = ["cpu_limit", "memory_limit"]
 
 
 def memory_limit(root: str = "") -> int | None:
-    """The memory limit in bytes, or ``None``. Cgroup v1 reports "no limit" as a number close to 2**63."""
+    """Return the memory limit in bytes, or ``None``. Cgroup v1 reports "no limit" as a number close to 2**63."""
     limits = [
         limit
         for group in _groups(root, "memory")
@@ -25,7 +25,7 @@ def memory_limit(root: str = "") -> int | None:
 
 
 def cpu_limit(root: str = "") -> float | None:
-    """The CPU quota as a number of CPUs, or ``None``."""
+    """Return the CPU quota as a number of CPUs, or ``None``."""
     limits = []
     for group in _groups(root, "cpu"):
         for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
@@ -36,7 +36,7 @@ def cpu_limit(root: str = "") -> float | None:
 
 
 def _groups(root: str, controller: str) -> Iterator[str]:
-    """The directories of the process's group and its visible ancestors, in each hierarchy that may have the controller."""
+    """Yield the directories of the process's group and its visible ancestors, in each hierarchy with the controller."""
     own: dict[str, PurePosixPath] = {}
     for line in _read(f"{root}/proc/self/cgroup").splitlines():
         match line.split(":", 2):

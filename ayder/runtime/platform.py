@@ -135,7 +135,7 @@ class PollSet(Protocol):
         ...
 
     def fileno(self) -> int:
-        """A descriptor that is readable while any registered descriptor is."""
+        """Return a descriptor that is readable while any registered descriptor is."""
         ...
 
     def register(self, fd: int, eventmask: int, /) -> None:
@@ -147,7 +147,7 @@ class PollSet(Protocol):
         ...
 
     def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
-        """Up to ``maxevents`` readable descriptors with their events. If there are more, successive calls take turns."""
+        """Return up to ``maxevents`` readable descriptors with their events. Successive calls rotate through any others."""
         ...
 
     def close(self) -> None:
@@ -187,13 +187,13 @@ class _SelectorPollSet:
 
 
 def open_poll_set() -> PollSet:
-    """A new, empty ``PollSet``."""
+    """Return a new, empty ``PollSet``."""
     return select.epoll() if hasattr(select, "epoll") else _SelectorPollSet()
 
 
 # -- sockets ------------------------------------------------------------------------------------------------------------
 def packet_socketpair() -> tuple[socket.socket, socket.socket]:
-    """Connected Unix sockets that preserve message boundaries. Check ``has_packet_sockets`` first: there is no fallback."""
+    """Return connected Unix sockets that preserve message boundaries. Check ``has_packet_sockets`` first."""
     return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
 
 
@@ -222,12 +222,12 @@ _TIME_ERROR: Final = 5
 
 
 def boot_clock_ns() -> int:
-    """Nanoseconds since boot, including time spent suspended. This clock cannot be set."""
+    """Return nanoseconds since boot, including time spent suspended. This clock cannot be set."""
     return time.clock_gettime_ns(_BOOT_CLOCK)
 
 
 def boot_id() -> str:
-    """An identifier that changes with each boot; empty where the system has none."""
+    """Return an identifier that changes with each boot, or an empty string if the system has none."""
     try:
         with open(_BOOT_ID_FILE, encoding="ascii") as file:
             return file.read().strip()
@@ -248,14 +248,14 @@ _M_ARENA_MAX: Final = -8
 
 
 def cpu_count() -> int:
-    """The number of CPUs that this process can keep busy, given its affinity mask and its cgroup's quota. At least 1."""
+    """Return the number of CPUs, at least 1, that this process can use given its affinity mask and cgroup quota."""
     count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     quota = cgroups.cpu_limit()
     return count if quota is None else max(1, min(count, math.floor(quota)))
 
 
 def memory_bytes() -> int:
-    """The memory available to this process: physical memory, or its cgroup's limit if that is lower."""
+    """Return the memory available to this process: physical memory, or its cgroup's limit if that is lower."""
     physical = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     return min(physical, cgroups.memory_limit() or physical)
 

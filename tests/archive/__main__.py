@@ -1,6 +1,6 @@
-"""``python -m tests.archive --minutes M``: clusters that burn, restored from their archive, for as long as wanted.
+"""``python -m tests.archive --minutes M`` repeatedly destroys a cluster and restores it from its archive.
 
-Prints one line a run; exits with 1 at the first that lost more than it may, and leaves the directory as it is.
+Prints one line per run. Exits with status 1 at the first run that loses more than allowed, and keeps its directory.
 """
 
 import argparse

@@ -1,7 +1,7 @@
-"""A whole cluster that burns while clients write, and a new one that is restored from its archive.
+"""Destroys a whole cluster while clients write, restores it from its archive, and measures the acknowledged data that was lost.
 
-Owns: the story, and how much of what was acknowledged is missing. The leader is killed once before, so that another node goes on
-with the archive. Every record is its number; so a hole or a change would be seen at once.
+The leader is killed once beforehand, so that another node continues the archive. Each record's value is its sequence number,
+which makes gaps and changes obvious.
 """
 
 from __future__ import annotations
@@ -22,22 +22,22 @@ from tests.system.cluster.local import Cluster
 __all__ = ["Burnt", "burn"]
 
 WRITES = 60
-"""At least, half of them before the leader is killed."""
+"""Minimum number of records, half of which are written before the leader is killed."""
 
 
 @attrs.frozen
 class Burnt:
-    """What was written, and what came back."""
+    """The result of one run: the records written and the records restored."""
 
     acknowledged: int
     restored: int
     lost_s: float
-    """How long before the fire the oldest record was acknowledged that is missing; 0: none is."""
+    """Age of the oldest missing acknowledged record when the cluster was destroyed; 0 if none is missing."""
     changes_of_leader: int
 
 
 class Writer:
-    """One client that writes numbers, one after the other, and notes when each was acknowledged."""
+    """A client that writes consecutive numbers and records when each was acknowledged."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.acknowledged_at: list[float] = []
@@ -55,19 +55,19 @@ class Writer:
                 number += 1
 
     def wait(self, count: int) -> None:
-        """Until so many are acknowledged."""
+        """Wait until the given number of writes has been acknowledged."""
         while len(self.acknowledged_at) < count:
             assert self._thread.is_alive(), "nobody writes any more"
             time.sleep(0.02)
 
     def stop(self) -> None:
-        """Returns when nothing is written any more."""
+        """Stop the writer and wait for it to finish."""
         self._stopping = True
         self._thread.join()
 
 
 def restore(url: str, directory: Path, *flags: str) -> str:
-    """``ayder restore``, as a person calls it; returns what it printed."""
+    """Run ``ayder restore`` as a subprocess and return its output."""
     words = [sys.executable, "-m", "ayder", "restore", url, "--data", str(directory), *flags]
     done = subprocess.run(words, capture_output=True, text=True, timeout=120, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
@@ -75,7 +75,7 @@ def restore(url: str, directory: Path, *flags: str) -> str:
 
 
 def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
-    """Write for so long, kill a leader somewhere in it, kill everything at the end, and restore a node from the archive."""
+    """Write for the given time, killing one leader along the way, then kill all nodes and restore one from the archive."""
     chance = random.Random(seed)
     archive = directory / "archive"
     archive.mkdir(parents=True)
@@ -109,7 +109,7 @@ def burn(directory: Path, seed: int, seconds: float, interval_ms: int) -> Burnt:
 
 
 def read_all(client: Blocking) -> list[str]:
-    """The values of the partition."""
+    """Return the record values of the partition."""
     values: list[str] = []
     while True:
         page = client.get(f"/broker/topics/t/0/records?offset={len(values)}&limit=10000")

@@ -1,7 +1,4 @@
-"""SeaweedFS as an S3 service of the test's own, on loopback: conda-forge and its makers' releases have the program ``weed``.
-
-Owns: the process, its ports, one bucket with one key. Must not know: what is tested.
-"""
+"""Runs SeaweedFS (the ``weed`` program, available from conda-forge) on loopback as an S3 service with one bucket and one key."""
 
 from __future__ import annotations
 
@@ -29,7 +26,7 @@ START_S = 60.0
 
 @contextmanager
 def running_seaweed(directory: Path) -> Iterator[str]:
-    """The URL of the service, which has the bucket ``BUCKET``."""
+    """Start the service with the bucket ``BUCKET``, and provide its URL."""
     assert PROGRAM is not None
     directory.mkdir(parents=True)
     credentials = [{"accessKey": "key", "secretKey": "secret of the test"}]
@@ -59,7 +56,7 @@ def running_seaweed(directory: Path) -> Iterator[str]:
 
 
 def _wait(url: str, process: subprocess.Popen[bytes], log: Path) -> None:
-    """Until the service answers and can store an object."""
+    """Wait until the service responds and can store an object."""
     deadline = time.monotonic() + START_S
     while time.monotonic() < deadline and process.poll() is None:
         try:

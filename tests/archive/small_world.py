@@ -1,7 +1,4 @@
-"""A bucket in memory that fails when it is told to, logs that are collected, and copies of some hundred bytes.
-
-Owns: the stand-ins of the tests in this folder. Must not know: what is right.
-"""
+"""Fakes for the archive tests: an in-memory bucket with fault injection, compactable logs, and tiny snapshots."""
 
 from __future__ import annotations
 
@@ -34,7 +31,7 @@ LIMITS = CourseLimits(copy_bytes=1 << 20, copy_interval_ms=24 * HOUR)
 
 
 class MemoryBucket:
-    """See ``Bucket``. ``fails`` is asked before and after each write, and before everything else."""
+    """An in-memory ``Bucket``. ``fails`` is consulted before every operation, and also after each write."""
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self.held: dict[str, tuple[bytes, int]] = {}
@@ -75,7 +72,7 @@ class MemoryBucket:
 
 
 class Log:
-    """What ``LogWriter`` asks of a log store. Every node has the same entries and has collected others of them."""
+    """The part of a log store that ``LogWriter`` uses. All nodes have the same entries, but compact them differently."""
 
     def __init__(self, history: list[LogEntry]) -> None:
         self.history = history
@@ -86,7 +83,7 @@ class Log:
     def read_entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         if not self.first_index <= first <= last <= len(self.history):
             raise LookupError
-        return self.history[first - 1 : min(last, first + max_bytes % 7)]  # as many as fit: never many here
+        return self.history[first - 1 : min(last, first + max_bytes % 7)]  # all of them fit, because these logs are small
 
     @property
     def position(self) -> Position:
@@ -98,19 +95,19 @@ def mark_of(entry: LogEntry) -> Mark:
 
 
 def entry(index: int, term: int, time_ms: int) -> LogEntry:
-    """A record of one of three customers."""
+    """Build a record for one of three customers."""
     run = encode_records(1, 0, [Record(b"%d/%d" % (index, term), b"customer %d" % (index % 3))])
     return LogEntry(index, term, EntryKind.BLOCK, time_ms, encode_block([(RUN, run)]))
 
 
 def erasure(index: int, term: int, time_ms: int, customer: int) -> LogEntry:
-    """The entry that erases a customer."""
+    """Build the entry that erases a customer."""
     command = encode_command(Erase((1,), SALT, (digest_of(SALT, b"customer %d" % customer),)))
     return LogEntry(index, term, EntryKind.BLOCK, time_ms, encode_block([command]))
 
 
 def erasures_until(log: Log) -> list[Erasure]:
-    """What the state of a node knows of them."""
+    """Return the erasures as a node's state would list them."""
     found = []
     for one in log.history[: log.applied]:
         for _, _, _, command in decode_block(one.payload):
@@ -120,7 +117,7 @@ def erasures_until(log: Log) -> list[Erasure]:
 
 
 class World:
-    """Time, one bucket, and whatever writes to it."""
+    """A fake clock, one bucket, and the archive writers that use it."""
 
     def __init__(self, seed: int = 0, key: bytes = b"") -> None:
         self.now_ms = 1_000 * HOUR
@@ -137,7 +134,7 @@ class World:
         return LogWriter(self.archived, log, LIMITS, clock_ms=lambda: self.now_ms, new_nonce=self.nonce, known=known)
 
     def copy(self, line: LineName, log: Log, known: Any = None, node_id: str = "n") -> CopyWriter:
-        """A copy of a node at what it has applied; its segment has the number of its entries in it."""
+        """Archive a snapshot of a node at its applied index. The fake segment contains its number of entries."""
         mark = log.position.mark
         trailer = b"%d entries of %s " % (mark.index, node_id.encode()) * 20
         data = [b"state %d" % mark.index, trailer]

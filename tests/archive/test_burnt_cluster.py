@@ -1,4 +1,4 @@
-"""The promise of the archive, with real processes: after the loss of all nodes, no more is missing than the stated seconds."""
+"""With real processes: losing all nodes loses no more than the documented number of seconds of writes."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from tests.archive.burnt_cluster import burn
 
 INTERVAL_MS = 500
 SLACK_S = 3.0
-"""For a machine that runs other tests, and for the write itself."""
+"""Allowance for a loaded machine and for the upload itself."""
 
 
 @pytest.mark.chaos
-def test_a_cluster_that_burns_loses_no_more_than_the_stated_seconds(tmp_path: Path) -> None:
+def test_losing_all_nodes_loses_no_more_than_the_documented_seconds(tmp_path: Path) -> None:
     burnt = burn(tmp_path, seed=1, seconds=4.0, interval_ms=INTERVAL_MS)
     print(burnt)
     assert burnt.changes_of_leader == 1, burnt

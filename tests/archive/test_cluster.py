@@ -1,4 +1,4 @@
-"""The archive of a cluster: a member comes back from it without a vote it could break, and three founders begin a new cluster."""
+"""Restoring from a cluster's archive: as a member that may not vote until repaired, or as a new three-node cluster."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ TOML = "".join(
 
 
 async def archived(cluster: Cluster) -> None:
-    """Wait until the archive has a copy and everything that is applied."""
+    """Wait until the archive has a snapshot and all applied entries."""
     with trio.fail_after(120):
         while True:
             archive = cluster.leader.node.archive
@@ -51,8 +51,8 @@ async def restored(
     )
 
 
-async def test_what_was_erased_is_gone_after_a_change_of_the_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The archive waits for the member that is away; then a member that is restored from it has what the others have."""
+async def test_erased_data_is_gone_after_a_leader_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The archive waits for the member that is down. A member restored from it afterwards has the same data as the others."""
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
     archive = tmp_path / "archive"
     archive.mkdir()
@@ -71,7 +71,8 @@ async def test_what_was_erased_is_gone_after_a_change_of_the_leader(tmp_path: Pa
         leader = await cluster.settle()
         await archived(cluster)
         assert (await leader.get(f"/broker/erase/{begun['id']}"))["archive_done"] is False and left_in(archive, KEY, VALUE)
-        with pytest.raises(CorruptLog, match="keys are being erased from the archive"):  # its log goes on with the plain keys
+        # the cluster's log still uses the unmasked keys
+        with pytest.raises(CorruptLog, match="keys are being erased from the archive"):
             await restored(archive, tmp_path / "refused", first, "old", new_cluster=False)
         assert not (tmp_path / "refused" / first).exists()
         await cluster.start(first)
@@ -90,7 +91,7 @@ async def test_what_was_erased_is_gone_after_a_change_of_the_leader(tmp_path: Pa
         assert (mine.state_hash, mine.kv.revision, mine.kv.keys) == (theirs.state_hash, theirs.kv.revision, theirs.kv.keys)
 
 
-async def test_a_member_comes_back_and_another_cluster_begins(tmp_path: Path) -> None:
+async def test_restoring_a_member_and_then_a_new_cluster(tmp_path: Path) -> None:
     archive, (port,) = tmp_path / "archive", free_ports(1)
     archive.mkdir()
     settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
@@ -98,7 +99,7 @@ async def test_a_member_comes_back_and_another_cluster_begins(tmp_path: Path) ->
         leader = await cluster.settle()
         await populate(leader)
         await archived(cluster)
-        learner = {"node_id": "n9", "advertise_addr": f"127.0.0.1:{port}"}  # an entry that the new cluster must not obey
+        learner = {"node_id": "n9", "advertise_addr": f"127.0.0.1:{port}"}  # an entry that the new cluster must ignore
         await leader.post("/ha/membership/add", learner)
         await leader.produce("orders", b"the last one")
         await archived(cluster)
@@ -123,7 +124,7 @@ async def test_a_member_comes_back_and_another_cluster_begins(tmp_path: Path) ->
 
 @pytest.mark.soak
 async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Founders restored to a time in the outage agree on the erasure that is appended, and drop the erased row."""
+    """Members restored to a time during the outage agree on the appended erasure, and drop the erased row."""
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
     archive = tmp_path / "archive"

@@ -1,4 +1,4 @@
-"""What was erased does not come back from the archive: not by a restore to an earlier moment, and soon not from its objects."""
+"""Erased data does not come back in a point-in-time restore, and is soon removed from the archive's objects."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def key_names(client: Client) -> list[str]:
 
 
 async def filled(client: Client) -> int:
-    """Records and keys before and behind a full copy; returns the moment at which all of them are there."""
+    """Write records and keys before and after a snapshot, and return a time at which all of them exist."""
     await fill(client)
     await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
     await client.call("PUT", "/kv/app/other", b"stays", ok=200)
@@ -46,7 +46,7 @@ async def filled(client: Client) -> int:
 
 
 def left_in(archive: Path, *texts: bytes) -> list[str]:
-    """The objects that hold one of these texts, when they are unpacked."""
+    """Return the objects that contain any of these strings after decompression."""
     found = []
     for path in archive.rglob("*"):
         if path.is_file() and path.parent.name != "heads":  # an idle node may be writing one
@@ -56,7 +56,7 @@ def left_in(archive: Path, *texts: bytes) -> list[str]:
     return found
 
 
-async def test_it_leaves_the_objects_of_the_archive_and_every_moment_stays(tmp_path: Path) -> None:
+async def test_erased_data_leaves_the_archive_and_every_point_in_time_stays_restorable(tmp_path: Path) -> None:
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
         await archived(client)
@@ -79,11 +79,9 @@ async def test_it_leaves_the_objects_of_the_archive_and_every_moment_stays(tmp_p
         assert await values(client) == now == [*SHOWN, ("", ""), (KEY.decode(), "a later one")]
 
 
-async def test_a_restore_of_an_earlier_moment_leaves_out_what_was_erased_since(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_restore_to_an_earlier_time_omits_data_erased_since(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # the files are not written anew, so the archive is not either
+        patched.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # the local files are not rewritten, so neither is the archive
         async with archiving(tmp_path / "a") as client:
             moment = await filled(client)
             await client.post("/broker/erase", BODY)

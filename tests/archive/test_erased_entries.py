@@ -1,4 +1,4 @@
-"""Archived entries without what was erased: nothing of it is in their bytes, and a restore applies them to the same effect."""
+"""Masked archive entries contain none of the erased bytes, and have the same effect as the originals when applied."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def erasure(
 
 
 def run(chance: random.Random, topic_id: int) -> tuple[int, bytes]:
-    """Records of two keys and of none; every third run repeats an idempotency key, some with other records."""
+    """Build records with two keys and without a key. Every third run repeats an idempotency key, some with other records."""
     found = []
     for _ in range(chance.randint(1, 4)):
         key = chance.choice(KEYS)
@@ -70,7 +70,7 @@ def key_command(chance: random.Random, revision: int) -> tuple[int, bytes]:
 
 
 def history(chance: random.Random) -> tuple[list[LogEntry], int, int]:
-    """A log in which ``SECRET`` is erased, and used again later; the entries that erased and that deleted it."""
+    """Build a log in which ``SECRET`` is erased and later reused, along with the entries that erased and deleted it."""
     state, entries = StateMachine(Sink()), list[LogEntry]()
 
     def add(*commands: tuple[int, bytes]) -> None:
@@ -87,7 +87,7 @@ def history(chance: random.Random) -> tuple[list[LogEntry], int, int]:
         )
     add(delete(SECRET))
     deleted_at = len(entries)
-    if (old := state.kv._active.items.get(stored_key("ns", SECRET))) is not None:  # it had expired, and is still there
+    if (old := state.kv._active.items.get(stored_key("ns", SECRET))) is not None:  # it has expired but has not been removed yet
         add(expire((stored_key("ns", SECRET), item_metadata(old)[0])))
     add(encode_command(Erase((1,), SALT, erasure(0).digests, True)), run(chance, 1))
     erased_at = len(entries)
@@ -97,7 +97,7 @@ def history(chance: random.Random) -> tuple[list[LogEntry], int, int]:
 
 
 def applied(entries: list[LogEntry]) -> tuple[object, ...]:
-    """All that later commands can depend on."""
+    """Return all the state that later commands can depend on."""
     state = StateMachine(Sink())
     results = [repr(state.apply(entry, Placement(1, 0))) for entry in entries]
     (partition,) = state.catalogue.by_id[1].partitions
@@ -119,12 +119,12 @@ def check(seed: int) -> None:
 
 @drawn(150)
 @given(seed=st.integers(0, 1 << 32))
-def test_entries_without_what_was_erased_have_the_same_effect(seed: int) -> None:
+def test_masked_entries_have_the_same_effect(seed: int) -> None:
     check(seed)
 
 
-def test_a_mask_that_drops_idempotency_keys_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Then a repetition behind it would be stored again, and all later offsets would differ."""
+def test_a_mask_that_drops_idempotency_keys_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A later retry would then be stored again, and all later offsets would differ."""
     from ayder.model import erasing
 
     monkeypatch.setattr(erased_entries, "emptied", lambda found, erased: erasing._without(found, erased))
@@ -132,14 +132,14 @@ def test_a_mask_that_drops_idempotency_keys_is_noticed(monkeypatch: pytest.Monke
         any(check(seed) for seed in range(50))
 
 
-def test_in_another_line_the_time_decides() -> None:
+def test_in_another_history_the_timestamp_decides_what_is_masked() -> None:
     block = encode_block([(RUN, encode_records(1, 0, [Record(VALUE, SECRET)]))])
     mask = EntryMasks([erasure(5, line=OTHER, time_ms=1_000)]).of(LINE, 100)
     assert VALUE not in mask.applied(70, 900, block)
     assert mask.applied(3, 901, block) is block
 
 
-def test_only_the_named_topics_are_meant() -> None:
+def test_only_the_named_topics_are_masked() -> None:
     block = encode_block([(RUN, encode_records(topic, 0, [Record(b"%d" % topic, SECRET)])) for topic in (1, 2)])
     masked = EntryMasks([erasure(5, topics=(2,))]).of(LINE, 0).applied(4, 0, block)
     assert SECRET in masked and len(masked.split(SECRET)) == 2

@@ -1,4 +1,4 @@
-"""A node that is killed anywhere while it writes its archive anew: every moment can be restored then, without what was erased."""
+"""After a crash at any step of rewriting the archive, every point in time can be restored, without the erased data."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ NONCES = count()
 
 
 class Killed(Exception):
-    """The node is gone."""
+    """A simulated crash of the node."""
 
 
 class Dying(DirectoryBucket):
-    """A directory in which only so many objects are written or deleted, one at a time."""
+    """A directory bucket that allows a limited number of writes and deletes, one at a time."""
 
     def __init__(self, root: Path, steps: int) -> None:
         super().__init__(str(root))
@@ -56,7 +56,7 @@ class Dying(DirectoryBucket):
 
 
 class Flaky(DirectoryBucket):
-    """Some calls fail, before or after it has taken effect."""
+    """A bucket in which some requests fail, either before or after taking effect."""
 
     def __init__(self, root: Path, seed: int) -> None:
         super().__init__(str(root))
@@ -92,7 +92,7 @@ def pass_over(bucket: DirectoryBucket) -> tuple[ErasingPass, ErasureList]:
 
 
 def erase(root: Path, steps: int = 1 << 30) -> None:
-    """What ``ArchiveEraser`` does."""
+    """Perform the same steps as ``ArchiveEraser``."""
     work, erasures = pass_over(Dying(root, steps))
     for _ in work.steps():
         pass
@@ -100,7 +100,9 @@ def erase(root: Path, steps: int = 1 << 30) -> None:
     erasures.remove(list(erasures.open))
 
 
-async def test_every_moment_can_be_restored_wherever_it_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_every_point_in_time_can_be_restored_after_a_crash_at_any_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
@@ -120,7 +122,7 @@ async def test_every_moment_can_be_restored_wherever_it_is_killed(tmp_path: Path
         for until_ms in (moment, None):
             directory = restored(place, tmp_path / "killed" / f"{until_ms}", until_ms)
             assert holding(directory, KEY, VALUE) == [], steps
-            if steps % 8 == 0 or is_done:  # else it was verified, but not started
+            if steps % 8 == 0 or is_done:  # the other restores are verified but not started
                 async with living(directory) as client:
                     assert await values(client) == [*SHOWN, ("", "")]
                     assert await key_names(client) == ["later", "other"]
@@ -135,7 +137,7 @@ async def test_every_moment_can_be_restored_wherever_it_is_killed(tmp_path: Path
     assert steps > 10
 
 
-async def test_after_errors_of_the_bucket_it_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_erasure_resumes_after_bucket_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
@@ -156,7 +158,7 @@ async def test_after_errors_of_the_bucket_it_goes_on_where_it_was(tmp_path: Path
         assert holding(restored(place, tmp_path / f"b{seed}", moment), KEY, VALUE) == []
 
 
-async def test_pieces_that_stay_are_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_leftover_chunks_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
     monkeypatch.setattr(ErasingPass, "_drop_pieces", lambda _self: None)
     async with archiving(tmp_path / "a") as client:

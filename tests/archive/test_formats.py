@@ -1,4 +1,4 @@
-"""The bytes of an archive: what this release wrote when the format was made is read for ever, and a later format is refused."""
+"""Archive objects in the first format version stay readable, and objects in a later format are rejected."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def test_objects_of_the_first_version_are_read() -> None:
     assert Envelope(bytes(range(32))).open(NAME, bytes.fromhex(ENCRYPTED)).hex() == CONTENT
 
 
-def test_every_changed_or_missing_byte_of_an_object_is_found() -> None:
+def test_every_changed_or_missing_byte_of_an_object_is_detected() -> None:
     data = bytes.fromhex(PLAIN)
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
@@ -53,7 +53,7 @@ def test_every_changed_or_missing_byte_of_an_object_is_found() -> None:
             LogObject.decode(NAME, bytes.fromhex(CONTENT)[:at])
 
 
-def test_what_a_later_release_wrote_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_objects_of_a_later_release_are_rejected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     writer = world.writer(log)

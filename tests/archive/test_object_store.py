@@ -39,7 +39,7 @@ def bucket(service: str, folder: str, **more: str) -> Bucket:
     settings = {"archive.endpoint": service} | {name.replace("__", "."): value for name, value in (SETTINGS | more).items()}
     opened = bucket_of(f"s3://{BUCKET}/{folder}", load_config(settings, {}, "").archive)
     deadline = time.monotonic() + 60
-    while not more:  # the service answers before it can store
+    while not more:  # the service responds before it can store objects
         try:
             opened.put_new("begun", b"")
             break
@@ -56,7 +56,7 @@ def test_names_are_written_once_and_listed_in_pages(service: str) -> None:
         False,
         b"one",
     )
-    names = [f"l/log/{number:04x}" for number in range(1010)]  # a page of a listing has a thousand
+    names = [f"l/log/{number:04x}" for number in range(1010)]  # a listing page holds 1,000 objects
 
     async def fill() -> None:
         async with trio.open_nursery() as nursery:
@@ -73,7 +73,7 @@ def test_names_are_written_once_and_listed_in_pages(service: str) -> None:
         opened.get("l/log/1")
 
 
-def test_a_wrong_key_is_an_error_that_does_not_show_it(service: str) -> None:
+def test_a_wrong_key_gives_an_error_that_does_not_reveal_it(service: str) -> None:
     with pytest.raises(BucketError) as caught:
         bucket(service, "names", archive__secret_access_key="a wrong one").put_new("x", b"")
     assert "a wrong one" not in str(caught.value) and "s3://copies/names/x" in str(caught.value)
@@ -100,7 +100,7 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
         assert await everything(client) == source
 
 
-async def test_what_was_erased_is_gone_from_a_bucket(service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_erased_data_is_gone_from_a_bucket(service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
     place = await trio.to_thread.run_sync(bucket, service, "erased")
     settings = SETTINGS | {"archive__endpoint": service, "archive__encryption_key": "5" * 64}

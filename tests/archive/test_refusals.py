@@ -1,4 +1,4 @@
-"""With real nodes: a restore gives the state that was asked for, or fails and leaves no directory."""
+"""With real nodes: a restore either produces the requested state, or fails and leaves no directory."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def erases_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def written(client: Client, *values: bytes) -> int:
-    """Archive each value in topic ``t``; returns the time of the last one."""
+    """Archive each value in topic ``t``, and return the time of the last one."""
     await client.call("POST", "/broker/topics", b'{"name":"t","partitions":1}')
     for value in values:
         await trio.sleep(0.002)
@@ -64,7 +64,7 @@ async def test_a_node_on_an_empty_disk_does_not_hide_the_data(tmp_path: Path, ca
     assert await values_in(tmp_path / "b") == ["precious"]
 
 
-async def test_a_restored_node_takes_over_unless_the_old_one_goes_on(tmp_path: Path) -> None:
+async def test_a_restored_node_takes_over_unless_the_old_one_keeps_writing(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with archiving(tmp_path / "a") as client:
         before = await written(client, b"one")
@@ -93,7 +93,7 @@ async def test_a_new_cluster_has_its_own_history_and_damage_does_not_lead_to_the
         restored(archive, tmp_path / "d")
 
 
-async def test_missing_log_objects_are_noticed_at_the_end_and_in_the_middle(tmp_path: Path) -> None:
+async def test_missing_log_objects_are_detected_at_the_end_and_in_the_middle(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with archiving(tmp_path / "a") as client:
         await archived(client)
@@ -191,7 +191,7 @@ async def test_rows_of_continuous_queries_stay_erased(tmp_path: Path, copies: in
         assert b'"count":1' in row, "the state of her group is gone too"
 
 
-def test_an_unmounted_directory_is_not_taken_for_pruned_objects(tmp_path: Path) -> None:
+def test_an_unmounted_directory_is_not_mistaken_for_pruned_objects(tmp_path: Path) -> None:
     bucket = DirectoryBucket(str(tmp_path / "unmounted"))
     for call in (lambda: bucket.get("a/b"), lambda: bucket.delete(["a/b"])):
         with pytest.raises(BucketError) as caught:

@@ -1,4 +1,4 @@
-"""A node that writes its archive, is lost, and is restored from it: at its end, and at moments before."""
+"""Restoring a lost node from its archive, to the latest state and to earlier points in time."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def archiving(path: Path, **more: object) -> Any:
 
 
 async def archived(client: Client) -> None:
-    """Wait until the archive has a copy and everything that is applied."""
+    """Wait until the archive has a snapshot and all applied entries."""
     archive = client.node.archive
     assert archive is not None
     with trio.fail_after(120):
@@ -50,7 +50,7 @@ def restored(source: Path, directory: Path, until_ms: int | None = None, *, new_
     return directory
 
 
-async def test_what_is_restored_is_what_was_there(tmp_path: Path) -> None:
+async def test_a_restore_reproduces_the_original_state(tmp_path: Path) -> None:
     async with archiving(tmp_path / "a") as client:
         await populate(client)
         await archived(client)
@@ -69,12 +69,12 @@ async def test_what_is_restored_is_what_was_there(tmp_path: Path) -> None:
 
 
 async def records(client: Client) -> list[str]:
-    """The values of topic ``t``."""
+    """Return the record values of topic ``t``."""
     page = await client.get("/broker/topics/t/0/records?offset=-1&limit=1000")
     return [message["value"] for message in page["messages"]]
 
 
-async def test_an_earlier_moment_is_restored_to_the_entry(tmp_path: Path) -> None:
+async def test_a_point_in_time_restore_stops_at_the_exact_entry(tmp_path: Path) -> None:
     moments = []
     async with archiving(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -95,8 +95,8 @@ async def test_an_earlier_moment_is_restored_to_the_entry(tmp_path: Path) -> Non
             )
 
 
-async def test_the_first_start_caches_only_what_came_last(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A long log behind the copy is applied in half the time so."""
+async def test_the_first_start_caches_only_the_newest_records(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This halves the time needed to apply a long log after the snapshot."""
     monkeypatch.setattr(restore_module, "_APPEND_BYTES", 1)
     async with archiving(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -114,7 +114,7 @@ async def test_the_first_start_caches_only_what_came_last(tmp_path: Path, monkey
         assert await records(client) == source
 
 
-async def test_an_outage_costs_nothing_but_lag(tmp_path: Path) -> None:
+async def test_an_outage_causes_only_archive_lag(tmp_path: Path) -> None:
     path = tmp_path / "archive"
     async with archiving(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -137,7 +137,7 @@ async def test_an_outage_costs_nothing_but_lag(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("held", [True, False])
-async def test_released_log_waits_for_the_archive_up_to_a_bound(
+async def test_garbage_collection_waits_for_the_archive_up_to_a_limit(
     tmp_path: Path, held: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 0.1)
@@ -156,14 +156,14 @@ async def test_released_log_waits_for_the_archive_up_to_a_bound(
         await archived(client)
         assert len(list(path.iterdir())) == (1 if held else 2), "without the entries another line begins"
         with trio.fail_after(120):
-            while client.node.broker.store.first_index <= missing:  # what waited goes
+            while client.node.broker.store.first_index <= missing:  # the retained segments are now removed
                 await trio.sleep(0.05)
         source = await records(client)
     async with living(restored(path, tmp_path / "b")) as client:
         assert await records(client) == source
 
 
-async def test_damage_is_named_and_the_last_whole_moment_offered(tmp_path: Path) -> None:
+async def test_the_error_names_the_damage_and_the_last_restorable_time(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with archiving(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -174,7 +174,7 @@ async def test_damage_is_named_and_the_last_whole_moment_offered(tmp_path: Path)
             await trio.sleep(0.002)
     damaged = sorted(archive.glob("*/log/*"))[-2]
     damaged.write_bytes(damaged.read_bytes()[:-3])
-    with pytest.raises(CorruptLog, match=rf"{damaged.name}: .* no whole object.*--until (\S+) restores that") as caught:
+    with pytest.raises(CorruptLog, match=rf"{damaged.name}: .* no whole object.*use --until (\S+)") as caught:
         restored(archive, tmp_path / "b")
     assert not (tmp_path / "b").exists(), "the same command can be given again"
     moment = parse_time(re.findall(r"--until (\S+)", str(caught.value))[0])
@@ -185,7 +185,7 @@ async def test_damage_is_named_and_the_last_whole_moment_offered(tmp_path: Path)
     assert verify(str(tmp_path / "b")).damages == []
 
 
-async def test_a_damaged_copy_is_replaced_by_the_one_before(tmp_path: Path) -> None:
+async def test_a_damaged_snapshot_falls_back_to_the_previous_one(tmp_path: Path) -> None:
     archive = tmp_path / "archive"
     async with archiving(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})

@@ -1,4 +1,4 @@
-"""Which state a restore chooses, and when it refuses: gaps, the end of the archive, wrong clocks, keys and pruning."""
+"""Choosing a restore point, or refusing to: gaps, the end of the archive, wrong clocks, encryption keys and pruning."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ KEY = b"k" * 32
 
 
 def started(world: World, entries: int = 5) -> Log:
-    """A new node that archives a first entry, and then some more, a second apart."""
+    """Create a node that archives a first entry and then further entries, one second apart."""
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
     grow(world, log, entries, term=1)
@@ -83,7 +83,7 @@ def test_a_head_extends_the_archive_over_an_idle_time() -> None:
         state_at(world, world.now_ms + 1)
 
 
-def test_newer_entries_without_a_copy_are_not_dropped_silently() -> None:
+def test_newer_entries_without_a_snapshot_are_not_dropped_silently() -> None:
     world = World()
     log = started(world)
     (old,) = lines_of(world.bucket)
@@ -115,7 +115,7 @@ def test_an_unrelated_history_neither_hides_nor_prunes_the_real_one(entries: int
     assert pruner.unrelated == [real] and objects.items() <= world.bucket.held.items()
 
 
-def test_a_history_that_went_on_in_another_is_pruned_by_its_last_head() -> None:
+def test_a_history_continued_by_another_is_pruned_by_its_last_head() -> None:
     world = World()
     log = started(world)
     for _ in range(2):
@@ -133,7 +133,7 @@ def test_a_history_that_went_on_in_another_is_pruned_by_its_last_head() -> None:
     assert lines_of(world.bucket) == [new]
 
 
-def test_a_clock_that_was_ahead_at_the_copy() -> None:
+def test_a_clock_that_was_ahead_at_the_snapshot() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     log.correction_ms = 2 * HOUR
@@ -150,7 +150,7 @@ def test_a_clock_that_was_ahead_at_the_copy() -> None:
 
 
 @pytest.mark.parametrize("is_fixed", [True, False])
-def test_a_clock_that_was_set_back_after_the_wanted_time(is_fixed: bool) -> None:
+def test_a_clock_that_was_set_back_after_the_requested_time(is_fixed: bool) -> None:
     world = World()
     log = started(world)
     moment = world.now_ms - 2000
@@ -163,7 +163,7 @@ def test_a_clock_that_was_set_back_after_the_wanted_time(is_fixed: bool) -> None
         correct(world, log, 0)
     grow(world, log, 1, term=1)
     archive_all(world, log)
-    if is_fixed:  # the archive was moved, so the clock of the bucket is of no use
+    if is_fixed:  # the archive was moved, so the bucket's modification times are useless
         world.bucket.held = {name: (data, 0) for name, (data, _) in world.bucket.held.items()}
     assert last_index(world, moment) == 4
 
@@ -184,7 +184,7 @@ def test_a_time_that_the_clock_jumped_over_is_known_only_if_no_node_ran(was_off:
             state_at(world, before + HOUR // 2)
 
 
-def test_an_erasure_drops_the_old_pieces_of_a_copy_that_was_made_with_a_clock_ahead() -> None:
+def test_an_erasure_drops_the_old_chunks_of_a_snapshot_taken_with_a_clock_ahead() -> None:
     world = World()
     log = started(world)
     line = lines_of(world.bucket)[0]
@@ -219,7 +219,7 @@ def test_a_new_key_begins_an_encrypted_history_and_the_old_one_is_still_erased_a
     assert lines_of(world.bucket) == [new]
 
 
-def test_an_encrypted_copy_reuses_no_piece_of_the_release_that_mixed_them() -> None:
+def test_an_encrypted_snapshot_reuses_no_chunk_from_the_release_that_mixed_encrypted_and_plain_ones() -> None:
     for release, reused in (("0.1.0", 0), ("0.3.0", 1)):
         world = World(key=KEY)
         world.release = release
@@ -227,8 +227,8 @@ def test_an_encrypted_copy_reuses_no_piece_of_the_release_that_mixed_them() -> N
         assert len(known_segments(world.archived, "n", world.now_ms, KEEP_MS)) == reused
 
 
-def test_an_abandoned_history_does_not_pass_for_the_continuation_of_a_rollback() -> None:
-    """Once its early copies are pruned, it starts at a later index, term and log time than the restored node has reached."""
+def test_an_abandoned_history_is_not_mistaken_for_the_continuation_of_a_rollback() -> None:
+    """Once its early snapshots are pruned, it starts at a later index, term and log time than the restored node has reached."""
     world = World()
     log = started(world)
     grow(world, log, 20, term=3)

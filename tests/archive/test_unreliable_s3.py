@@ -1,4 +1,4 @@
-"""What the archive makes of an S3 service that is slow, refuses, cuts answers short, or does not say what it did."""
+"""The archive against an S3 service that is slow, rejects requests, or truncates or loses responses."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def test_listings_are_read_page_after_page(service: UnreliableS3, bucket: Bucket
     assert list(service.held) == ["folder/a/log/0"]
 
 
-def test_a_busy_service_is_asked_again(service: UnreliableS3, bucket: Bucket) -> None:
+def test_a_busy_service_is_retried(service: UnreliableS3, bucket: Bucket) -> None:
     service.faults.extend(["busy", "busy"])
     assert bucket.put_new("a", b"x")
     service.faults.extend(["busy"] * 9)
@@ -53,7 +53,7 @@ def test_a_busy_service_is_asked_again(service: UnreliableS3, bucket: Bucket) ->
         bucket.put_new("b", b"x")
 
 
-def test_a_silent_service_costs_a_bounded_time(service: UnreliableS3, bucket: Bucket) -> None:
+def test_an_unresponsive_service_times_out(service: UnreliableS3, bucket: Bucket) -> None:
     service.faults.extend(["silent"] * 9)
     began = time.monotonic()
     with pytest.raises(BucketError):
@@ -61,7 +61,7 @@ def test_a_silent_service_costs_a_bounded_time(service: UnreliableS3, bucket: Bu
     assert time.monotonic() - began < 5 * LIMIT_S + 5
 
 
-def test_half_an_answer_is_never_taken_for_the_whole(service: UnreliableS3, bucket: Bucket) -> None:
+def test_a_truncated_response_is_never_accepted(service: UnreliableS3, bucket: Bucket) -> None:
     data = bytes(range(256)) * 100
     bucket.put_new("a", data)
     service.faults.extend(["cut"] * 9)
@@ -73,8 +73,8 @@ def test_half_an_answer_is_never_taken_for_the_whole(service: UnreliableS3, buck
     assert bucket.get("a") == data
 
 
-def test_an_object_whose_answer_was_lost_is_recognised(service: UnreliableS3, bucket: Bucket) -> None:
-    """The next try finds the name taken: by this node itself, or by another history."""
+def test_an_object_whose_put_response_was_lost_is_recognised(service: UnreliableS3, bucket: Bucket) -> None:
+    """The retry finds that the object exists, written either by this node or by another history."""
     world = World()
     world.archived = Archived(bucket, Envelope())
     log = Log([entry(1, 1, world.now_ms)])
@@ -94,7 +94,7 @@ def test_an_object_whose_answer_was_lost_is_recognised(service: UnreliableS3, bu
     assert len({name.split("/")[1] for name in service.held}) == 1, "the same line goes on"
 
 
-def test_a_conflict_is_retried_and_never_taken_for_an_existing_object(service: UnreliableS3, bucket: Bucket) -> None:
+def test_a_conflict_is_retried_and_never_mistaken_for_an_existing_object(service: UnreliableS3, bucket: Bucket) -> None:
     service.conflicts = 2
     assert bucket.put_new("a", b"x") and service.held == {"folder/a": b"x"}
     service.conflicts = 1

@@ -1,4 +1,4 @@
-"""Several nodes write one archive through a bucket that fails: whatever is restored from it is the beginning of one history."""
+"""Several nodes write one archive through a failing bucket. Any restore from it is a prefix of a single history."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KEEP_MS = 72 * HOUR
 
 
 def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], str]:
-    """What a restore finds: where the copy stands, the entries behind it, and what is wrong with the rest."""
+    """Return the snapshot position, the later entries and any damage that a restore would find."""
     point = find_restore_point(Histories(world.archived), until_ms, None)
     best = point.copies[0]
     manifest = world.archived.read_copy(best.line, best.name)
@@ -47,7 +47,7 @@ def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], s
 
 @drawn(60)
 @given(seed=st.integers(0, 1 << 32))
-def test_what_is_restored_is_one_history_whatever_failed(seed: int) -> None:
+def test_a_restore_yields_a_single_history_despite_failures(seed: int) -> None:
     chance, world = random.Random(seed), World(seed)
     history = [entry(1, 1, world.now_ms)]
     logs = [Log(history) for _ in range(3)]
@@ -103,7 +103,7 @@ def test_what_is_restored_is_one_history_whatever_failed(seed: int) -> None:
 
 
 class LogPass(ErasingPass):
-    """The segments of this world are none."""
+    """Stand in for segment rewriting, because the fake segments are not real ones."""
 
     def _erase_copy(self, line: LineName, copy: CopyName) -> Iterator[None]:
         yield
@@ -116,8 +116,8 @@ def erased_from(erasures: Sequence[ArchivedErasure], line: LineName, entries: It
 
 @drawn(60)
 @given(seed=st.integers(0, 1 << 32))
-def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -> None:
-    """Each erasure is listed until it is carried out in all lines; a restore leaves out what is listed."""
+def test_erased_data_stays_erased_despite_leader_changes_and_failures(seed: int) -> None:
+    """Each erasure stays listed until it has been applied to all histories, and a restore omits the listed data."""
     chance, world = random.Random(seed), World(seed)
     history = [entry(1, 1, world.now_ms)]
     logs = [Log(history) for _ in range(2)]
@@ -126,7 +126,7 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
     world.bucket.fails = lambda _what: chance.random() < 0.1
 
     def erase(number: int) -> None:
-        """As ``ArchiveEraser`` does."""
+        """Perform the same steps as ``ArchiveEraser``."""
         writer, begun = writers[number], passes[number]
         if begun is None and writer.course is not None:
             reached, line = min(writer.course.end.index, *(log.applied for log in logs)), str(writer.course.line)
@@ -136,7 +136,7 @@ def test_what_is_erased_stays_out_whoever_writes_and_whatever_fails(seed: int) -
             erasures = [one for name in lists for one in writer.erasures.open[name]]
             begun = LogPass(world.archived, erasures, logs[number].position, world.nonce), lists
             passes[number] = begun = begun if lists else None
-            for log in logs:  # who has nothing of it left has written its segments anew
+            for log in logs:  # a node that has finished erasing has rewritten its segments
                 log.first_index = max(log.first_index, *(one.index + 1 for one in erasures if one.line == line), 0)
         if begun is not None:
             for _ in begun[0].steps():
@@ -209,7 +209,7 @@ def grow(world: World, log: Log, entries: int, term: int) -> None:
         log.history.append(entry(len(log.history) + 1, term, world.now_ms))
 
 
-def test_a_node_that_was_restored_to_an_earlier_moment_begins_a_history_of_its_own() -> None:
+def test_a_node_restored_to_an_earlier_time_starts_a_new_history() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
@@ -228,7 +228,7 @@ def test_a_node_that_was_restored_to_an_earlier_moment_begins_a_history_of_its_o
     assert (damage, log.history[stands:]) == ("", behind), "the mistake can still be looked at"
 
 
-def test_another_leader_goes_on_in_the_same_line() -> None:
+def test_another_leader_continues_the_same_history() -> None:
     world = World()
     history = [entry(1, 1, world.now_ms)]
     for term in range(1, 5):
@@ -238,7 +238,7 @@ def test_another_leader_goes_on_in_the_same_line() -> None:
     assert len({name.partition("/")[0] for name in world.bucket.held}) == 1
 
 
-def test_a_damaged_object_ends_the_log_and_is_named() -> None:
+def test_a_damaged_object_ends_the_log_and_is_reported() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
@@ -255,7 +255,7 @@ def test_a_damaged_object_ends_the_log_and_is_named() -> None:
     assert "is missing" in state_at(world, None)[2]
 
 
-def test_a_copy_refers_to_the_segments_of_the_one_before() -> None:
+def test_a_snapshot_reuses_the_segments_of_the_previous_one() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
@@ -272,8 +272,8 @@ def test_a_copy_refers_to_the_segments_of_the_one_before() -> None:
     assert shared == [1, 0]
 
 
-def test_a_copy_does_not_refer_to_pieces_that_are_gone() -> None:
-    """A copy that was given up left pieces that no manifest names: an erasure removes them."""
+def test_a_snapshot_does_not_refer_to_deleted_chunks() -> None:
+    """An abandoned snapshot leaves chunks that no manifest refers to, and an erasure removes them."""
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     archive_all(world, log)
@@ -287,7 +287,7 @@ def test_a_copy_does_not_refer_to_pieces_that_are_gone() -> None:
     assert still_there(world.archived, given_up.segments) == {}
 
 
-def test_pruning_keeps_what_the_kept_time_needs() -> None:
+def test_pruning_keeps_the_objects_needed_for_the_retention_period() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     for _ in range(12):

@@ -1,7 +1,7 @@
-"""An S3 service on loopback that answers as its documentation allows: slowly, in pages, with errors, and not to the end.
+"""A fake S3 service on loopback that can be slow, paginate, return errors and truncate responses.
 
-Owns: as much of the protocol as the archive uses (PutObject with If-None-Match, GetObject, ListObjectsV2, DeleteObjects), and the
-faults. Must not know: what is stored, signatures.
+It implements only what the archive uses (PutObject with If-None-Match, GetObject, ListObjectsV2, DeleteObjects), and does not
+check signatures.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ _TAKEN = b"<Error><Code>PreconditionFailed</Code><Message>At least one of the pr
 
 
 class UnreliableS3:
-    """What the service holds, and what goes wrong with the next requests."""
+    """The stored objects, and the faults to inject into the next requests."""
 
     def __init__(self) -> None:
         self.held: dict[str, bytes] = {}
         self.faults: deque[str] = deque()
-        """For each of the next requests: ``busy``, ``silent``, ``lost answer``, ``cut``, or nothing."""
+        """The fault for each upcoming request: ``busy``, ``silent``, ``lost answer``, ``cut``, or none."""
         self.conflicts = 0
         """The number of writes still to be answered with 409, without storing anything."""
         self.requests = 0
@@ -108,7 +108,7 @@ def _handler(service: UnreliableS3) -> type[http.server.BaseHTTPRequestHandler]:
 
 
 def listing(held: dict[str, bytes], query: dict[str, list[str]]) -> bytes:
-    """One page of a listing, with a token for the next."""
+    """Return one page of a listing, with a continuation token."""
     prefix, delimiter = query.get("prefix", [""])[0], query.get("delimiter", [""])[0]
     after = query.get("continuation-token", query.get("start-after", [""]))[0]
     names = sorted(name for name in held if name.startswith(prefix) and name > after)
@@ -130,7 +130,7 @@ def listing(held: dict[str, bytes], query: dict[str, list[str]]) -> bytes:
 
 @contextmanager
 def unreliable_s3() -> Iterator[UnreliableS3]:
-    """A service that runs for the length of the block."""
+    """Run the service until the block exits."""
     service = UnreliableS3()
     server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), _handler(service))
     server.daemon_threads = True

@@ -1,5 +1,7 @@
-"""A backup of a node that goes on writing, and the node that is made of it: the same records, offsets, groups, idempotency keys
-and keys; a snapshot that is asked for, and what it must not disturb."""
+"""Snapshots and backups of a running node.
+
+A restored node has the same records, offsets, groups, idempotency keys and KV keys.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +31,7 @@ from tests.support.in_process import running
 from tests.support.lives import keys_of, living, put
 
 
-async def test_a_node_restored_holds_all_that_its_source_held_and_goes_on(tmp_path: Path) -> None:
+async def test_a_restored_node_has_all_the_data_of_its_source_and_accepts_writes(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await populate(client)
         source = await everything(client)
@@ -52,11 +54,11 @@ async def test_a_node_restored_holds_all_that_its_source_held_and_goes_on(tmp_pa
             await client.produce("orders", b"and on")
             grown = await everything(client)
             assert grown.keys.facts[0] == source.keys.facts[0] + 1, "revisions are never used twice"
-        async with living(directory) as client:  # and a second life
+        async with living(directory) as client:  # and again after a restart
             assert (await everything(client)).records == grown.records
 
 
-async def test_the_identity_of_a_log_that_was_restored(tmp_path: Path) -> None:
+async def test_the_identity_of_a_restored_log(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await populate(client)
         cluster = client.node.broker.store.cluster_id
@@ -89,7 +91,7 @@ raft_port = 5
 """
 
 
-async def test_a_backup_of_a_node_alone_founds_a_cluster_only_as_a_new_one(tmp_path: Path) -> None:
+async def test_a_standalone_backup_bootstraps_a_cluster_only_with_new_cluster(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await populate(client)
         archive = await download(client, tmp_path / "b.tar")
@@ -100,7 +102,7 @@ async def test_a_backup_of_a_node_alone_founds_a_cluster_only_as_a_new_one(tmp_p
     assert verify(str(founder)).damages == []
 
 
-async def test_writers_go_on_and_everything_answered_before_is_in_it(tmp_path: Path) -> None:
+async def test_a_backup_under_load_contains_every_write_acknowledged_before_it(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         answered, stop = 0, False
@@ -131,8 +133,8 @@ async def test_writers_go_on_and_everything_answered_before_is_in_it(tmp_path: P
         assert list((tmp_path / "a/outgoing").iterdir()) == []
 
 
-async def test_records_deleted_while_a_backup_begins_are_whole_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its state counts them. They are collected once its files are pinned."""
+async def test_records_deleted_while_a_backup_starts_are_intact_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The backup's state still includes them, so they are garbage-collected only after its files are pinned."""
     async with living(tmp_path / "a") as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for n in range(50):
@@ -163,7 +165,7 @@ async def test_records_deleted_while_a_backup_begins_are_whole_in_it(tmp_path: P
                 await trio.sleep(0.01)
 
 
-async def test_a_snapshot_says_where_it_stands_and_a_restart_begins_there(tmp_path: Path) -> None:
+async def test_a_snapshot_reports_its_index_and_a_restart_resumes_there(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await populate(client)
         applied = client.node.broker.applied_index
@@ -180,14 +182,14 @@ async def test_a_snapshot_says_where_it_stands_and_a_restart_begins_there(tmp_pa
         assert client.node.broker.store.report.scanned_frames < 10
 
 
-async def test_a_node_without_files_has_no_backup() -> None:
+async def test_an_in_memory_node_has_no_backup() -> None:
     async with running() as client:
         for method, path in (("POST", "/admin/snapshot"), ("GET", "/admin/backup")):
             reply = await client.call(method, path)
             assert (reply.status, reply.json()["error"]) == (400, "not_supported")
 
 
-async def test_one_archive_is_read_at_a_time_and_a_reader_who_leaves_lets_go(tmp_path: Path) -> None:
+async def test_one_backup_streams_at_a_time_and_a_disconnect_releases_it(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await populate(client)
         first = await client.ask("GET", "/admin/backup")
@@ -208,7 +210,7 @@ async def test_one_archive_is_read_at_a_time_and_a_reader_who_leaves_lets_go(tmp
         await download(client, tmp_path / "b.tar")
 
 
-async def test_a_full_disk_refuses_a_snapshot_and_the_node_goes_on(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_disk_fails_a_snapshot_and_the_node_keeps_running(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with living(tmp_path) as client:
         await populate(client)
 
@@ -223,7 +225,7 @@ async def test_a_full_disk_refuses_a_snapshot_and_the_node_goes_on(tmp_path: Pat
         await client.post("/admin/snapshot")
 
 
-async def test_verify_finds_what_is_wrong_and_changes_nothing(tmp_path: Path) -> None:
+async def test_verify_finds_damage_and_changes_nothing(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await populate(client)
         await client.post("/admin/snapshot")
@@ -241,8 +243,8 @@ async def test_verify_finds_what_is_wrong_and_changes_nothing(tmp_path: Path) ->
     assert before == {path: path.read_bytes() for path in before}
 
 
-async def test_a_backup_of_rotten_bytes_is_known_when_it_is_restored(tmp_path: Path) -> None:
-    """The source reads its files once, before it knows that a frame in the middle of one went bad."""
+async def test_a_backup_of_corrupt_data_is_detected_on_restore(tmp_path: Path) -> None:
+    """The source node reads its files once, before it has noticed a corrupt frame in the middle of one."""
     async with living(tmp_path / "a") as client:
         await populate(client)
         await client.post("/admin/snapshot")
@@ -259,7 +261,7 @@ async def test_a_backup_of_rotten_bytes_is_known_when_it_is_restored(tmp_path: P
     assert not (tmp_path / "r").exists()
 
 
-async def test_snapshots_asked_for_at_once_are_taken_one_after_the_other(tmp_path: Path) -> None:
+async def test_concurrent_snapshot_requests_are_serialised(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await populate(client)
         taken: list[int] = []
@@ -273,7 +275,7 @@ async def test_snapshots_asked_for_at_once_are_taken_one_after_the_other(tmp_pat
         assert len(set(taken)) == 1
 
 
-async def test_a_state_that_loses_its_membership_is_as_if_nobody_had_ever_changed_it(tmp_path: Path) -> None:
+async def test_removing_the_membership_gives_the_state_of_a_cluster_without_membership_changes(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await populate(client)
         state = client.node.broker.state
@@ -286,19 +288,19 @@ async def test_a_state_that_loses_its_membership_is_as_if_nobody_had_ever_change
 
 
 @pytest.mark.parametrize("gone", [False, True])
-async def test_an_older_export_is_a_way_out_only_while_the_log_goes_on_from_it(gone: bool, tmp_path: Path) -> None:
+async def test_an_older_export_is_a_fallback_only_while_the_log_continues_from_it(gone: bool, tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for turn in range(4):
             for n in range(30):
                 await put(client, b"key %d" % n, b"%d" % turn)
             await client.post("/admin/snapshot")
-        for _ in range(3 if gone else 0):  # no key changes any more: nothing holds the log back
+        for _ in range(3 if gone else 0):  # no further KV changes, so the log can be garbage-collected
             await client.produce("t", b"record")
             await client.post("/admin/snapshot")
         await client.post("/admin/compact")
         exports: Any = client.node.kv_flusher._exports
-        newest, older, *_ = exports.indexes()  # one more stays while the log needs it
+        newest, older, *_ = exports.indexes()  # an extra export is kept while the log needs it
         assert (client.node.broker.store.first_index > older + 1) is gone
     shutil.rmtree(tmp_path / "kv")
     export = tmp_path / "checkpoints" / f"kv-{newest:016x}.kvx"
@@ -313,7 +315,7 @@ async def test_an_older_export_is_a_way_out_only_while_the_log_goes_on_from_it(g
         assert {keys_of(client).get("ns", b"key %d" % n).value for n in range(30)} == {b"3"}
 
 
-async def test_a_backup_that_another_one_overtook_is_refused_and_not_broken_off(
+async def test_a_backup_overtaken_by_another_is_rejected_instead_of_truncated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with living(tmp_path) as client:

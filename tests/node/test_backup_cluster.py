@@ -1,4 +1,4 @@
-"""A backup makes a cluster: three founders of one archive, or one member that comes back without a vote it could break."""
+"""Restoring a backup into a cluster: as three initial members, or as one member that may not vote until it is repaired."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TOML = "".join(
 )
 
 
-async def test_a_backup_of_a_node_alone_becomes_a_cluster_of_three(tmp_path: Path) -> None:
+async def test_a_standalone_backup_becomes_a_cluster_of_three(tmp_path: Path) -> None:
     async with living(tmp_path / "a") as client:
         await populate(client)
         source = await everything(client)
@@ -81,7 +81,7 @@ async def test_every_node_gives_a_backup_of_the_same_state(tmp_path: Path) -> No
                 assert (await everything(copy)) == source
 
 
-async def test_a_member_restored_does_not_vote_until_the_leader_repaired_it(tmp_path: Path) -> None:
+async def test_a_restored_member_does_not_vote_until_the_leader_has_repaired_it(tmp_path: Path) -> None:
     async with three_nodes(tmp_path / "c", **SMALL) as cluster:
         leader = await filled(cluster)
         follower = name_of(cluster.followers[0])

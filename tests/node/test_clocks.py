@@ -1,4 +1,4 @@
-"""Whole nodes under clocks that are wrong, set, and machines that were off: what ends, what records show, what /ready says."""
+"""Expiry, record timestamps and ``/ready`` warnings when clocks are wrong or changed, and after machine downtime."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ async def stamps(client: Client) -> list[int]:
 
 
 async def first_from(client: Client, clocks: Clocks, ago_ms: int) -> int:
-    """The first offset of a search by time."""
+    """Return the first offset that a search by time finds."""
     import datetime
 
     wanted = datetime.datetime.fromtimestamp((clocks.wall_ms - ago_ms) / 1000, datetime.UTC).isoformat().replace("+", "%2B")
@@ -39,7 +39,7 @@ async def first_from(client: Client, clocks: Clocks, ago_ms: int) -> int:
 
 
 async def left_ms(client: Client, key: str) -> int:
-    """The life that is left to a key; each correction of timestamps costs it a millisecond."""
+    """Return a key's remaining TTL. Each timestamp correction shortens it by a millisecond."""
     return int((await client.get(f"/kv/app/{key}/meta"))["ttl_ms"])
 
 
@@ -49,7 +49,7 @@ async def warnings(client: Client) -> str:
     return "\n".join(ready["warnings"])
 
 
-async def test_a_start_a_month_ahead_keeps_what_is_kept_for_a_week(tmp_path: Path, clocks: Clocks) -> None:
+async def test_starting_with_the_clock_a_month_ahead_does_not_expire_a_week_of_retention(tmp_path: Path, clocks: Clocks) -> None:
     async with living(tmp_path) as client:
         await produce(client)
         await client.post("/broker/retention", {"topic": "t", "ttl_ms": 7 * DAY_MS})
@@ -74,7 +74,7 @@ async def test_a_start_a_month_ahead_keeps_what_is_kept_for_a_week(tmp_path: Pat
         assert len(await stamps(client)) == 2, "it is over for the first record"
 
 
-async def test_a_search_by_time_finds_what_pages_show(tmp_path: Path, clocks: Clocks) -> None:
+async def test_a_search_by_time_uses_the_timestamps_that_reads_return(tmp_path: Path, clocks: Clocks) -> None:
     async with living(tmp_path) as client:
         for _ in range(3):
             await produce(client)
@@ -92,7 +92,7 @@ async def test_a_search_by_time_finds_what_pages_show(tmp_path: Path, clocks: Cl
         assert shown == sorted(shown[:3]) + sorted(shown[3:]) and shown[2] - shown[3] == 10 * DAY_MS - MINUTE_MS
 
 
-async def test_time_that_a_machine_was_off_counts_when_it_is_confirmed(tmp_path: Path, clocks: Clocks) -> None:
+async def test_downtime_counts_once_it_is_confirmed(tmp_path: Path, clocks: Clocks) -> None:
     async with living(tmp_path) as client:
         await client.call("PUT", "/kv/app/session?ttl_ms=7200000", b"", ok=200)
     clocks.reboot(HOUR_MS)
@@ -126,7 +126,7 @@ async def test_a_restart_without_a_boot_id_counts_the_time_and_does_not_warn(tmp
 
 
 async def test_an_ordinary_stop_and_start_needs_no_new_command(tmp_path: Path, clocks: Clocks) -> None:
-    """So the release before can open the directory again."""
+    """The previous release can therefore still open the directory."""
     for _ in range(3):
         async with living(tmp_path) as client:
             await produce(client)
@@ -134,7 +134,7 @@ async def test_an_ordinary_stop_and_start_needs_no_new_command(tmp_path: Path, c
         clocks.pass_ms(5 * DAY_MS)
 
 
-async def test_log_time_is_saved_when_it_moves_otherwise_than_expected(tmp_path: Path, clocks: Clocks) -> None:
+async def test_log_time_is_saved_when_it_moves_unexpectedly(tmp_path: Path, clocks: Clocks) -> None:
     async with living(tmp_path) as client:
         await produce(client)
         node, saved = client.node, tmp_path / CLOCK_FILE

@@ -1,4 +1,4 @@
-"""Whose a data directory is: a member's is not run alone, a lone node's is no founder's, and each refusal says the way to go."""
+"""A member's data directory cannot run standalone, and a standalone one cannot bootstrap a cluster. Errors say what to do."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ def living_as(path: Path, toml: str, **settings: object) -> Any:
 
 
 @pytest.mark.parametrize("toml", ["", ALONE], ids=["no nodes", "itself only"])
-async def test_a_member_does_not_run_alone(tmp_path: Path, toml: str) -> None:
-    """It would acknowledge what the others never hear of, and come back with a log that contradicts theirs."""
+async def test_a_member_refuses_to_start_standalone(tmp_path: Path, toml: str) -> None:
+    """It would acknowledge writes that the others never see, and return with a log that contradicts theirs."""
     async with three_nodes(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.settle()
@@ -42,8 +42,8 @@ async def test_a_member_does_not_run_alone(tmp_path: Path, toml: str) -> None:
         await cluster.settle()
 
 
-async def test_one_that_was_removed_or_joined_later_does_not_either(tmp_path: Path) -> None:
-    """Its founders say nothing about it: the configuration in its log does."""
+async def test_a_removed_or_later_added_member_refuses_to_start_standalone(tmp_path: Path) -> None:
+    """The membership in its log decides this, not its recorded founders."""
     async with three_nodes(tmp_path) as cluster:
         leader = await cluster.settle()
         await leader.post("/ha/membership/remove", {"node_id": gone(cluster)})
@@ -56,7 +56,7 @@ def gone(cluster: Cluster) -> str:
     return name_of(cluster.followers[0])
 
 
-async def test_the_last_member_of_a_cluster_that_shrank_to_it_may(tmp_path: Path) -> None:
+async def test_the_last_remaining_member_may_start_standalone(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         leader = await cluster.settle()
         name = name_of(leader)
@@ -68,19 +68,19 @@ async def test_the_last_member_of_a_cluster_that_shrank_to_it_may(tmp_path: Path
         assert [message["value"] for message in page["messages"]] == ["kept"]
 
 
-async def test_the_directory_of_a_node_alone_founds_no_cluster_and_says_how_it_could(tmp_path: Path) -> None:
-    """Empty founders would wait for it, and it for them, for ever. ``test_backup_cluster`` goes the way that is named here."""
+async def test_a_standalone_directory_cannot_bootstrap_a_cluster_and_the_error_explains_how_to_convert_it(tmp_path: Path) -> None:
+    """It and the empty members would wait for each other forever. ``test_backup_cluster`` tests the suggested procedure."""
     for toml, place in (("", "plain"), (ALONE, "itself")):
         async with living_as(tmp_path / place, toml) as client:
             await put(client, b"k", b"v")
         with trio.fail_after(20):
             said = await refusal(tmp_path / place, THREE)
-        assert "--new-cluster" in said and "every founder" in said
+        assert "--new-cluster" in said and "every initial member" in said
         async with living_as(tmp_path / place, toml):
-            pass  # nothing was changed: it goes on alone
+            pass  # nothing was changed, so it still runs standalone
 
 
-async def test_the_directory_of_a_node_alone_stays_its_own(tmp_path: Path) -> None:
+async def test_a_standalone_directory_stays_standalone(tmp_path: Path) -> None:
     for life in range(2):
         async with living(tmp_path) as client:
             stored = await put(client, b"k", b"v")

@@ -1,4 +1,4 @@
-"""A node whose data directory is taken away does not go on acknowledging records that nobody will find again."""
+"""A node whose data directory is removed stops instead of acknowledging records that would be lost."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.lives import living
 
 
 @pytest.mark.parametrize("is_replaced", [False, True])
-async def test_a_node_ends_when_its_directory_is_gone(
+async def test_a_node_stops_when_its_directory_is_gone(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_replaced: bool
 ) -> None:
     monkeypatch.setattr(directory_watch, "INTERVAL_S", 0.01)

@@ -1,4 +1,4 @@
-"""A new member whose clock is wrong: log time comes from the entries that it gets, also if it is killed right after them."""
+"""A new member with a wrong clock takes log time from the entries it receives, even if it is killed right afterwards."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ MONTH_MS = 30 * 86_400_000
 
 
 def a_new_member(directory: Path) -> NodeClocks:
-    """It has no entry yet, and does not lead."""
+    """The node has no entries yet and is not the leader."""
     consensus: Any = SimpleNamespace(last_time_ms=0)
     broker: Any = SimpleNamespace(driver=SimpleNamespace(consensus=consensus, alone=False))
     clock, counts_all = start_log_clock(None, 0)
     return NodeClocks(broker, CommandLevels(broker, dict), clock, None, directory=str(directory), counts_all=counts_all)
 
 
-async def test_no_log_time_is_kept_that_only_a_wall_clock_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_log_time_from_the_wall_clock_alone_is_not_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clocks = Clocks().use(monkeypatch)
     cluster_ms = clocks.wall_ms - MONTH_MS
     member = a_new_member(tmp_path)

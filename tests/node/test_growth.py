@@ -1,4 +1,4 @@
-"""A node that runs alone becomes one of three, and is alone again, while it serves."""
+"""Converting a running standalone node to a three-node cluster, and back."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def voters(client: Client) -> list[str]:
     return [node["node_id"] for node in (await client.get("/ha/membership"))["membership"]["nodes"] if node["is_voter"]]
 
 
-async def test_one_node_becomes_three_and_starts_again_with_its_old_settings(tmp_path: Path) -> None:
+async def test_one_node_becomes_three_and_restarts_with_its_old_settings(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"alone")
         cursor = (await cluster.leader.get("/broker/topics/t/records?limit=1"))["next_cursor"]
@@ -51,8 +51,8 @@ async def test_one_node_becomes_three_and_starts_again_with_its_old_settings(tmp
         assert await values(cluster.clients[FIRST]) == ["alone", "together", "without the first"]
 
 
-async def test_nobody_is_refused_meanwhile(tmp_path: Path) -> None:
-    """Writes and reads, from before the first change to after the last; nothing acknowledged is missing."""
+async def test_no_request_is_rejected_during_the_conversion(tmp_path: Path) -> None:
+    """Writes and reads run throughout all membership changes, and no acknowledged write is lost."""
     async with growing(tmp_path) as cluster:
         first, written, grown = cluster.leader, 0, trio.Event()
 
@@ -64,7 +64,7 @@ async def test_nobody_is_refused_meanwhile(tmp_path: Path) -> None:
 
         async def read() -> None:
             while not grown.is_set():
-                await trio.sleep(0.001)  # a read of a node alone waits for nothing
+                await trio.sleep(0.001)  # a read on a standalone node never blocks
                 known = written
                 assert (await first.get("/broker/topics/t/0/records?offset=0&limit=1"))["high_watermark"] >= known
 
@@ -85,7 +85,7 @@ async def write_once(client: Client) -> None:
     assert (await client.post("/broker/topics/t/produce?partition=0", b"0"))["offset"] == 0
 
 
-async def test_the_first_node_is_alone_again_when_the_others_are_removed(tmp_path: Path) -> None:
+async def test_the_first_node_is_standalone_again_when_the_others_are_removed(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.grow("node-2", "node-3")
@@ -109,7 +109,7 @@ async def test_the_first_node_is_alone_again_when_the_others_are_removed(tmp_pat
         assert await values(cluster.clients[FIRST]) == ["1", "2", "3", "4"]
 
 
-async def test_another_leader_leaves_the_cluster_to_the_first_node(tmp_path: Path) -> None:
+async def test_another_leader_can_shrink_the_cluster_to_the_first_node(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.grow("node-2", "node-3")
@@ -121,7 +121,7 @@ async def test_another_leader_leaves_the_cluster_to_the_first_node(tmp_path: Pat
         await cluster.clients[FIRST].produce("t", b"2")
 
 
-async def test_the_members_prove_to_each_other_who_they_are(tmp_path: Path) -> None:
+async def test_the_members_authenticate_each_other(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         cluster.files = write_certificates(tmp_path, [FIRST, "node-2", "node-3"])
         await cluster.leader.produce("t", b"1")
@@ -135,11 +135,11 @@ async def test_the_members_prove_to_each_other_who_they_are(tmp_path: Path) -> N
         await cluster.settle()
         await cluster.start(FIRST)
         await cluster.settle()
-        assert cluster.clients[FIRST].node.growth.place.tls.key == cluster.files[FIRST]["tls_key"]
+        assert cluster.clients[FIRST].node.growth.endpoint.tls.key == cluster.files[FIRST]["tls_key"]
 
 
 async def test_the_others_repair_the_first_node_when_its_log_is_lost(tmp_path: Path) -> None:
-    """Its settings name nobody, and neither does what is left of its log."""
+    """Neither its settings nor its remaining log name any other member."""
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.grow("node-2", "node-3")
@@ -155,7 +155,7 @@ async def test_the_others_repair_the_first_node_when_its_log_is_lost(tmp_path: P
         assert await values(cluster.clients[FIRST]) == ["1", "2"]
 
 
-async def test_it_grows_again_with_nodes_of_the_same_names(tmp_path: Path) -> None:
+async def test_a_second_conversion_can_reuse_the_node_ids(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.grow("node-2", "node-3")
@@ -169,7 +169,7 @@ async def test_it_grows_again_with_nodes_of_the_same_names(tmp_path: Path) -> No
         assert await values(cluster.clients["node-3"]) == ["1"]
 
 
-async def test_new_nodes_get_a_snapshot_when_the_log_left_its_beginning_behind(tmp_path: Path) -> None:
+async def test_new_nodes_get_a_snapshot_when_the_log_has_been_compacted(tmp_path: Path) -> None:
     small = {"storage__segment_bytes": 65536, "storage__segment_blocks": 20, "storage__follower_lag_bytes": 65536}
     async with growing(tmp_path, **small) as cluster:
         first = cluster.leader
@@ -191,7 +191,7 @@ async def test_new_nodes_get_a_snapshot_when_the_log_left_its_beginning_behind(t
         await cluster.settle()
 
 
-# -- refusals: nothing has changed --------------------------------------------------------------------------------------
+# -- rejected requests change nothing -----------------------------------------------------------------------------------
 async def refused(cluster: Growing, **this_node: object) -> str:
     first = cluster.clients[FIRST]
     body = cluster.addition("node-2") | {"this_node": this_node or None}
@@ -203,11 +203,11 @@ async def refused(cluster: Growing, **this_node: object) -> str:
     return str(said["message"])
 
 
-async def test_what_is_missing_is_said_before_anything_changes(tmp_path: Path) -> None:
+async def test_missing_parameters_are_reported_before_anything_changes(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         here = f"127.0.0.1:{cluster.ports[FIRST][0]}"
         assert "this node is alone" in await refused(cluster)
-        assert "not host:port" in await refused(cluster, advertise_addr="127.0.0.1")
+        assert "expected host:port" in await refused(cluster, advertise_addr="127.0.0.1")
         assert "tls_certificate" in await refused(cluster, advertise_addr="192.0.2.7:7000")
         assert "all or none" in await refused(cluster, advertise_addr=here, tls_ca="/ca.pem")
         files = {"tls_ca": "ca.pem", "tls_certificate": "own.pem", "tls_key": "own.key"}
@@ -223,7 +223,9 @@ async def test_what_is_missing_is_said_before_anything_changes(tmp_path: Path) -
         await cluster.grow("node-2", "node-3")
 
 
-async def test_a_full_disk_leaves_it_alone_and_the_address_free(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_disk_leaves_the_node_standalone_and_the_address_unbound(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def full(*_: object) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
@@ -235,7 +237,7 @@ async def test_a_full_disk_leaves_it_alone_and_the_address_free(tmp_path: Path, 
         await cluster.grow("node-2", "node-3")
 
 
-async def test_a_node_without_a_disk_stays_alone() -> None:
+async def test_an_in_memory_node_stays_standalone() -> None:
     async with running() as client:
         body = {
             "node_id": "b",
@@ -259,24 +261,26 @@ async def test_a_node_without_a_disk_stays_alone() -> None:
         (REMOVE, {"node_ids": ["node-1", "b"]}),
     ],
 )
-async def test_lists_that_make_no_sense_are_refused(path: str, body: Any) -> None:
+async def test_invalid_member_lists_are_rejected(path: str, body: Any) -> None:
     async with running() as client:
         assert (await client.post(path, body, ok=400))["outcome"] == "not_applied"
         assert await voters(client) == ["node-1"]
 
 
-# -- crashes on the way -----------------------------------------------------------------------------------------------
-async def test_a_crash_before_the_log_names_another_node_leaves_a_node_alone(tmp_path: Path) -> None:
-    """Everything is written down by then but the entry."""
+# -- crashes during the conversion ------------------------------------------------------------------------------------
+async def test_a_crash_before_the_log_names_another_node_leaves_the_node_standalone(tmp_path: Path) -> None:
+    """By then everything has been written except the membership entry."""
     async with growing(tmp_path) as cluster:
         first = cluster.clients[FIRST]
         await first.produce("t", b"1")
         place = cluster.addition("node-2")["this_node"]["advertise_addr"]
         with trio.fail_after(20):
-            from ayder.node.members import OwnPlace, parse_address
+            from ayder.node.members import PeerEndpoint, parse_address
             from ayder.raft.membership import MemberAddress
 
-            await first.node.growth.begin(OwnPlace(parse_address(place), None), MemberAddress(FIRST, place, "http://127.0.0.1:1"))
+            await first.node.growth.begin(
+                PeerEndpoint(parse_address(place), None), MemberAddress(FIRST, place, "http://127.0.0.1:1")
+            )
         assert not first.node.driver.alone
         await first.produce("t", b"2")
         kept = json.loads((tmp_path / FIRST / MEMBER_FILE).read_text())
@@ -289,7 +293,7 @@ async def test_a_crash_before_the_log_names_another_node_leaves_a_node_alone(tmp
         await cluster.grow("node-2", "node-3")
 
 
-async def test_a_leader_with_learners_only_starts_again_and_leads(tmp_path: Path) -> None:
+async def test_a_leader_with_only_learners_restarts_and_leads(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         await cluster.leader.produce("t", b"1")
         await cluster.start("node-2")

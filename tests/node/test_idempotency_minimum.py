@@ -58,7 +58,7 @@ async def write(client, kind, key, ok=200):
 
 
 async def burst(client, kind, count=3 * ENTRIES):
-    """Write more keys than the window holds; returns what a retry of the first one must answer."""
+    """Write more keys than the window holds, and return the expected response to a retry of the first one."""
     responses = [(await write(client, kind, key)).json() for key in range(count)]
     return as_retried(responses[0])
 
@@ -111,7 +111,7 @@ def test_the_policy_covers_topics_of_the_default_size_unless_that_size_was_chose
     assert (configured_policy(config).window_entries, configured_policy(config).minimum_ms) == (16_384, minimum_ms)
 
 
-def test_the_defaults_have_room_for_the_stated_rate_and_for_the_clients_retries():
+def test_the_defaults_cover_the_documented_rate_and_the_client_retries():
     assert load_config({}, {}, None).topics.idempotency_memory_bytes >= 60_000 * MINIMUM_S * idempotency.KEY_BYTES
     assert inspect.signature(PythonClient).parameters["timeout"].default <= MINIMUM_S / 2
 
@@ -165,7 +165,7 @@ async def test_a_node_that_installed_a_snapshot_answers_retries_as_the_leader(tm
         absent = name_of(cluster.followers[0])
         await cluster.stop(absent)
         leader = await cluster.settle()
-        for _ in range(4):  # so much that a snapshot is cheaper than the log
+        for _ in range(4):  # enough data that a snapshot is cheaper than the log
             await leader.produce("gone", b"x" * 500_000)
         expected = {kind: await burst(leader, kind) for kind in DURABLE}
         await leader.call("DELETE", "/broker/topics/gone", ok=200)

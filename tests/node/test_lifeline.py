@@ -1,4 +1,4 @@
-"""A process with a lifeline ends with the pipe that it has as standard input."""
+"""A process that watches its standard input exits when the pipe closes."""
 
 import signal
 import subprocess
@@ -16,7 +16,7 @@ signal.pause()
 
 
 @pytest.mark.parametrize("sent", [b"", b"what is read means nothing"])
-def test_it_is_told_to_stop_when_standard_input_ends(sent: bytes) -> None:
+def test_the_process_gets_sigterm_when_standard_input_closes(sent: bytes) -> None:
     with subprocess.Popen([sys.executable, "-c", WAIT], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
         assert process.stdin is not None and process.stdout is not None
         process.stdin.write(sent)
@@ -27,6 +27,6 @@ def test_it_is_told_to_stop_when_standard_input_ends(sent: bytes) -> None:
         assert process.wait(30) == -signal.SIGTERM
 
 
-def test_without_a_standard_input_it_has_ended() -> None:
+def test_a_missing_standard_input_counts_as_closed() -> None:
     done = subprocess.run(["sh", "-c", 'exec "$0" -c "$1" <&-', sys.executable, WAIT], stdout=subprocess.DEVNULL, timeout=30)
     assert done.returncode == -signal.SIGTERM

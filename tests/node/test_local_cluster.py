@@ -1,4 +1,4 @@
-"""The child processes of ``ayder cluster``: how they start, end, are told to stop. The children here only play nodes."""
+"""Starting, supervising and stopping the child processes of ``ayder cluster``. The children here are fake nodes."""
 
 import json
 import os
@@ -50,7 +50,7 @@ while True:
 
 @attrs.define
 class Stage:
-    """What the person who watches sees, and the files by which the children say that they are there."""
+    """The printed output, and the marker files that the children create when they start."""
 
     folder: pathlib.Path
     said: list[str] = attrs.Factory(list)
@@ -84,7 +84,7 @@ def stage(tmp_path: pathlib.Path) -> Stage:
 
 @asynccontextmanager
 async def running(cluster: LocalCluster, stage: Stage, expected: int) -> AsyncIterator[trio.Nursery]:
-    """The cluster runs beside the block and must end by itself, with status ``expected``."""
+    """Run the cluster concurrently with the block. It must exit by itself with status ``expected``."""
     found: list[int] = []
 
     async def run() -> None:
@@ -99,7 +99,7 @@ async def running(cluster: LocalCluster, stage: Stage, expected: int) -> AsyncIt
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])
-async def test_a_signal_stops_all_and_each_child_hears_it_once(stage: Stage, number: signal.Signals) -> None:
+async def test_a_signal_stops_all_children_and_each_receives_it_once(stage: Stage, number: signal.Signals) -> None:
     nodes = [stage.player(1), stage.player(2), stage.player(3)]
     cluster = LocalCluster(nodes, stage.say, ["they are there"])
     async with running(cluster, stage, 0):
@@ -115,23 +115,23 @@ async def test_a_signal_stops_all_and_each_child_hears_it_once(stage: Stage, num
         assert stat.S_IMODE(os.stat(node.log_path).st_mode) == 0o600
 
 
-async def test_a_child_that_is_told_to_stop_stays_down_and_the_others_go_on(stage: Stage) -> None:
+async def test_a_stopped_child_stays_down_and_the_others_keep_running(stage: Stage) -> None:
     nodes = [stage.player(1), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say)
     async with running(cluster, stage, 0):
         await stage.until_ready(nodes)
         cluster.processes["node-1"].terminate()
         await stage.until_said("start it again")
-        assert stage.said[0] == "node-1 ended with status 0; the others go on: node-2"
+        assert stage.said[0] == "node-1 exited with status 0; still running: node-2"
         assert cluster.running == ["node-2"]
         signal.raise_signal(signal.SIGTERM)
     assert stage.said[-1] == "node-2 stopped"
 
 
-async def test_a_child_that_is_killed_is_started_again_with_growing_pauses(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_killed_child_is_restarted_with_backoff(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(local_cluster, "FIRST_PAUSE_S", 0.125)
-    monkeypatch.setattr(local_cluster, "LONGEST_PAUSE_S", 0.25)
-    monkeypatch.setattr(local_cluster, "RAN_S", 3600.0)
+    monkeypatch.setattr(local_cluster, "MAX_PAUSE_S", 0.25)
+    monkeypatch.setattr(local_cluster, "MIN_UPTIME_S", 3600.0)
     nodes = [stage.player(1), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say)
     async with running(cluster, stage, 0):
@@ -141,7 +141,7 @@ async def test_a_child_that_is_killed_is_started_again_with_growing_pauses(stage
             process.kill()
             while len(stage.said) < times:
                 await trio.sleep(0.01)
-            assert stage.said[-1] == f"node-1 was ended by SIGKILL and is started again in {pause} s"
+            assert stage.said[-1] == f"node-1 was terminated by SIGKILL; restarting it in {pause} s"
             while cluster.processes["node-1"] is process:
                 await trio.sleep(0.01)
         cluster.processes["node-1"].kill()
@@ -151,23 +151,21 @@ async def test_a_child_that_is_killed_is_started_again_with_growing_pauses(stage
     assert "node-2 stopped" in stage.said
 
 
-async def test_it_ends_with_its_last_child_and_shows_why(stage: Stage) -> None:
+async def test_the_cluster_exits_with_its_last_child_and_shows_why(stage: Stage) -> None:
     cluster = LocalCluster([stage.player(1, "ends")], stage.say)
     async with running(cluster, stage, 1):
         pass
-    assert stage.said == ["node-1 ended with status 3; no node is left", "  plays a node", "  its last words"]
+    assert stage.said == ["node-1 exited with status 3; no node is left", "  plays a node", "  its last words"]
 
 
-async def test_a_child_that_ended_by_itself_after_it_had_run_is_started_again(
-    stage: Stage, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A node stops when its disk lost bytes, and repairs itself when it is started again: somebody has to."""
-    monkeypatch.setattr(local_cluster, "RAN_S", 0.0)
+async def test_a_child_that_fails_after_running_for_a_while_is_restarted(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node exits when its disk loses data, and needs a restart to repair itself."""
+    monkeypatch.setattr(local_cluster, "MIN_UPTIME_S", 0.0)
     nodes = [stage.player(1), stage.player(2, "ends once")]
     async with running(LocalCluster(nodes, stage.say), stage, 0):
         await stage.until_ready(nodes)
         os.kill(os.getpid(), signal.SIGTERM)
-    assert "node-2 ended with status 3 and is started again" in stage.said
+    assert "node-2 exited with status 3; restarting it" in stage.said
     assert stage.said.count("node-2 stopped") == 1
 
 
@@ -177,7 +175,7 @@ async def test_a_child_that_fails_to_stop_is_a_failure(stage: Stage) -> None:
     async with running(cluster, stage, 1):
         await stage.until_ready(nodes)
         signal.raise_signal(signal.SIGTERM)
-    assert "node-2 ended with status 4" in stage.said
+    assert "node-2 exited with status 4" in stage.said
     assert "node-1 stopped" in stage.said
 
 
@@ -190,20 +188,20 @@ async def test_a_child_that_does_not_stop_is_killed(stage: Stage, monkeypatch: p
             await trio.sleep(0.01)
         await wait_and_kill(cluster)
 
-    monkeypatch.setattr(LocalCluster, "_kill_late", kill_after_both_signals)  # a busy machine takes its time until then
+    monkeypatch.setattr(LocalCluster, "_kill_late", kill_after_both_signals)  # a busy machine can be slow to get here
     monkeypatch.setattr(local_cluster, "STOP_TIMEOUT_S", 0.1)
     cluster = LocalCluster(nodes, stage.say)
     async with running(cluster, stage, 1):
         await stage.until_ready(nodes)
         signal.raise_signal(signal.SIGTERM)
         await stage.until_said("node-2 stopped")
-        signal.raise_signal(signal.SIGINT)  # a second one is passed on too
+        signal.raise_signal(signal.SIGINT)  # a second signal is forwarded too
     assert "node-1 did not stop within 0.1 s: killed" in stage.said
-    assert "node-1 was ended by SIGKILL" in stage.said
+    assert "node-1 was terminated by SIGKILL" in stage.said
     assert "heard SIGTERM\nheard SIGINT\n" in pathlib.Path(nodes[0].log_path).read_text()
 
 
-async def test_when_one_cannot_be_started_the_others_are_ended(stage: Stage) -> None:
+async def test_when_one_child_cannot_be_started_the_others_are_stopped(stage: Stage) -> None:
     absent = attrs.evolve(stage.player(2), command=(str(stage.folder / "absent"),))
     cluster = LocalCluster([stage.player(1), absent], stage.say)
     with trio.fail_after(30), pytest.raises((OSError, ExceptionGroup)):
@@ -213,8 +211,8 @@ async def test_when_one_cannot_be_started_the_others_are_ended(stage: Stage) -> 
 
 
 @pytest.mark.parametrize("peers", [False, True])
-async def test_a_port_that_is_taken_is_said_before_anything_starts(stage: Stage, peers: bool) -> None:
-    """Else the announcement would send people to whoever listens there."""
+async def test_a_port_in_use_is_reported_before_anything_starts(stage: Stage, peers: bool) -> None:
+    """Otherwise the announcement would direct users to the unrelated process on that port."""
     nodes = [stage.player(1), stage.player(2)]
     port = nodes[1].member.raft_port if peers else nodes[1].member.client_address[1]
     (listener,) = await trio.open_tcp_listeners(port, host="127.0.0.1")
@@ -225,7 +223,7 @@ async def test_a_port_that_is_taken_is_said_before_anything_starts(stage: Stage,
     assert stage.said == []
 
 
-async def test_cancelling_leaves_no_child_behind(stage: Stage) -> None:
+async def test_cancelling_leaves_no_child_running(stage: Stage) -> None:
     nodes = [stage.player(1), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say)
     with trio.fail_after(30):
@@ -236,7 +234,7 @@ async def test_cancelling_leaves_no_child_behind(stage: Stage) -> None:
     assert [process.returncode for process in cluster.processes.values()] == [0, 0]
 
 
-async def test_the_announcement_does_not_wait_for_a_child_that_ended(stage: Stage) -> None:
+async def test_the_announcement_does_not_wait_for_a_child_that_exited(stage: Stage) -> None:
     nodes = [stage.player(1, "ends"), stage.player(2)]
     cluster = LocalCluster(nodes, stage.say, ["that is all"])
     async with running(cluster, stage, 0):
@@ -247,7 +245,7 @@ async def test_the_announcement_does_not_wait_for_a_child_that_ended(stage: Stag
 
 @pytest.mark.slow
 @pytest.mark.chaos
-def test_nodes_end_when_the_cluster_is_killed(tmp_path: pathlib.Path) -> None:
+def test_nodes_exit_when_the_supervisor_is_killed(tmp_path: pathlib.Path) -> None:
     port = free_ports(2)[0]
     command = [sys.executable, "-m", "ayder", "cluster", "--nodes", "1", "--port", str(port), "--data", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as cluster:
@@ -261,10 +259,10 @@ def test_nodes_end_when_the_cluster_is_killed(tmp_path: pathlib.Path) -> None:
         time.sleep(0.05)
 
 
-# ---- who the nodes are ----
+# ---- member configuration ----
 
 
-def test_ports_and_folders_of_the_members() -> None:
+def test_ports_and_directories_of_the_members() -> None:
     members = local_members(3, 20_000)
     assert [(m.id, m.raft_port, m.client_url) for m in members] == [
         ("node-1", 20_000, "http://127.0.0.1:20001"),
@@ -311,7 +309,7 @@ def test_the_flags_of_a_member_are_a_valid_configuration_whatever_the_environmen
         (["--config", "absent.toml"], "configuration file absent.toml"),
     ],
 )
-def test_a_wrong_cluster_starts_nothing(
+def test_invalid_options_start_nothing(
     argv: list[str], expected: str, tmp_path: pathlib.Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["cluster", "--data", str(tmp_path / "d"), *argv]) == 2
@@ -319,7 +317,7 @@ def test_a_wrong_cluster_starts_nothing(
     assert not (tmp_path / "d").exists()
 
 
-def test_the_command_prints_urls_token_and_calls(
+def test_the_command_prints_urls_token_and_example_requests(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def with_a_reader_that_stops_it(nodes: list[LocalNode], say: Callable[[str], None], lines: list[str]) -> LocalCluster:
@@ -342,7 +340,7 @@ def test_the_command_prints_urls_token_and_calls(
     assert all(line.startswith('curl -L --location-trusted -H "Authorization: Bearer dev" ') for line in calls)
 
 
-def test_a_child_that_cannot_be_started_ends_the_command_in_words(
+def test_a_child_that_cannot_be_started_gives_an_error_message(
     stage: Stage, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     absent = attrs.evolve(stage.player(1), command=(str(stage.folder / "absent"),))

@@ -1,4 +1,4 @@
-"""Log lines: one event a line, whatever is in its message, its fields and its exception."""
+"""Each log event takes one line, whatever its message, fields and exception contain."""
 
 import json
 import logging
@@ -57,7 +57,7 @@ def test_as_json_each_event_is_one_line_of_ascii(capsys: pytest.CaptureFixture[s
 
 
 @pytest.mark.parametrize("text", ["", "plain text", "Zürich 東京 🙂", 'C:\\n "quoted"'])
-def test_ordinary_text_stays_as_it_is(text: str) -> None:
+def test_ordinary_text_is_unchanged(text: str) -> None:
     assert printable(text) == text
 
 

@@ -1,4 +1,4 @@
-"""Keys that nobody changes any more, a log that goes on and leaves its beginning behind, and a restart of all."""
+"""Restarting a cluster whose log was compacted past the last KV change."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def fill(cluster: Cluster, count: int) -> None:
         await client.node.cleaner.seal_ended()
 
 
-async def test_a_log_that_left_the_newest_export_of_unchanged_keys_behind_is_kept_at_a_restart(tmp_path: Path) -> None:
+async def test_a_log_compacted_past_the_newest_export_of_unchanged_keys_survives_a_restart(tmp_path: Path) -> None:
     settings = {"storage__segment_bytes": 65536, "storage__preallocate_bytes": 0, "storage__follower_lag_bytes": 65536}
     async with three_nodes(tmp_path, **settings) as cluster:
         await cluster.leader.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -40,7 +40,7 @@ async def test_a_log_that_left_the_newest_export_of_unchanged_keys_behind_is_kep
             await cluster.stop(name)
         shutil.rmtree(
             tmp_path / names[0] / "kv"
-        )  # it is rebuilt from the export, though the log does not begin right behind that
+        )  # the store is rebuilt from the export, although the log does not start right after it
         for name in names:
             await cluster.start(name)
         await cluster.settle()

@@ -20,7 +20,7 @@ NAMES = ("a", "b", "c")
 
 
 def core(name: NodeId, state: str) -> Consensus:
-    """``state``: running, founded (no election yet), empty, or stale (started on an older copy of its disk)."""
+    """``state`` is running, founded (no election yet), empty, or stale (started on a stale data directory)."""
     disk = make_disk() if state in ("founded", "empty") else make_disk(1)
     arguments = disk.core_arguments() | {"incarnation": 7, "damaged": state in ("empty", "stale")}
     start = attrs.evolve(StartRecord(7, 1, ord(name)), copied_incarnation=7 if state == "stale" else 0)
@@ -55,7 +55,7 @@ def test_the_reason_given_by_the_first_node(states: str, expected: str | None) -
 
 def test_an_empty_node_mentions_the_first_start_only_until_a_peer_has_a_log() -> None:
     own = core("a", "empty")
-    assert "first start of the cluster, an answer from b, c" in damage_reasons(own)[0]
+    assert "first start of the cluster, it is waiting to hear from b, c" in damage_reasons(own)[0]
     own.memory.reported(core("b", "running").report_to("a"))
     assert "first start" not in damage_reasons(own)[0]
     assert "`ayder restore --new-cluster`" in missing_quorum(own, ["b"])[0]

@@ -1,4 +1,4 @@
-"""What a running member knows of its peers."""
+"""The peer status that a running member tracks."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ async def test_a_member_knows_the_versions_and_the_clocks_of_its_peers(tmp_path:
     async with three_nodes(tmp_path) as cluster:
         await cluster.settle()
         for client in cluster.clients.values():
-            facts = client.node.peer_facts()
+            facts = client.node.peer_status()
             assert len(facts) == 2
             for peer in facts.values():
                 assert peer.newest_version == NEWEST_VERSION and peer.clocks is not None
@@ -22,8 +22,8 @@ async def test_a_member_knows_the_versions_and_the_clocks_of_its_peers(tmp_path:
                 assert abs(time.time() * 1000 - age_ms - peer.clocks.log_time_ms) < 60_000
 
 
-async def test_followers_set_log_time_by_that_of_the_leader(tmp_path: Path) -> None:
-    """Or the next leader would go on with what is wrong with theirs."""
+async def test_followers_adopt_the_log_time_of_the_leader(tmp_path: Path) -> None:
+    """Otherwise the next leader would continue from its own drifted log time."""
     async with three_nodes(tmp_path) as cluster:
         leader, (late, early) = cluster.leader, cluster.followers
         for follower, wrong_ms in ((late, -3_600_000), (early, 3_600_000)):

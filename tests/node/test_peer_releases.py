@@ -33,7 +33,7 @@ async def versions_saved(cluster):
     await until(lambda: all(len(load_peer_versions(str(cluster.disks / name))) == 2 for name in cluster.clients))
 
 
-async def test_the_first_leader_dies_right_after_founding(tmp_path):
+async def test_the_first_leader_dies_right_after_bootstrap(tmp_path):
     async with three_nodes(tmp_path, **SMALL) as cluster:
         await cluster.stop(name_of(cluster.leader))
         await use_every_feature(cluster)
@@ -47,7 +47,7 @@ async def test_the_others_restart_while_a_founder_is_down(tmp_path):
         await use_every_feature(cluster)
 
 
-async def test_a_grown_cluster_loses_its_first_node(tmp_path):
+async def test_a_converted_cluster_loses_its_first_node(tmp_path):
     async with growing(tmp_path, raft__election_timeout_ms=200) as cluster:
         await cluster.grow("node-2", "node-3")
         await versions_saved(cluster)

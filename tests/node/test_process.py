@@ -1,4 +1,4 @@
-"""The heaps of the C library, counted by itself in a process with many threads."""
+"""The number of malloc arenas, as reported by glibc, in a process with many threads."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ async def write_for_an_hour(client):
 
 
 async def observed(client):
-    """(retained records, status of the key, delivered records) at the present log time."""
+    """Return (retained records, status of the key, delivered records) at the current log time."""
     await client.node.cleaner.append_entry()
     await client.node.cleaner.retention.enforce()
     key = await client.ask("GET", "/kv/app/lock")
@@ -68,7 +68,7 @@ async def test_an_hour_is_left_whenever_a_clock_was_wrong(
         assert client.node.clocks.behind_ms == 0
         client.node.clocks.check()
         assert (await client.post("/admin/clock/confirm"))["counted_ms"] == 0
-        if at_restore_ms != at_backup_ms:  # else the warning of the source about its own clock still applies
+        if at_restore_ms != at_backup_ms:  # otherwise the source node's own clock warning still applies
             assert await warnings(client) == ""
         clocks.pass_ms(HOUR_MS - 1_000)
         assert await observed(client) == PRESERVED

@@ -1,4 +1,4 @@
-"""A new cluster from the data directory of the last surviving node, and what an online backup says on that node."""
+"""Starting a new cluster from the last surviving node's data directory, and how an online backup fails on that node."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def assert_backup_is_refused(client):
     assert refusal["error"] == "no_quorum" and "ayder restore DIRECTORY --new-cluster" in refusal["message"]
 
 
-async def test_the_last_node_of_three_founds_a_new_cluster(tmp_path, monkeypatch):
+async def test_the_last_node_of_three_bootstraps_a_new_cluster(tmp_path, monkeypatch):
     monkeypatch.setattr(backup, "_LEADER_WAIT_S", 0)
     async with three_nodes(tmp_path / "old", **SMALL) as cluster:
         leader = cluster.leader
@@ -147,7 +147,7 @@ async def test_a_trimmed_log_is_restored_unless_it_is_damaged(tmp_path):
     damage(max(copy("segment").glob("log/seg-*")))
     (copy("installing") / "incoming").mkdir()
     (tmp_path / "installing/incoming/install").touch()
-    refusals = {"exports": "KV store", "checkpoints": "incomplete", "segment": "cuts the log", "installing": "snapshot"}
+    refusals = {"exports": "KV store", "checkpoints": "incomplete", "segment": "truncates the log", "installing": "snapshot"}
     for name, reason in refusals.items():
         with pytest.raises(CorruptLog, match=reason):
             recover(tmp_path / name, tmp_path / "refused")

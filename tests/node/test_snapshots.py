@@ -1,4 +1,4 @@
-"""A node's own snapshots: what it keeps for followers, and how its readers fare when another node's log takes its place."""
+"""The data that a node keeps for followers, and how its readers behave when it installs another node's snapshot."""
 
 from __future__ import annotations
 
@@ -90,7 +90,7 @@ async def grown(directory: Path) -> AsyncIterator[tuple[Client, NodeSnapshots]]:
         yield client, own_snapshots(client, directory)
 
 
-async def test_a_set_says_what_it_stands_for(tmp_path: Path) -> None:
+async def test_a_snapshot_manifest_describes_its_position(tmp_path: Path) -> None:
     async with grown(tmp_path) as (client, snapshots):
         pinned = snapshots.pin()
         manifest = pinned.manifest
@@ -103,8 +103,8 @@ async def test_a_set_says_what_it_stands_for(tmp_path: Path) -> None:
         assert list((tmp_path / "outgoing").iterdir()) == []
 
 
-async def test_a_set_names_the_log_time_of_its_last_entry(tmp_path: Path) -> None:
-    """Not that of entries behind it which a later leader replaced: a follower would take the log of that one for another."""
+async def test_a_snapshot_has_the_log_time_of_its_last_entry(tmp_path: Path) -> None:
+    """With the log time of later, overwritten entries, a follower would mistake the next leader's log for another history."""
     member = Member.on(tmp_path)
     kept, replaced, next_one = make_entry(1, 1, [], 3000), make_entry(2, 1, [], 9000), make_entry(2, 2, [], 3000)
     places = member.store.append([kept, replaced], None)
@@ -118,7 +118,7 @@ async def test_a_set_names_the_log_time_of_its_last_entry(tmp_path: Path) -> Non
     member.store.close()
 
 
-async def test_the_state_follows_the_log_and_readers_go_on(tmp_path: Path) -> None:
+async def test_installing_a_snapshot_replaces_the_state_and_readers_continue(tmp_path: Path) -> None:
     async with grown(tmp_path / "leader") as (client, snapshots):
         pinned = snapshots.pin()
         first = Member.on(tmp_path / "follower")
@@ -151,8 +151,8 @@ async def test_the_state_follows_the_log_and_readers_go_on(tmp_path: Path) -> No
         first.store.close()
 
 
-async def test_records_that_were_trimmed_behind_the_checkpoint_are_not_called_lost(tmp_path: Path) -> None:
-    """The files went by trims that the set's state does not know of yet; once they are applied, what is missing is damage."""
+async def test_records_trimmed_after_the_checkpoint_are_not_reported_as_lost(tmp_path: Path) -> None:
+    """Their files were removed by trims that the snapshot's state predates. Once those apply, missing files mean damage."""
     async with grown(tmp_path / "leader") as (client, snapshots):
         await live(client, 5, 150)
         await sealed(client)
@@ -181,12 +181,12 @@ async def test_records_that_were_trimmed_behind_the_checkpoint_are_not_called_lo
     follower.step(AppendEntries(term + 1, "a", trimmed_at, term, (), trimmed_at))
     assert await answer() is ErrorCode.NO_QUORUM, "what the leader had committed is not applied yet"
     assert follower.may_lack_records(trimmed_at - 1) and not follower.may_lack_records(trimmed_at)
-    first.broker.state.applied_index = trimmed_at  # as if nothing that was applied had trimmed anything
+    first.broker.state.applied_index = trimmed_at  # pretend that no applied entry has trimmed anything
     assert index < trimmed_at and await answer() is ErrorCode.STORAGE_DAMAGED
     first.store.close()
 
 
-async def test_a_state_that_does_not_decode_replaces_nothing(tmp_path: Path) -> None:
+async def test_a_snapshot_that_does_not_decode_replaces_nothing(tmp_path: Path) -> None:
     async with grown(tmp_path / "leader") as (_, snapshots):
         pinned = snapshots.pin()
         first = Member.on(tmp_path / "follower")
@@ -204,7 +204,7 @@ async def test_a_state_that_does_not_decode_replaces_nothing(tmp_path: Path) -> 
 
 
 class Companion:
-    """Another part of the state, with a file of its own."""
+    """A snapshot companion with one file."""
 
     def __init__(self, directory: Path, has: bool = True) -> None:
         self.directory, self.has = directory, has
@@ -225,7 +225,7 @@ class Companion:
         self.log.append("installed")
 
 
-async def test_other_parts_of_the_state_travel_with_it(tmp_path: Path) -> None:
+async def test_companion_files_are_transferred_with_the_snapshot(tmp_path: Path) -> None:
     async with grown(tmp_path / "leader") as (_, snapshots):
         theirs, ours = Companion(tmp_path / "leader"), Companion(tmp_path / "follower")
         snapshots.companions.append(theirs)
@@ -242,9 +242,9 @@ async def test_other_parts_of_the_state_travel_with_it(tmp_path: Path) -> None:
         first.store.close()
 
 
-# -- what is kept for followers ---------------------------------------------------------------------------------------
+# -- data kept for followers ------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("kept", [1, 100_000, 1 << 40])
-async def test_in_a_cluster_the_newest_bytes_stay(tmp_path: Path, kept: int) -> None:
+async def test_a_cluster_member_keeps_the_newest_log_bytes(tmp_path: Path, kept: int) -> None:
     async with grown(tmp_path) as (client, snapshots):
         cleaner, broker = client.node.cleaner, client.node.broker
         await live(client, 5, 150)
@@ -261,9 +261,11 @@ async def test_in_a_cluster_the_newest_bytes_stay(tmp_path: Path, kept: int) -> 
         assert cleaner._collection_limit() == max(limit - 1, 0) if limit else True
 
 
-async def test_where_the_newest_checkpoint_rots_the_one_before_still_makes_a_snapshot(tmp_path: Path) -> None:
-    """What is collected leaves the segment that ends there: a follower would wait for the next checkpoint, and without the
-    follower there may be no majority to write one."""
+async def test_the_previous_checkpoint_makes_a_snapshot_if_the_newest_is_corrupt(tmp_path: Path) -> None:
+    """Garbage collection keeps the segment that ends at the previous checkpoint.
+
+    Otherwise a follower would wait for the next checkpoint, and without that follower there may be no majority to write one.
+    """
     async with grown(tmp_path) as (client, snapshots):
         for name in ("a", "b", "kept"):
             assert (await client.ask("DELETE", f"/broker/topics/{name}")).status == 200
@@ -278,7 +280,7 @@ async def test_where_the_newest_checkpoint_rots_the_one_before_still_makes_a_sna
 
 
 def as_member(broker: Broker, snapshots: NodeSnapshots, kept: int) -> None:
-    """Have the broker believe that it is a member of a cluster, for a look at its cleaner."""
+    """Make the broker behave as a cluster member, in order to test its log cleaner."""
     driver: Any = broker.driver
     driver.network = object()
     driver.snapshots = SimpleNamespace(sender=SimpleNamespace(pinned_index=None))

@@ -1,4 +1,4 @@
-"""The collector looks at what is new, and now and then at everything."""
+"""The garbage collector visits only new objects, except for an occasional full pass."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 from ayder.node import survivors as module
-from ayder.node.survivors import Survivors
+from ayder.node.survivors import SurvivorFreezer
 
 
 class FakeCollector:
@@ -33,27 +33,27 @@ class FakeCollector:
     def get_stats(self) -> list[dict[str, int]]:
         return [{}, {}, {"collections": self.collections}]
 
-    def collected(self, survivors: Survivors) -> None:
+    def collected(self, survivors: SurvivorFreezer) -> None:
         self.collections += 1
-        survivors.look()
+        survivors.poll()
 
 
-def test_what_survived_once_is_not_looked_at_again() -> None:
+def test_survivors_are_not_visited_again() -> None:
     collector = FakeCollector(1000)
-    survivors = Survivors(collector)
+    survivors = SurvivorFreezer(collector)
     for came in (10, 300, 7):
         collector.oldest += came
-        survivors.look()
+        survivors.poll()
         assert collector.oldest == came, "there was no collection"
         collector.collected(survivors)
         assert collector.oldest == 0
     assert collector.permanent == 1317
 
 
-def test_everything_is_looked_at_again_when_it_doubled_and_then_it_has_to_double_again() -> None:
+def test_a_full_pass_runs_each_time_the_frozen_objects_double() -> None:
     kept = 3 * module._SLACK
     collector = FakeCollector(kept)
-    survivors = Survivors(collector)
+    survivors = SurvivorFreezer(collector)
     collector.oldest = kept + module._SLACK
     collector.collected(survivors)
     assert collector.oldest == 0
@@ -71,9 +71,9 @@ def test_everything_is_looked_at_again_when_it_doubled_and_then_it_has_to_double
     assert collector.oldest == 2 * everything + module._SLACK + 1
 
 
-def test_what_died_by_its_reference_count_does_not_count() -> None:
+def test_objects_freed_by_reference_counting_do_not_count() -> None:
     collector = FakeCollector(10)
-    survivors = Survivors(collector)
+    survivors = SurvivorFreezer(collector)
     for _ in range(100):
         collector.oldest = module._SLACK // 2
         collector.collected(survivors)
@@ -85,10 +85,10 @@ REAL = """
 import gc, weakref
 from ayder.node import survivors as interpreter
 interpreter._SLACK = 1000
-survivors = interpreter.Survivors(gc)
+survivors = interpreter.SurvivorFreezer(gc)
 def collect():
     gc.collect()
-    survivors.look()
+    survivors.poll()
 kept = [[] for _ in range(500)]
 class Ring: pass
 ring = Ring(); ring.me = ring; ring.bulk = [[] for _ in range(200)]
@@ -107,6 +107,6 @@ print("ok")
 """
 
 
-def test_the_real_collector_forgets_the_old_and_finds_cycles_at_last() -> None:
+def test_the_real_collector_skips_old_objects_and_eventually_finds_cycles() -> None:
     done = subprocess.run([sys.executable, "-c", REAL], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "ok\n", done.stderr

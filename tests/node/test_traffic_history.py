@@ -1,4 +1,4 @@
-"""The last hour of a node: what an interval says, how much is kept, and that it is recorded."""
+"""A node's traffic history: how intervals are computed, retained and recorded."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from ayder.node.metrics import LATENCY_BOUNDS, Histogram
-from ayder.node.traffic_history import MOST_INTERVALS, Totals, TrafficHistory
+from ayder.node.traffic_history import MAX_INTERVALS, Totals, TrafficHistory
 from tests.support.in_process import running
 
 
@@ -17,7 +17,7 @@ def totals(**known: object) -> Totals:
     return Totals(**{**counters, **histograms, **known})  # type: ignore[arg-type]
 
 
-def test_an_interval_is_what_the_totals_grew_by() -> None:
+def test_an_interval_is_the_increase_of_the_totals() -> None:
     history = TrafficHistory()
     took = Histogram(LATENCY_BOUNDS)
     took.observe(30.0)
@@ -35,16 +35,16 @@ def test_an_interval_is_what_the_totals_grew_by() -> None:
     assert found["append_p50_ms"] == [None]
 
 
-def test_it_keeps_an_hour_and_no_more() -> None:
+def test_only_the_last_hour_is_kept() -> None:
     history = TrafficHistory()
-    for at in range(MOST_INTERVALS + 50):
+    for at in range(MAX_INTERVALS + 50):
         history.observe(10.0 * at, totals(requests=at * at))
-    found = history.columns(10.0 * (MOST_INTERVALS + 49), 0)
-    assert {len(column) for column in found.values()} == {MOST_INTERVALS}
-    assert found["time_ms"][-1] == 0 and found["time_ms"][0] == -10_000 * (MOST_INTERVALS - 1)
+    found = history.columns(10.0 * (MAX_INTERVALS + 49), 0)
+    assert {len(column) for column in found.values()} == {MAX_INTERVALS}
+    assert found["time_ms"][-1] == 0 and found["time_ms"][0] == -10_000 * (MAX_INTERVALS - 1)
 
 
-async def test_a_node_records_what_it_does(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_records_its_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ayder.node.traffic_recorder.INTERVAL_S", 0.05)
     async with running() as client:
         await client.produce("t", b"one", b"two")
