@@ -63,14 +63,14 @@ def _inspect_machine(options: Options) -> dict[str, Any]:
     from ayder.config.loading import ConfigError  # noqa: PLC0415
     from ayder.http.exposure import prefix_warnings  # noqa: PLC0415
     from ayder.http.routes import table  # noqa: PLC0415
-    from ayder.node.machine import machine_facts, sync_times  # noqa: PLC0415
+    from ayder.node.machine import machine_info, sync_times  # noqa: PLC0415
 
     flags = {} if options.data is None else {"storage.data_dir": options.data}
     try:
         config = config_from_process(flags, config_path=options.config)
     except ConfigError as error:
         raise UsageError(str(error)) from None
-    data = machine_facts(config)
+    data = machine_info(config)
     data["anonymous_scopes"] = config.auth.anonymous_scopes
     data["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
     if data["disk"] is not None:

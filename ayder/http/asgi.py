@@ -54,7 +54,7 @@ from ayder.http.serve import ServedNode
 from ayder.node.logs import set_up_logging
 from ayder.node.node import open_node
 from ayder.node.process import is_reserved, raise_limit, share_heaps
-from ayder.node.survivors import keep_survivors
+from ayder.node.survivors import freeze_survivors
 from ayder.raft.poller import Poller
 from ayder.runtime.tls import TlsSocket, TlsStream
 
@@ -454,7 +454,7 @@ async def _open_real_node() -> AsyncIterator[tuple[Opened, HttpConfig]]:
             logger.warning("hypercorn exits with status 0 if this node fails: pass --workers 0, or restart it on every exit")
         served = ServedNode(node)
         nursery.start_soon(served.renewals.run)  # the certificate for clients is hypercorn's
-        nursery.start_soon(keep_survivors)
+        nursery.start_soon(freeze_survivors)
         yield served, config.http
         nursery.cancel_scope.cancel()
 

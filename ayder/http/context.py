@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ayder.http.rate_limits import RateLimiter
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
-    from ayder.node.growth import Growth
+    from ayder.node.growth import ClusterConversion
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
     from ayder.raft.peers.network import PeerStatus
@@ -80,7 +80,7 @@ class NodeFacts(Protocol):
         ...
 
     @property
-    def growth(self) -> Growth:
+    def growth(self) -> ClusterConversion:
         """Makes a node that is alone the first member of a cluster."""
         ...
 
@@ -97,7 +97,7 @@ class NodeFacts(Protocol):
         """Count the time that passed while no node could, in milliseconds. Raises ``AyderError``."""
         ...
 
-    def peer_facts(self) -> Mapping[str, PeerStatus]:
+    def peer_status(self) -> Mapping[str, PeerStatus]:
         """The state of the connections to the other nodes, by node id; empty for a node that is alone."""
         ...
 

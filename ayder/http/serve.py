@@ -33,7 +33,7 @@ from ayder.http.renewal import ClientCertificate, PeerCertificate, Renewals, Tok
 from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
 from ayder.node.process import tune_process
-from ayder.node.survivors import keep_survivors
+from ayder.node.survivors import freeze_survivors
 from ayder.schemas.value_check import SchemaCheck
 
 __all__ = ["ServedNode", "run_node"]
@@ -132,7 +132,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
                 server.state.fronts = fronts = Fronts(server.state, config.http.workers)
                 nursery.start_soon(fronts.run)
             await served.wait_ready()
-            nursery.start_soon(keep_survivors)
+            nursery.start_soon(freeze_survivors)
             task_status.started(server.urls)
             async for number in signals:
                 logger.info("stopping", extra={"signal": signal.Signals(number).name})

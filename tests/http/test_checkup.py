@@ -7,7 +7,7 @@ from tests.support.three_nodes import three_nodes, until
 async def test_a_member_says_what_it_hears_of_the_others() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
-        await until(lambda: all(one.clocks for one in follower.node.peer_facts().values()))
+        await until(lambda: all(one.clocks for one in follower.node.peer_status().values()))
         facts = await follower.get("/admin/checkup")
         assert facts["node_id"] not in [one["node_id"] for one in facts["members"]]
         assert len(facts["members"]) == 2

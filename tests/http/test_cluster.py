@@ -319,7 +319,9 @@ async def test_a_node_that_was_removed_learns_it_and_says_so() -> None:
         await change(cluster, "remove", name_of(gone))
         await until(lambda: len(node.starting_reasons) == 2)
         assert node.starting_reasons[0] == "no leader is known"
-        found = re.fullmatch("this node was removed from the cluster, n[123] says; ask (http://.*)", node.starting_reasons[1])
+        found = re.fullmatch(
+            "this node was removed from the cluster, according to n[123]; send requests to (http://.*)", node.starting_reasons[1]
+        )
         assert found is not None and found[1] in {node.broker.client_urls[name_of(one)] for one in cluster.clients.values()}
         refused = await gone.get("/broker/topics", ok=503)
         assert (refused["error"], refused["outcome"], refused["member_url"]) == ("removed", "not_applied", found[1])

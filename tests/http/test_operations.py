@@ -45,7 +45,7 @@ async def test_a_node_with_a_full_disk_stays_ready_for_reads_and_warns() -> None
         client.node.driver.refuse_until_ns = 1
         full = await client.get("/ready")
         assert full["ready"] is True and full["reasons"] == []
-        assert full["warnings"] == ["the disk is full: writes are refused, reads and deletions go on"]
+        assert full["warnings"] == ["the disk is full: writes are rejected until space is freed; reads and deletions still work"]
 
 
 async def test_a_node_that_stops_is_not_ready_and_says_why() -> None:

@@ -105,9 +105,11 @@ async def test_a_store_without_segment_files_rejects_backups_with_a_clear_error(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with living(tmp_path, "journal") as client:
-        assert [record.levelno for record in caplog.records if "makes no snapshots" in record.message] == [logging.WARNING]
+        assert [record.levelno for record in caplog.records if "does not support snapshots" in record.message] == [
+            logging.WARNING
+        ]
         refused = await client.post("/admin/snapshot", ok=400)
-        assert refused["message"] == "the log store 'journal' makes no snapshots"
+        assert refused["message"] == "the log store 'journal' does not support snapshots"
 
 
 # -- a member of a cluster --------------------------------------------------------------------------------------------
@@ -159,7 +161,12 @@ async def test_a_member_without_snapshots_says_when_it_needs_one(tmp_path: Path)
             assert client.node.broker.store.first_index > 10
         await cluster.start("n2")
         node = cluster.clients["n2"].node
-        await until(lambda: node.starting_reasons == ["the leader offers a snapshot, and the log store of this node takes none"])
+        await until(
+            lambda: (
+                node.starting_reasons
+                == ["this node needs a snapshot from the leader to catch up, but its log store cannot install snapshots"]
+            )
+        )
 
 
 @pytest.mark.parametrize("loss", ["a byte", "the disk"])

@@ -135,7 +135,7 @@ async def write(target: Path) -> None:
             await put(client, b"after", b"the last export")
             await client.produce("orders", b"in the open segment", partition=0)
             target.mkdir(parents=True)
-            snapshots = backups_of(client)._demand_snapshots()
+            snapshots = backups_of(client)._require_snapshots()
             pinned = snapshots.pin()
             (target / "snapshot-set.manifest").write_bytes(pinned.manifest.encode())
             pinned.release()

@@ -38,10 +38,10 @@ async def test_they_are_refused_until_every_member_knows_them(monkeypatch: pytes
     by_day = OLD | {"window": {"type": "day"}}
     async with running() as client:
         await produce(client, "t", {"a": 1})
-        monkeypatch.setattr(type(client.node), "peer_facts", lambda _node: {"n2": SimpleNamespace(newest_version=2)})
+        monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=2)})
         refused = await put(client, "s", by_day, ok=400)
         assert refused["error"] == "not_supported", refused
         assert refused["nodes"] == ["n2"] and "say day" in refused["message"]
         assert (await put(client, "s", OLD))["created"]
-        monkeypatch.setattr(type(client.node), "peer_facts", lambda _node: {"n2": SimpleNamespace(newest_version=3)})
+        monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=3)})
         assert (await put(client, "t", by_day))["created"]

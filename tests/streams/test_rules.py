@@ -91,7 +91,7 @@ async def test_a_query_that_an_older_member_may_have_to_run_has_its_rules(monkey
         await produce(client, "t", {"user": "a"})
         for version, rules in ((2, 1), (0, 2), (3, 2)):
             older = SimpleNamespace(newest_version=version)
-            monkeypatch.setattr(type(client.node), "peer_facts", lambda _node, older=older: {"n2": older})
+            monkeypatch.setattr(type(client.node), "peer_status", lambda _node, older=older: {"n2": older})
             await put(client, f"s{version}", LATEST)
             stored = json.loads(client.node.broker.state.streams.by_name[f"s{version}"].spec)
             assert stored.get("rules", 1) == rules and ("rules" in stored) == (rules > 1)

@@ -15,7 +15,7 @@ from ayder import __version__
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.router import Route, Scope
-from ayder.node.machine import machine_facts
+from ayder.node.machine import machine_info
 from ayder.raft import system_clocks
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
@@ -31,8 +31,8 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     async def run() -> Response:
         config = context.config  # with the tokens as they were renewed
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
-        facts = await trio.to_thread.run_sync(machine_facts, config)
-        members = [_member(name, peer) for name, peer in sorted(context.node.peer_facts().items())]
+        facts = await trio.to_thread.run_sync(machine_info, config)
+        members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
         about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
         access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
         return json_response({**about, **facts, **access, "members": members}, headers=_NO_STORE)

@@ -131,7 +131,7 @@ def _standing(context: Context, name: NodeId) -> dict[str, object]:
     consensus = context.broker.driver.consensus
     if name == consensus.node_id:
         return {"state": "ready", "lag_entries": 0, "reason": None}
-    peer = context.node.peer_facts().get(name)
+    peer = context.node.peer_status().get(name)
     progress = None if consensus.leadership is None else consensus.leadership.progress.get(name)
     lag = None  # after an election it is not known until the node has answered
     if progress and progress.match_index:

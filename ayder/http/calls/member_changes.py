@@ -30,7 +30,7 @@ from ayder.http.params import decode_json, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.node.members import OwnPlace, TlsFiles, client_urls, member_address, own_place, parse_address, peer_addresses
+from ayder.node.members import PeerEndpoint, TlsFiles, client_urls, member_address, parse_address, peer_addresses, peer_endpoint
 from ayder.raft.consensus import Consensus
 from ayder.raft.membership import MemberAddress
 from ayder.raft.membership_change import confirm, settle
@@ -108,12 +108,12 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
     member = context.config.cluster.member(name)
     if member is not None:
         _demand_same_address(body, member)
-    if growth.place is not None and body.this_node is not None:
-        _demand_same_place(body.this_node, growth.place)
+    if growth.endpoint is not None and body.this_node is not None:
+        _demand_same_place(body.this_node, growth.endpoint)
     if name in consensus.membership.members:
         await confirm(driver)
     if name not in consensus.membership.members:
-        place, own = (growth.place, None) if growth.place is not None else _this_node(context, body)
+        place, own = (growth.endpoint, None) if growth.endpoint is not None else _this_node(context, body)
         addresses = [] if member is not None else [_address(context, body, name, place)]
         if own is not None:
             await growth.begin(place, own)
@@ -124,7 +124,7 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
     return {"index": known_nodes(context).index(name), "role": role}
 
 
-def _address(context: Context, body: MemberBody, name: NodeId, place: OwnPlace) -> MemberAddress:
+def _address(context: Context, body: MemberBody, name: NodeId, place: PeerEndpoint) -> MemberAddress:
     """The address of a new node that the configuration does not name."""
     broker = context.broker
     if not _NODE_ID.fullmatch(name):
@@ -143,7 +143,7 @@ def _address(context: Context, body: MemberBody, name: NodeId, place: OwnPlace) 
     return address
 
 
-def _demand_free(context: Context, address: MemberAddress, place: OwnPlace) -> None:
+def _demand_free(context: Context, address: MemberAddress, place: PeerEndpoint) -> None:
     """Raise ``ValueError`` when another node has the address, or when it is not on loopback and there is no TLS."""
     config, membership = context.config, context.broker.driver.consensus.membership
     wanted = parse_address(address.advertise_addr)
@@ -169,10 +169,10 @@ _NEEDS_THIS_NODE: Final = (
 )
 
 
-def _this_node(context: Context, body: MemberBody) -> tuple[OwnPlace, MemberAddress]:
+def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, MemberAddress]:
     """The place of this node, which is alone, and what the others are going to know of it."""
     config, given = context.config, body.this_node
-    name, configured = config.raft.node_id, own_place(config)
+    name, configured = config.raft.node_id, peer_endpoint(config)
     member = config.cluster.member(name)
     if configured is not None and member is not None:
         if given is not None:
@@ -187,7 +187,7 @@ def _this_node(context: Context, body: MemberBody) -> tuple[OwnPlace, MemberAddr
         address = member_address(name, given.advertise_addr, http_addr, 10, scheme)
     except ValueError as error:
         raise invalid("this_node", str(error)) from error
-    return OwnPlace((host, port), _tls(context, given, host)), address
+    return PeerEndpoint((host, port), _tls(context, given, host)), address
 
 
 def _tls(context: Context, given: ThisNode, host: str) -> TlsFiles | None:
@@ -207,7 +207,7 @@ def _tls(context: Context, given: ThisNode, host: str) -> TlsFiles | None:
     return None
 
 
-def _demand_same_place(given: ThisNode, place: OwnPlace) -> None:
+def _demand_same_place(given: ThisNode, place: PeerEndpoint) -> None:
     """Raise ``AyderError`` when the request gives this node another address than it has."""
     if given.advertise_addr != joined(*place.bind):
         raise invalid("this_node", f"this node listens on {joined(*place.bind)} for the other members already")

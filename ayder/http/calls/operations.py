@@ -139,7 +139,7 @@ def _peers(context: Context) -> dict[str, PeerSample]:
     consensus = context.broker.driver.consensus
     progress = {} if consensus.leadership is None else consensus.leadership.progress
     sampled = {}
-    for name, facts in context.node.peer_facts().items():
+    for name, facts in context.node.peer_status().items():
         match = progress[name].match_index if name in progress else None
         sampled[name] = PeerSample(
             facts.connected,
@@ -345,9 +345,9 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
     """``GET /admin/backup``: takes a snapshot and streams it as an archive. One that breaks off has no end marker."""
 
     async def run() -> Response:
-        context.backups.demand_free()
+        context.backups.require_idle()
         taken = await context.backups.snapshot()
-        context.backups.demand_free()  # another backup may have begun during the snapshot
+        context.backups.require_idle()  # another backup may have begun during the snapshot
         named = b'attachment; filename="ayder-%d.tar"' % taken.index
         headers = (*_NO_STORE, (b"content-disposition", named), (b"x-accel-buffering", b"no"))
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)

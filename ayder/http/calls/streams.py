@@ -137,7 +137,7 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
     Members of release 0.1.0 do not know the field. While one may come to lead, the query begins by the first rules, and what it
     says that such a member does not know is refused.
     """
-    older = [member for member, peer in context.node.peer_facts().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
+    older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
     if older and (words := sorted(set(newer_words(body)))):
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,

@@ -160,7 +160,7 @@ async def _whole(scene: Scene, name: str) -> bool:
     standing: Standing | None = None
     while True:
         assert trio.current_time() < deadline, f"{name} is not whole: {standing}, {_ready(scene, name)}"
-        repaired = repaired or "no vote until this node is repaired" in node.stderr
+        repaired = repaired or "cannot vote until a leader has repaired it" in node.stderr
         if not node.running:
             assert node.exit_code not in (0, None) and stops < MOST_STOPS, node.stderr
             stops += 1
@@ -168,7 +168,7 @@ async def _whole(scene: Scene, name: str) -> bool:
             await scene.spawn(name)
         standing = await trio.to_thread.run_sync(scene.cluster.standing, name)
         if standing is not None and standing.ready and await trio.to_thread.run_sync(_reads_all, scene, name):
-            return repaired or "no vote until this node is repaired" in node.stderr
+            return repaired or "cannot vote until a leader has repaired it" in node.stderr
         await trio.sleep(0.05)
 
 

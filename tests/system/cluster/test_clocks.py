@@ -42,4 +42,4 @@ def test_a_leader_whose_clock_is_a_day_ahead(tmp_path: Path) -> None:
             lambda: any("1 day, 0:00:00 ahead" in one for one in cluster.client("n3").get("/ready")["warnings"]) or None,
             "the node does not warn of its clock", 10,
         )  # fmt: skip
-        assert not any("of this node" in one for one in cluster.client("n1").get("/ready")["warnings"]), "its clock is right"
+        assert not any("this node's clock" in one for one in cluster.client("n1").get("/ready")["warnings"]), "its clock is right"

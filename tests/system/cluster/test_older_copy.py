@@ -92,11 +92,11 @@ def test_an_older_copy_is_recognised_by_the_node_that_has_all_and_repaired(tmp_p
         cluster.kill(cluster.back)
         cluster.exchange(kept)
         cluster.start(cluster.back)
-        wait_for(lambda: "older copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
+        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
         cluster.kill(cluster.leader_)
         cluster.start(cluster.behind)
-        said = wait_for(lambda: said if "older copy" in (said := cluster.said(cluster.back)) else None, "no reason", SETTLE_S)
-        assert "has no vote" in said
+        said = wait_for(lambda: said if "stale copy" in (said := cluster.said(cluster.back)) else None, "no reason", SETTLE_S)
+        assert "cannot vote" in said
         cluster.start(cluster.leader_)
         wait_whole(cluster, *cluster.names)
         wait_same(cluster)
@@ -117,7 +117,7 @@ def an_older_copy_elects_nobody(directory: Path) -> None:
         cluster.kill()
         cluster.exchange(kept)
         cluster.start(cluster.back, cluster.behind)
-        wait_for(lambda: "older copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
+        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
         time.sleep(3)
         assert cluster.leader() is None, "an older copy voted"
         cluster.start(cluster.leader_)
@@ -162,7 +162,7 @@ def test_who_has_what_the_cluster_lost_stays_out_and_keeps_it(tmp_path: Path, si
             else:
                 cluster.start(leader)
             said = wait_for(lambda: said if "lost entries" in (said := cluster.said(leader)) else None, "no reason", SETTLE_S)
-            assert "takes no part" in said
+            assert "does not participate" in said
             wait_for(lambda: cluster.held(leader) == values or None, "not everything is there to be saved", SETTLE_S)
             assert cluster.held(new_leader) == ["before", *others]
             assert cluster.client(leader).request("GET", "/admin/backup").status == 200

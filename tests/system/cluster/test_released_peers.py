@@ -61,7 +61,7 @@ def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, rele
         assert linearizable(cluster) == values
         for name, node in cluster.nodes.items():
             assert "unknown" not in node.all_stderr and "where a message must be" not in node.all_stderr, name
-            assert "older copy" not in node.all_stderr and " error " not in node.all_stderr, name
+            assert not any(text in node.all_stderr for text in ("older copy", "stale copy", " error ")), name
 
 
 def test_a_new_node_among_released_ones_gets_its_vote_and_leads(tmp_path: Path, released: Path) -> None:

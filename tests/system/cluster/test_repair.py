@@ -57,7 +57,7 @@ def test_rot_in_the_open_segment_or_in_the_meta_file_is_repaired_at_the_next_sta
             cluster.start(name)
             wait_whole(cluster, name)
             wait_same(cluster)
-            assert "no vote until this node is repaired" in cluster.nodes[name].stderr
+            assert "cannot vote until a leader has repaired it" in cluster.nodes[name].stderr
             assert local(cluster, name) == values
             assert not list(newest.parent.glob("*.lost")), "what was cut is kept for longer than needed"
             must_vote(cluster, name, values)
@@ -84,7 +84,7 @@ def test_rot_in_a_sealed_segment_is_never_served_and_repaired_after_a_restart(tm
         reply = cluster.client(name).request("GET", "/broker/topics/t/0/records?offset=0&limit=100&consistency=local")
         assert (reply.status, reply.json["error"]) == (500, "storage_damaged"), reply
         assert cluster.nodes[name].wait() != 0, "goes on after its disk lost bytes"
-        assert "repairs itself from the other nodes" in cluster.nodes[name].stderr
+        assert "repair itself from the other nodes" in cluster.nodes[name].stderr
         cluster.start(name)
         wait_whole(cluster, name)
         wait_same(cluster)
@@ -103,7 +103,7 @@ def test_rot_in_a_sealed_segment_that_nobody_reads_is_found_and_repaired(tmp_pat
         flip(oldest, oldest.stat().st_size // 2)
         assert cluster.nodes[name].wait() != 0, "goes on after its disk lost bytes"
         assert "the scrub found bytes" in cluster.nodes[name].stderr
-        assert "repairs itself from the other nodes" in cluster.nodes[name].stderr
+        assert "repair itself from the other nodes" in cluster.nodes[name].stderr
         cluster.start(name)
         wait_whole(cluster, name)
         wait_same(cluster)
@@ -121,7 +121,7 @@ def test_a_replaced_disk_is_filled_again_and_votes_only_after_that(tmp_path: Pat
         shutil.rmtree(cluster.nodes[name].data)
         cluster.spawn(name)
         reply = wait_for(lambda: refused(cluster, name), "an empty disk says nothing of it", SETTLE_S)
-        assert "majority without this node" in reply, reply
+        assert "until the other nodes elect a leader" in reply, reply
         time.sleep(3)  # one node is left of three: the empty one must not make it two
         assert cluster.leader() is None
         cluster.start(other)
@@ -186,7 +186,7 @@ def test_a_replaced_disk_and_one_whose_checkpoints_rot_get_a_snapshot_where_the_
             growth.rot(path)
         cluster.start(others[0])
         wait_whole(cluster, others[0])
-        assert "it starts empty" in cluster.nodes[others[0]].stderr
+        assert "starting with an empty log" in cluster.nodes[others[0]].stderr
         growth.check_identical(cluster, writer, start)
         cluster.kill(others[1])
         writer.write(3)

@@ -78,7 +78,7 @@ def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Pa
         cluster.start(away)
         wait_for(lambda: len(received(cluster, away)) >= 3 or None, "no part arrived", 30)
         reasons = cluster.client(away).request("GET", "/ready").json["reasons"]
-        assert "this follower installs a snapshot" in reasons
+        assert "this follower is installing a snapshot" in reasons
         writer.write(3)
         cluster.kill(away)
         before = received(cluster, away)
@@ -124,7 +124,7 @@ def test_killed_in_the_middle_of_the_switch_a_start_completes_it(tmp_path: Path)
         cluster.kill(away)
         cluster.start(away)
         check_identical(cluster, writer, start)
-        assert "the installation of a snapshot was completed" in cluster.nodes[away].all_stderr
+        assert "completed an interrupted snapshot installation" in cluster.nodes[away].all_stderr
         assert metric(cluster, away, "ayder_raft_snapshots_installed_total") == 0
         assert all(len(leaders) == 1 for leaders in cluster.leaders_by_term().values())
 

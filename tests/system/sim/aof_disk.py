@@ -21,7 +21,7 @@ from ayder.broker.broker import Broker, SegmentEnd
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.model.runs import Run
-from ayder.node.data_directory import load_checkpoint, logged_memberships, mend
+from ayder.node.data_directory import load_checkpoint, logged_memberships, reconcile_log
 from ayder.node.members import membership_at
 from ayder.raft.consensus import Ready
 from ayder.raft.disk_calls import placement
@@ -223,7 +223,7 @@ class AofDisk:
         """The way ``ayder.node.node`` goes at start: state from the newest checkpoint, configurations from the log behind it."""
         store, state = self.index, broker.state
         if store.damaged:
-            assert self._alive(lambda: mend(store, self._checkpoints)), ("no state goes with the log", self.name)
+            assert self._alive(lambda: reconcile_log(store, self._checkpoints)), ("no state goes with the log", self.name)
         checkpoint_index = load_checkpoint(state, store, self._checkpoints)
         self.checkpoints_used += bool(checkpoint_index)
         meta = SnapshotMeta(state.applied_index, state.applied_term, membership_at(state.membership, founders), state.log_time_ms)

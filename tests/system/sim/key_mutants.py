@@ -119,7 +119,7 @@ def _keep_checkpoints(store: Any, checkpoints: Any, exports: Sequence[int] = ())
     return _mend(_Whole(store), checkpoints, exports)
 
 
-_mend = data_directory.mend
+_mend = data_directory.reconcile_log
 
 
 class _Whole:
@@ -159,7 +159,7 @@ def cut_segment() -> None:
         drop_after=lambda index: [stands.pop(at) for at in list(stands) if at > index],
         newest=lambda: max(stands.items(), default=None),
     )
-    assert vars(data_directory)["mend"](store, checkpoints) and not stands, ("S-4: records without an index", stands)
+    assert vars(data_directory)["reconcile_log"](store, checkpoints) and not stands, ("S-4: records without an index", stands)
 
 
 def mixed_set() -> None:
@@ -196,5 +196,9 @@ KEY_MUTANTS: tuple[Mutant, ...] = (
         ((snapshot_install, "_check_is_one_log", lambda *of_a_set: None),),
         directed="mixed_set",
     ),
-    Mutant("a cut segment stays covered by a checkpoint", ((data_directory, "mend", _keep_checkpoints),), directed="cut_segment"),
+    Mutant(
+        "a cut segment stays covered by a checkpoint",
+        ((data_directory, "reconcile_log", _keep_checkpoints),),
+        directed="cut_segment",
+    ),
 )

@@ -84,7 +84,7 @@ class WholeDisk(AofDisk):
         self._checkpoints = _Checkpoints(self.checkpoint_directory, self.switch)
         self._checkpoints.written = lambda index, state: self.captured(index, state)
         self._exports = KvExports(self.checkpoint_directory, self.switch)
-        if not self._alone and not data_directory.mend(self.index, self._checkpoints, self._exports.indexes()):
+        if not self._alone and not data_directory.reconcile_log(self.index, self._checkpoints, self._exports.indexes()):
             assert self.rotten or self.index.damaged, ("S-4: a crash alone left no state that goes with the log", self.name)
             self.index.close()
             self._store = AofLogStore.open(
