@@ -1,42 +1,40 @@
-// Client of the HTTP API: requests to the node that served the page, with one token.
+// HTTP API client: authentication, error handling and polling against the node that served the page.
 //
-// Owns: the token (in sessionStorage, sent as a header, never in a URL), how a response becomes a value or an error, polling.
-// Must not know: what the page shows.
-//
-// `forward=1` makes a follower forward requests to the leader, so every view works on every node of a cluster.
+// The token is kept in sessionStorage and sent as a header, never in a URL. `forward=1` makes a follower forward requests to the
+// leader, so every view works on every node of a cluster.
 
 import { parse } from "./values.js";
 
 const ROOT = new URL("../", location.href);
-const STORED = "ayder.token";
-let leads = true;
+const STORAGE_KEY = "ayder.token";
+let isLeader = true;
 
-/** What the node refused, or that it was not reached. `outcome` says whether a change happened: "not_applied" or "unknown". */
+/** An error response or a network failure. `outcome` is "not_applied", or "unknown" if the write may have happened. */
 export class ApiError extends Error {
-  constructor(status, facts) {
-    super(facts.message ?? `the answer was ${status}`);
+  constructor(status, payload) {
+    super(payload.message ?? `the node responded with HTTP status ${status}`);
     this.status = status;
-    this.code = facts.error ?? "";
-    this.outcome = facts.outcome ?? "unknown";
-    this.facts = facts;
+    this.code = payload.error ?? "";
+    this.outcome = payload.outcome ?? "unknown";
+    this.payload = payload;
   }
 }
 
-/** Whose rights the calls have. `""` calls without a token; `null` forgets it, and all else that this tab has kept. */
+/** Set the token for later requests. `""` sends no token; `null` signs out and clears this tab's session storage. */
 export function useToken(token) {
   if (token === null) sessionStorage.clear();
-  else sessionStorage.setItem(STORED, token);
+  else sessionStorage.setItem(STORAGE_KEY, token);
 }
 
-export const hasToken = () => sessionStorage.getItem(STORED) !== null;
+export const hasToken = () => sessionStorage.getItem(STORAGE_KEY) !== null;
 
-/** Calls `listener` when a call was refused for want of a valid token. */
+/** Call `listener` whenever a request is rejected with 401. */
 export const onSignedOut = (listener) => addEventListener("ayder-signed-out", listener);
 
-/** The address of a call. Every part of the path is encoded; a query value of null or "" is left out. */
-function address(path, query) {
+/** Build a request URL. Path segments are percent-encoded, and query values that are null or "" are omitted. */
+function requestUrl(path, query) {
   if (path.some((part) => part === "." || part === "..")) {
-    throw new ApiError(0, { message: "a browser cannot ask for a name that is . or ..; curl can", outcome: "not_applied" });
+    throw new ApiError(0, { message: "browsers cannot request the names . and ..; use curl instead", outcome: "not_applied" });
   }
   const url = new URL(path.map(encodeURIComponent).join("/"), ROOT);
   for (const [name, value] of Object.entries(query)) {
@@ -46,78 +44,81 @@ function address(path, query) {
 }
 
 async function send(method, path, { query = {}, body, headers = {}, signal }) {
-  const token = sessionStorage.getItem(STORED);
+  const token = sessionStorage.getItem(STORAGE_KEY);
   const all = { ...(token ? { Authorization: `Bearer ${token}` } : {}), ...headers };
   const options = { method, signal, headers: all, body, cache: "no-store", credentials: "omit", redirect: "manual" };
-  const url = address(path, query);
+  const url = requestUrl(path, query);
   let response;
   try {
     response = await fetch(url, options);
   } catch (error) {
     if (signal?.aborted) throw error;
     const outcome = method === "GET" ? "not_applied" : "unknown";
-    throw new ApiError(0, { message: "the node does not answer", error: "unreachable", outcome });
+    const message = "the node did not respond; check that it is running and reachable";
+    throw new ApiError(0, { message, error: "unreachable", outcome });
   }
   if (response.type === "opaqueredirect") {
-    // The node took the call to one that had just ceased to lead. A redirect is not followed: it would take the token elsewhere.
-    throw new ApiError(503, { message: "another node leads now; try again", error: "not_leader", outcome: "not_applied" });
+    // The request was forwarded to a former leader. Following its redirect would send the token to another origin.
+    const message = "the leader has changed, so the request was not applied; try again";
+    throw new ApiError(503, { message, error: "not_leader", outcome: "not_applied" });
   }
   return response;
 }
 
 /**
- * The JSON of an answer. `path` is an array: `["broker", "topics", name]`. Throws `ApiError`; an aborted call throws what `fetch`
- * does.
- * Options: `query`, `body` (a string is sent as it is, anything else as JSON), `headers`, `signal`.
+ * Send a request and return the parsed JSON response. `path` is an array of segments: `["broker", "topics", name]`.
+ *
+ * Options are `query`, `body` (a string is sent as is, anything else as JSON), `headers` and `signal`. Throws `ApiError`, or the
+ * error from `fetch` if the request is aborted.
  */
 export async function call(method, path, options = {}) {
   const body = options.body === undefined || typeof options.body === "string" ? options.body : JSON.stringify(options.body);
   const response = await send(method, path, { ...options, body, query: { ...options.query, forward: 1 } });
-  const facts = read(await response.text());
+  const payload = parseBody(await response.text());
   if (response.status === 401) dispatchEvent(new Event("ayder-signed-out"));
-  if (!response.ok) throw new ApiError(response.status, facts);
-  return facts;
+  if (!response.ok) throw new ApiError(response.status, payload);
+  return payload;
 }
 
 export const get = (path, options) => call("GET", path, options);
 
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
-/** The same call for a shell, the token out of its environment. */
+/** Return the equivalent curl command, which reads the token from `$TOKEN`. */
 export function asCurl(method, path, { query = {}, body, headers = {} } = {}) {
   const fields = Object.entries(headers).map(([name, value]) => `-H ${quoted(`${name}: ${value}`)}`);
   const data = body === undefined ? [] : [`--data-binary ${quoted(body)}`];
-  const target = address(path, leads ? query : { ...query, forward: 1 });
+  const target = requestUrl(path, isLeader ? query : { ...query, forward: 1 });
   const verb = method === (body === undefined ? "GET" : "POST") ? [] : [`-X ${method}`];
   return ["curl -sS", ...verb, '-H "Authorization: Bearer $TOKEN"', ...fields, ...data, quoted(String(target))].join(" ");
 }
 
-function read(text) {
+function parseBody(text) {
   try {
     return parse(text);
   } catch {
-    return { message: text.slice(0, 200) || "an empty answer" };
+    return { message: text.slice(0, 200) || "the node sent an empty response" };
   }
 }
 
-/** Whether the node takes this token ("": none). Any refusal but 401 comes after the token was accepted. Throws `ApiError`. */
+/** Return whether the node accepts this token ("" for none). Only 401 means no, because authentication comes first. */
 export async function accepts(token) {
   const headers = token ? { Authorization: `Bearer ${token}` } : {};
   return (await send("GET", ["broker", "topics"], { query: { limit: 1, forward: 1 }, headers })).status !== 401;
 }
 
-/** What anyone may ask: readiness (also where that is a 503), the text of the metrics, and the name of the node that answered. */
-export async function standing(signal) {
+/** Fetch the node's name, readiness (even if the status is 503) and metrics text. These endpoints need no token. */
+export async function fetchStatus(signal) {
   const [ready, metrics] = await Promise.all([send("GET", ["ready"], { signal }), send("GET", ["metrics"], { signal })]);
-  const facts = read(await ready.text());
-  leads = facts.role === "leader";
-  return { node: ready.headers.get("Ayder-Node"), ready: facts, metrics: await metrics.text() };
+  const payload = parseBody(await ready.text());
+  isLeader = payload.role === "leader";
+  return { node: ready.headers.get("Ayder-Node"), ready: payload, metrics: await metrics.text() };
 }
 
-/** The rates and latencies that the node has kept of its last hour. */
-export const pastHour = async (signal) => read(await (await send("GET", ["metrics", "history"], { signal })).text());
+/** Fetch the rates and latencies that the node recorded over the last hour. */
+export const fetchHistory = async (signal) => parseBody(await (await send("GET", ["metrics", "history"], { signal })).text());
 
-/** Resolves after a while; rejects when the signal aborts. */
+/** Resolve after a delay, or reject when the signal aborts. */
 export function pause(milliseconds, signal) {
   return new Promise((resolve, reject) => {
     signal.throwIfAborted();
@@ -134,45 +135,47 @@ export function pause(milliseconds, signal) {
   });
 }
 
-/** Resolves at once while the tab is seen, else when it is seen again. */
-function seen(signal) {
+/** Resolve as soon as the tab is visible. */
+function untilVisible(signal) {
   return new Promise((resolve, reject) => {
     signal.throwIfAborted();
-    const look = () => {
+    const check = () => {
       if (signal.aborted) reject(signal.reason);
       else if (!document.hidden) resolve();
       else return;
-      document.removeEventListener("visibilitychange", look);
-      signal.removeEventListener("abort", look);
+      document.removeEventListener("visibilitychange", check);
+      signal.removeEventListener("abort", check);
     };
-    document.addEventListener("visibilitychange", look);
-    signal.addEventListener("abort", look);
-    look();
+    document.addEventListener("visibilitychange", check);
+    signal.addEventListener("abort", check);
+    check();
   });
 }
 
-/** Whether the same call may well succeed in a moment: the node is not reached, has no leader, or is busy. */
-const passes = (error) => error instanceof ApiError && (error.status === 0 || error.status === 429 || error.status >= 500);
+/** Return whether a retry may succeed: the node is unreachable, has no leader or is overloaded. */
+const isTransient = (error) => error instanceof ApiError && (error.status === 0 || error.status === 429 || error.status >= 500);
 
 /**
- * Runs `task` now and again until the signal aborts, not while the tab is hidden; a slow node is asked less often. An error that
- * may pass does not end it: the signal gets an event `trouble` with the error, and one with null when it is over.
+ * Run `task` repeatedly until the signal aborts. Polling pauses while the tab is hidden and slows down if the node is slow.
+ *
+ * Transient errors do not stop polling. Each one is dispatched on the signal as a `retry` event, and a `retry` event with null
+ * follows once the task succeeds again.
  */
-export async function every(milliseconds, signal, task) {
-  let trouble = null;
+export async function poll(milliseconds, signal, task) {
+  let lastError = null;
   for (;;) {
-    await seen(signal);
-    const began = performance.now();
-    const before = trouble;
+    await untilVisible(signal);
+    const started = performance.now();
+    const before = lastError;
     try {
       await task();
-      trouble = null;
+      lastError = null;
     } catch (error) {
       signal.throwIfAborted();
-      if (!passes(error)) throw error;
-      trouble = error;
+      if (!isTransient(error)) throw error;
+      lastError = error;
     }
-    if (trouble || before) signal.dispatchEvent(new CustomEvent("trouble", { detail: trouble }));
-    await pause(Math.max(milliseconds, 10 * (performance.now() - began)), signal);
+    if (lastError || before) signal.dispatchEvent(new CustomEvent("retry", { detail: lastError }));
+    await pause(Math.max(milliseconds, 10 * (performance.now() - started)), signal);
   }
 }

@@ -1,7 +1,4 @@
-// Line chart over time, as one SVG element.
-//
-// Owns: scales, ticks, lines with gaps where there are no data, the values under the pointer. Must not know: where the figures
-// come from.
+// Time-series line chart, drawn as one SVG element, with gaps for missing data and values that follow the pointer.
 
 import { bytes, clock, h, show, svg } from "./dom.js";
 
@@ -9,33 +6,33 @@ const HEIGHT = 132;
 const LEFT = 52;
 const BOTTOM = 18;
 const TOP = 6;
-const LEAST_SPAN_MS = 60_000;
-const MOST_POINTS = 120;
+const MIN_SPAN_MS = 60_000;
+const MAX_POINTS = 120;
 const GAP_MS = 25_000;
 const LABEL_WIDTH = 78;
 
-/** Colours come from the style sheet: the first line of a chart is `.line-0`, the next `.line-1`. */
+/** A chart whose colours come from the style sheet: the first line is `.line-0`, the second `.line-1`. */
 export class Chart {
   /**
-   * `lines`: `[{name, of, peaks}]`, where `of` takes a value out of a point of the history. Where there are more points than
-   * can be drawn, one stands for several: their mean, or with `peaks` the highest. `format` writes a value.
+   * `lines` is `[{name, of, peaks}]`, where `of` extracts a value from a history point. If there are too many points to draw,
+   * they are downsampled to their mean, or to their maximum with `peaks`. `format` converts a value to text.
    */
   constructor(title, lines, format) {
     this.lines = lines;
     this.format = format;
     this.history = [];
-    this.span = LEAST_SPAN_MS;
-    this.pointed = null;
+    this.span = MIN_SPAN_MS;
+    this.hovered = null;
     this.values = lines.map(() => h("b"));
-    this.picture = svg("svg", { height: HEIGHT, "aria-hidden": "true" });
+    this.plot = svg("svg", { height: HEIGHT, "aria-hidden": "true" });
     const legend = lines.map((line, at) => h("span", {}, h(`i.key-${at}`), line.name, " ", this.values[at]));
-    this.element = h("figure.chart", {}, h("figcaption", {}, h("strong", {}, title), h("span.legend", {}, legend)), this.picture);
-    this.picture.addEventListener("pointermove", (event) => this.#point(event.offsetX));
-    this.picture.addEventListener("pointerleave", () => this.#point(null));
-    new ResizeObserver(() => this.#draw()).observe(this.picture);
+    this.element = h("figure.chart", {}, h("figcaption", {}, h("strong", {}, title), h("span.legend", {}, legend)), this.plot);
+    this.plot.addEventListener("pointermove", (event) => this.#point(event.offsetX));
+    this.plot.addEventListener("pointerleave", () => this.#point(null));
+    new ResizeObserver(() => this.#draw()).observe(this.plot);
   }
 
-  /** Shows the last `span` milliseconds, or what there is of them. */
+  /** Show up to the last `span` milliseconds of the history. */
   update(history, span) {
     this.history = history;
     this.span = span;
@@ -43,32 +40,32 @@ export class Chart {
   }
 
   #point(x) {
-    this.pointed = x;
+    this.hovered = x;
     this.#draw();
   }
 
   #draw() {
-    const width = this.picture.clientWidth;
+    const width = this.plot.clientWidth;
     if (!width) return;
     const end = this.history.at(-1)?.time ?? Date.now();
-    const span = Math.min(this.span, Math.max(LEAST_SPAN_MS, end - (this.history[0]?.time ?? end)));
-    const points = this.#thinned(end - span, span / MOST_POINTS);
-    const most = Math.max(0, ...points.flatMap((point) => point.values.map((value) => value ?? 0)));
-    const ticks = scale(most, this.format === bytes);
+    const span = Math.min(this.span, Math.max(MIN_SPAN_MS, end - (this.history[0]?.time ?? end)));
+    const points = this.#downsample(end - span, span / MAX_POINTS);
+    const highest = Math.max(0, ...points.flatMap((point) => point.values.map((value) => value ?? 0)));
+    const ticks = scale(highest, this.format === bytes);
     const x = (time) => LEFT + ((time - end + span) / span) * (width - LEFT - 6);
     const y = (value) => TOP + (1 - value / ticks.at(-1)) * (HEIGHT - TOP - BOTTOM);
-    const pointed = this.pointed === null ? points.at(-1) : nearest(points, x, this.pointed);
-    this.values.forEach((element, at) => show(element, pointed ? this.#written(pointed.values[at]) : "–"));
-    this.picture.replaceChildren(
-      ...ticks.map((value) => this.#level(value, y(value), width)),
-      ...moments(end, span, Math.floor((width - LEFT) / LABEL_WIDTH)).map((time) => when(time, x)),
+    const hovered = this.hovered === null ? points.at(-1) : nearest(points, x, this.hovered);
+    this.values.forEach((element, at) => show(element, hovered ? this.#formatValue(hovered.values[at]) : "–"));
+    this.plot.replaceChildren(
+      ...ticks.map((value) => this.#gridLine(value, y(value), width)),
+      ...tickTimes(end, span, Math.floor((width - LEFT) / LABEL_WIDTH)).map((time) => timeLabel(time, x)),
       ...this.lines.map((_line, at) => svg(`path.line-${at}`, { d: path(points, at, x, y) })),
-      ...(pointed && this.pointed !== null ? [pointer(pointed, x(pointed.time))] : []),
+      ...(hovered && this.hovered !== null ? [pointer(hovered, x(hovered.time))] : []),
     );
   }
 
-  /** One point for each `step`. The steps stand still as time passes, so the line does not tremble. */
-  #thinned(begin, step) {
+  /** Downsample to one point per `step`. Buckets are aligned to absolute time so that the line does not jitter. */
+  #downsample(begin, step) {
     const steps = Map.groupBy(
       this.history.filter((point) => point.time >= begin),
       (point) => Math.floor(point.time / step),
@@ -83,9 +80,9 @@ export class Chart {
     }));
   }
 
-  #written = (value) => (value === null || value === undefined ? "–" : this.format(value));
+  #formatValue = (value) => (value === null || value === undefined ? "–" : this.format(value));
 
-  #level(value, y, width) {
+  #gridLine(value, y, width) {
     return svg(
       "g",
       {},
@@ -95,23 +92,25 @@ export class Chart {
   }
 }
 
-function when(time, x) {
+function timeLabel(time, x) {
   return svg("text", { x: x(time), y: HEIGHT - 4, "text-anchor": "end" }, clock(time));
 }
 
-/** The end, and as many moments before it as there is room to name. */
-const moments = (end, span, room) => {
-  const parts = Math.min(5, Math.max(2, room));
+/** Return evenly spaced times for the axis labels, counting back from `end`. */
+const tickTimes = (end, span, maxLabels) => {
+  const parts = Math.min(5, Math.max(2, maxLabels));
   return Array.from({ length: parts }, (_, at) => end - (at * span) / parts);
 };
 
-/** Three to five round values from 0 to at least `most`: 1, 2 or 5 times a power of ten, or for bytes a power of two. */
-function scale(most, binary) {
-  const rough = (most || 1) / 3;
+/**
+ * Return round tick values from 0 to at least `highest`. The step is 1, 2 or 5 times a power of ten, or a power of two for bytes.
+ */
+function scale(highest, binary) {
+  const rough = (highest || 1) / 3;
   const power = 10 ** Math.floor(Math.log10(rough));
   const decimal = [1, 2, 5, 10].find((digit) => digit * power >= rough) * power;
   const step = binary ? 2 ** Math.max(0, Math.ceil(Math.log2(rough))) : decimal;
-  return Array.from({ length: Math.max(2, Math.ceil(most / step) + 1) }, (_, at) => at * step);
+  return Array.from({ length: Math.max(2, Math.ceil(highest / step) + 1) }, (_, at) => at * step);
 }
 
 function nearest(points, x, wanted) {
@@ -131,7 +130,7 @@ function pointer(point, at) {
   );
 }
 
-/** A line through the values there are, or a dot for one alone. It is broken where one is missing, or readings are far apart. */
+/** Return one line's SVG path. It breaks at missing values and long gaps, and an isolated value becomes a dot. */
 function path(points, at, x, y) {
   let last = null;
   let drawn = "";

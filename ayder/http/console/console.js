@@ -1,7 +1,6 @@
-// Entry point: signing in, routing between views, the status of the node.
+// Entry point: sign-in, routing by URL fragment, and the node status in the navigation bar.
 //
-// Owns: the part of the URL behind `#`, the dialog for the token, the lifetime of a view: when another one opens, an abort signal
-// ends the requests and timers of the present one. Must not know: what a view shows.
+// Each view gets an abort signal that cancels its requests and timers when another view opens.
 
 import { accepts, hasToken, onSignedOut, useToken } from "./api.js";
 import { clusterView } from "./cluster.js";
@@ -9,9 +8,9 @@ import { h, show } from "./dom.js";
 import { groupsView } from "./groups.js";
 import { health } from "./health.js";
 import { keysView } from "./keys.js";
-import { Gauge } from "./metrics.js";
+import { Monitor } from "./metrics.js";
 import { overview } from "./overview.js";
-import { closeDialogs, failure, field, form } from "./parts.js";
+import { closeDialogs, errorNotice, field, form } from "./parts.js";
 import { queryView } from "./query.js";
 import { queuesView } from "./queues.js";
 import { schemasView } from "./schemas.js";
@@ -23,7 +22,7 @@ const VIEWS = {
   topics: ["Topics", topicsView],
   groups: ["Groups", groupsView],
   queues: ["Queues", queuesView],
-  keys: ["Keys", keysView],
+  keys: ["KV store", keysView],
   schemas: ["Schemas", schemasView],
   query: ["Query", queryView],
   streams: ["Continuous queries", streamsView],
@@ -32,12 +31,12 @@ const VIEWS = {
 const LOOPBACK = /^(localhost|127\.\d+\.\d+\.\d+|\[::1\])$/;
 
 const page = h("main", { id: "page", tabindex: "-1" });
-const gauge = new Gauge();
+const monitor = new Monitor();
 let session = new AbortController();
-let opened = new AbortController();
+let currentView = new AbortController();
 
-/** What the address names: `#/topics/orders?from=earliest` is the view `topics`, its path `["orders"]`, and its query. */
-function place() {
+/** Parse the URL fragment. `#/topics/orders?from=earliest` has the name `topics`, the path `["orders"]` and a query. */
+function parseRoute() {
   const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
   const [name, ...rest] = path.split("/").filter(Boolean).map(decoded);
   return { name: name in VIEWS ? name : "overview", path: rest, query: new URLSearchParams(query) };
@@ -47,16 +46,16 @@ function decoded(part) {
   try {
     return decodeURIComponent(part);
   } catch {
-    return part; // somebody wrote the address by hand
+    return part; // a hand-typed URL may contain invalid percent-encoding
   }
 }
 
 async function open() {
-  opened.abort();
+  currentView.abort();
   closeDialogs();
-  opened = new AbortController();
-  const { signal } = opened;
-  const { name, path, query } = place();
+  currentView = new AbortController();
+  const { signal } = currentView;
+  const { name, path, query } = parseRoute();
   const [title, view] = VIEWS[name];
   for (const link of document.querySelectorAll("nav a")) {
     if (link.hash === `#/${name}`) link.setAttribute("aria-current", "page");
@@ -66,26 +65,26 @@ async function open() {
   document.querySelector("nav [aria-current]").scrollIntoView({ block: "nearest", inline: "nearest" });
   document.title = `${path[0] ?? title} · ayder`;
   const content = h("div.view");
-  const trouble = h("div");
-  signal.addEventListener("trouble", ({ detail }) => show(trouble, detail && failure(detail, "Trying again")));
-  page.replaceChildren(trouble, content);
+  const problem = h("div");
+  signal.addEventListener("retry", ({ detail }) => show(problem, detail && errorNotice(detail, "Request failed; retrying")));
+  page.replaceChildren(problem, content);
   try {
-    await view({ page: content, path, query, signal, gauge });
+    await view({ page: content, path, query, signal, monitor });
   } catch (error) {
-    if (!signal.aborted) content.append(failure(error));
+    if (!signal.aborted) content.append(errorNotice(error));
   }
 }
 
-/** The node in one line, and what is wrong with the whole, on every page: the frame has its colour. */
-function standingLine() {
-  const [text, trouble] = [h("span"), h("strong")];
-  const line = h("a.standing", { href: "#/overview", title: "The node this page came from" }, h("i.dot"), text, trouble);
-  gauge.follow(session.signal, () => {
-    const { level, title } = health(gauge);
+/** Create the one-line node status shown on every page, and keep the page's health colour up to date. */
+function statusLine() {
+  const [text, problem] = [h("span"), h("strong")];
+  const line = h("a.node-status", { href: "#/overview", title: "The node that serves this console" }, h("i.dot"), text, problem);
+  monitor.follow(session.signal, () => {
+    const { level, title } = health(monitor);
     document.body.dataset.health = level;
-    const { reading } = gauge;
+    const { reading } = monitor;
     show(text, reading ? `${reading.node} · ${reading.ready.role}` : "");
-    show(trouble, level === "good" || level === "none" ? "" : title);
+    show(problem, level === "good" || level === "none" ? "" : title);
   });
   return line;
 }
@@ -93,21 +92,21 @@ function standingLine() {
 function signedIn() {
   session = new AbortController();
   const links = Object.entries(VIEWS).map(([name, [title]]) => h("li", {}, h("a", { href: `#/${name}` }, title)));
-  const leave = h("button.plain", { type: "button", onclick: () => signedOut() }, "Sign out");
+  const signOut = h("button.plain", { type: "button", onclick: () => signedOut() }, "Sign out");
   const brand = h("a.brand", { href: "#/overview" }, h("img", { src: "icon.svg", alt: "", width: 24, height: 24 }), "ayder");
   const skip = h("button.skip", { type: "button", onclick: () => page.focus() }, "Skip to content");
   document.body.replaceChildren(
-    h("header", {}, skip, brand, h("nav", { "aria-label": "Views" }, h("ul", {}, links)), standingLine(), leave),
+    h("header", {}, skip, brand, h("nav", { "aria-label": "Views" }, h("ul", {}, links)), statusLine(), signOut),
     page,
   );
-  gauge.run(session.signal).catch(() => {});
+  monitor.run(session.signal).catch(() => {});
   open();
 }
 
 function signedOut() {
   useToken(null);
   session.abort();
-  opened.abort();
+  currentView.abort();
   closeDialogs();
   delete document.body.dataset.health;
   const token = h("input", {
@@ -119,10 +118,10 @@ function signedOut() {
     value: LOOPBACK.test(location.hostname) ? "dev" : null,
   });
   const hint =
-    "Kept until this tab is closed. A node on loopback without configured tokens takes dev; others print theirs at their start.";
-  const sign = form([field("Token", token, hint)], "Open", async (_form, outcome) => {
+    "Kept until you close this tab. With no tokens configured, use dev on loopback, or else the token printed at start-up.";
+  const sign = form([field("Token", token, hint)], "Sign in", async (_form, outcome) => {
     if (!(await accepts(token.value))) {
-      outcome.replaceChildren(h("div.notice.failed", {}, "The node does not know this token."));
+      outcome.replaceChildren(h("div.notice.failed", {}, "Invalid token. Check it and try again."));
       token.select();
       return;
     }
@@ -134,7 +133,7 @@ function signedOut() {
   token.select();
 }
 
-/** `/` goes to the search field, as in most consoles; Escape leaves a field. */
+/** Handle keyboard shortcuts: `/` focuses the search field and Escape leaves a field. */
 function shortcut(event) {
   const typing = event.target.closest?.("input, textarea, select, dialog");
   if (event.key === "/" && !typing && !event.ctrlKey && !event.metaKey) {
@@ -156,6 +155,6 @@ onSignedOut(() => {
 
 if (hasToken()) signedIn();
 else if (await accepts("").catch(() => false)) {
-  useToken(""); // the configuration leaves the API open
+  useToken(""); // the node allows access without a token
   signedIn();
 } else signedOut();

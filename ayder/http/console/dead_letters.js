@@ -1,69 +1,69 @@
-// Dead letters of a queue: the last ones with why they died, and giving them back.
+// Dead-letter section of the queue view: recent dead letters with their reasons, and the redrive form.
 
 import { call, get } from "./api.js";
-import { count, h, moment, plural } from "./dom.js";
-import { curlOf, field, form, Table } from "./parts.js";
+import { count, dateTime, h, plural } from "./dom.js";
+import { curlDetails, field, form, Table } from "./parts.js";
 import { MergedRecords } from "./reading.js";
 
 const SHOWN = 10;
-const MOST_LOOKED_AT = 200;
+const MAX_SCANNED = 200;
 
 /**
- * What can be done about them: `parts` of the page, and `follow`, which takes how many there have been. `path` is that of the
- * queue, `load` shows its figures anew.
+ * Return the section's elements (`parts`) and a `follow` function that refreshes them when the dead-letter count changes. `path`
+ * is the queue's API path, and `load` reloads the queue's statistics.
  */
 export function deadLetters(path, { dead_letter: letters }, load, signal) {
   const title = h("h2", {}, "Dead letters");
   if (!letters) {
-    const why = "There are none: the settings name no topic for them, so a record is tried again until it is acknowledged.";
+    const why = "This queue has no dead-letter topic, so records are redelivered until acknowledged. Add one in Settings.";
     return { parts: [title, h("p.quiet", {}, why)], follow: () => {} };
   }
   const table = new Table(
     [
-      { title: "Record", kind: "wide", of: (one) => h("a", { href: placeOf(letters, one) }, one.key || valueOf(one)) },
+      { title: "Record", kind: "wide", of: (item) => h("a", { href: recordUrl(letters, item) }, item.key || valueOf(item)) },
       { title: "Reason", kind: "content", of: ({ headers }) => headers["ayder-dead-reason"] || "–" },
       { title: "Attempts", kind: "number", of: ({ headers }) => headers["ayder-dead-attempts"] },
-      { title: "Time", of: (one) => moment(one.timestamp_ms).slice(0, 19) },
+      { title: "Time", of: (item) => dateTime(item.timestamp_ms).slice(0, 19) },
     ],
-    { key: (one) => `${one.partition} ${one.offset}`, empty: "No record of this queue has died." },
+    { key: (item) => `${item.partition} ${item.offset}`, empty: "No recent dead letters." },
   );
   const reason = h("input", { placeholder: "any", autocomplete: "off" });
   const limit = h("input", { type: "number", min: 1, max: 10_000, value: 1000, required: true });
   const redrive = form(
-    [h("div.fields", {}, field("Reason begins with", reason), field("At most", limit))],
+    [h("div.fields", {}, field("Reason prefix", reason), field("Maximum records", limit))],
     "Redrive",
     async (_form, outcome) => {
       const filter = reason.value ? { filter: { field: "reason", op: "prefix", value: reason.value } } : {};
       const request = ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, limit: Number(limit.value) }) }];
       const done = await call(...request);
-      const more = done.more ? " There may be more." : "";
+      const more = done.more ? " More may remain; redrive again to continue." : "";
       outcome.replaceChildren(
-        h("div.notice.done", {}, `${plural(done.redriven, "record")} given back to the queue.${more}`, curlOf(...request)),
+        h("div.notice.done", {}, `${plural(done.redriven, "record")} sent back to the queue.${more}`, curlDetails(...request)),
       );
       await load();
     },
   );
   const all = h("a", { href: `#/topics/${encodeURIComponent(letters)}` }, letters);
   let seen = null;
-  const follow = async (died) => {
-    if (seen !== died) table.update(died ? await lastOf(path, letters, signal) : []);
-    seen = died;
+  const follow = async (total) => {
+    if (seen !== total) table.update(total ? await recentDeadLetters(path, letters, signal) : []);
+    seen = total;
   };
-  const kept = h("p", {}, "They stay in ", all, ". Redrive gives them back to this queue.");
+  const kept = h("p", {}, "Dead letters are stored in ", all, ". Redrive sends them back to this queue.");
   return { parts: [title, table.element, kept, h("div.box", {}, redrive)], follow };
 }
 
-const placeOf = (topic, { partition, offset }) =>
+const recordUrl = (topic, { partition, offset }) =>
   `#/topics/${encodeURIComponent(topic)}?partition=${partition}&from=offset&offset=${offset}`;
 const valueOf = ({ value, value_b64: encoded }) => value?.slice(0, 60) || `${count(encoded?.length ?? 0)} characters of base64`;
 
-/** The newest of this queue. Others may use the same topic. */
-async function lastOf([, , topic, group], letters, signal) {
+/** Return this queue's newest dead letters. Other queues may share the dead-letter topic. */
+async function recentDeadLetters([, , topic, group], letters, signal) {
   const { partitions } = await get(["broker", "topics", letters], { signal });
-  const reading = new MergedRecords(letters, partitions, { from: "latest" });
+  const reader = new MergedRecords(letters, partitions, { from: "latest" });
   const found = [];
-  for (let looked = 0; found.length < SHOWN && looked < MOST_LOOKED_AT; looked += 1) {
-    const record = await reading.next(signal);
+  for (let scanned = 0; found.length < SHOWN && scanned < MAX_SCANNED; scanned += 1) {
+    const record = await reader.next(signal);
     if (record === null) break;
     const { "ayder-dead-topic": from, "ayder-dead-group": by } = record.headers ?? {};
     if (from === topic && by === group) found.push(record);

@@ -1,26 +1,27 @@
-// Creates DOM elements, and formats numbers, sizes and times.
+// Helpers that create DOM elements and format numbers, sizes and times.
 //
-// Owns: how elements are created. Text always becomes a text node: the console never parses markup from a string, and the content
-// security policy of the page forbids it. Must not know: the API.
+// Text always becomes a text node. The console never parses markup from a string, and its Content Security Policy forbids that.
 
 const SVG = "http://www.w3.org/2000/svg";
 
 /**
- * An element: `h("td.number", {title: "…"}, "12")`. Of the attributes `class` adds to those of the name, `on…` are listeners,
- * `true` sets one without a value, `false` and null leave it out. Children that are `false` or null are left out too.
+ * Create an element: `h("td.number", {title: "…"}, "12")`.
+ *
+ * The `class` attribute adds to the classes in `name`, and `on…` attributes are event listeners. A value of `true` sets a boolean
+ * attribute. Attributes and children that are `false` or null are omitted.
  */
 export function h(name, attributes = {}, ...children) {
   const [tag, ...classes] = name.split(".");
-  return filled(document.createElement(tag || "div"), classes, attributes, children);
+  return populate(document.createElement(tag || "div"), classes, attributes, children);
 }
 
-/** The same for SVG. */
+/** Create an SVG element, with the same arguments as `h`. */
 export function svg(name, attributes = {}, ...children) {
   const [tag, ...classes] = name.split(".");
-  return filled(document.createElementNS(SVG, tag), classes, attributes, children);
+  return populate(document.createElementNS(SVG, tag), classes, attributes, children);
 }
 
-function filled(element, classes, attributes, children) {
+function populate(element, classes, attributes, children) {
   const { class: more, ...others } = attributes;
   if (classes.length || more) element.setAttribute("class", [...classes, more].filter(Boolean).join(" "));
   for (const [name, value] of Object.entries(others)) {
@@ -32,29 +33,29 @@ function filled(element, classes, attributes, children) {
   return element;
 }
 
-/** Shows `content` in `element`, and touches nothing where it is there already: focus, selection and scrolling stay. */
+/** Replace the children of `element` only if they differ from `content`, which preserves focus, selection and scrolling. */
 export function show(element, ...content) {
   const wanted = content
     .flat(Infinity)
     .filter((part) => part !== null && part !== undefined && part !== false)
     .map((part) => (part instanceof Node ? part : document.createTextNode(String(part))));
-  const there = [...element.childNodes];
-  if (there.length !== wanted.length || there.some((node, at) => node !== wanted[at] && !node.isEqualNode(wanted[at]))) {
+  const existing = [...element.childNodes];
+  if (existing.length !== wanted.length || existing.some((node, at) => node !== wanted[at] && !node.isEqualNode(wanted[at]))) {
     element.replaceChildren(...wanted);
   }
   return element;
 }
 
-const WHOLE = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
+const INTEGER = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const SHORT = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
-/** 12,345. What is not a number (a version beyond 2^53 comes as its digits) stays as it is. */
-export const count = (value) => (typeof value === "number" ? WHOLE.format(value) : String(value ?? "–"));
+/** Format a count as 12,345. Other types are shown as is, because integers above 2^53 are parsed into their digits. */
+export const count = (value) => (typeof value === "number" ? INTEGER.format(value) : String(value ?? "–"));
 
-/** 12.3K */
+/** Format a number compactly, as 12.3K. */
 export const short = (value) => (Math.abs(value) < 10 ? String(Math.round(value * 10) / 10) : SHORT.format(value));
 
-/** 1.5 MiB */
+/** Format a size as 1.5 MiB. */
 export function bytes(value) {
   if (typeof value !== "number" || !Number.isFinite(value)) return "–";
   const power = Math.min(4, Math.max(0, Math.floor(Math.log2(Math.max(1, value)) / 10)));
@@ -72,11 +73,11 @@ const UNITS = [
   ["µs", 0.001],
 ];
 
-/** 350 µs, 1.5 s, 7 d, 1 h 30 min: milliseconds in the units that suit them. */
+/** Format milliseconds in suitable units: 350 µs, 1.5 s, 7 d, 1 h 30 min. */
 export function duration(milliseconds) {
   if (typeof milliseconds !== "number" || !Number.isFinite(milliseconds)) return "–";
   if (milliseconds === 0) return "0 ms";
-  const at = UNITS.findIndex(([, least]) => milliseconds >= least);
+  const at = UNITS.findIndex(([, unitSize]) => milliseconds >= unitSize);
   const [unit, size] = UNITS.at(at);
   if (at < 0 || size <= 1000) return `${Number((milliseconds / size).toPrecision(3))} ${unit}`;
   const [smaller, part] = UNITS[at + 1];
@@ -85,21 +86,21 @@ export function duration(milliseconds) {
   return rest ? `${whole} ${unit} ${rest} ${smaller}` : `${whole} ${unit}`;
 }
 
-const two = (value) => String(value).padStart(2, "0");
+const pad2 = (value) => String(value).padStart(2, "0");
 
-/** 2026-12-17 18:47:45.123, of the browser's time zone. */
-export function moment(milliseconds) {
+/** Format a time as 2026-12-17 18:47:45.123, in the browser's time zone. */
+export function dateTime(milliseconds) {
   const at = new Date(milliseconds);
   if (Number.isNaN(at.getTime())) return "–";
-  const day = `${at.getFullYear()}-${two(at.getMonth() + 1)}-${two(at.getDate())}`;
+  const day = `${at.getFullYear()}-${pad2(at.getMonth() + 1)}-${pad2(at.getDate())}`;
   return `${day} ${clock(milliseconds)}.${String(at.getMilliseconds()).padStart(3, "0")}`;
 }
 
-/** 18:47:45 */
+/** Format a time of day as 18:47:45. */
 export function clock(milliseconds) {
   const at = new Date(milliseconds);
-  return `${two(at.getHours())}:${two(at.getMinutes())}:${two(at.getSeconds())}`;
+  return `${pad2(at.getHours())}:${pad2(at.getMinutes())}:${pad2(at.getSeconds())}`;
 }
 
-/** "1 key", "2 keys". */
+/** Format a count with its noun: "1 key", "2 keys". */
 export const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;

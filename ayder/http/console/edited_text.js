@@ -1,20 +1,19 @@
-// Puts an edit of a text field into the original text, so that no other character of it changes.
+// Applies an edit made in a text area to the original text without changing any other character.
 //
-// Must not know: fields, values. A text field turns every line end into LF, so its text differs from the original
-// without an edit.
+// A text area converts every line ending to LF, so its value can differ from the original even if nothing was edited.
 
-const plain = (text) => text.replace(/\r\n?/g, "\n");
+const normalise = (text) => text.replace(/\r\n?/g, "\n");
 
-/** The place in the original that comes after so many characters of its plain text. */
-function placeIn(original, characters) {
+/** Convert an index in the normalised text to the corresponding index in the original. */
+function originalIndex(original, characters) {
   let at = 0;
   for (let passed = 0; passed < characters; passed += 1) at += original.startsWith("\r\n", at) ? 2 : 1;
   return at;
 }
 
-/** The original text with the part replaced that differs in the text that was typed; new lines end as its first one does. */
+/** Return `original` with only the edited span replaced. Inserted lines use the original's first line ending. */
 export function edited(original, typed) {
-  const before = plain(original);
+  const before = normalise(original);
   const shorter = Math.min(before.length, typed.length);
   let head = 0;
   while (head < shorter && before[head] === typed[head]) head += 1;
@@ -22,6 +21,6 @@ export function edited(original, typed) {
   while (tail < shorter - head && before.at(-1 - tail) === typed.at(-1 - tail)) tail += 1;
   const lineEnd = /\r\n?|\n/.exec(original)?.[0] ?? "\n";
   const added = typed.slice(head, typed.length - tail).replaceAll("\n", lineEnd);
-  const rest = original.slice(placeIn(original, before.length - tail));
-  return original.slice(0, placeIn(original, head)) + added + rest;
+  const rest = original.slice(originalIndex(original, before.length - tail));
+  return original.slice(0, originalIndex(original, head)) + added + rest;
 }

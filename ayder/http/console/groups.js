@@ -1,36 +1,36 @@
-// View of the consumer groups: committed offsets and lag; reset and delete.
+// Consumer group views: committed offsets, lag, offset reset and deletion.
 
-import { call, every, get } from "./api.js";
-import { count, duration, h, moment, plural, show } from "./dom.js";
-import { action, choice, confirmed, facts, field, filterField, form, say, Table } from "./parts.js";
+import { call, get, poll } from "./api.js";
+import { count, dateTime, duration, h, plural, show } from "./dom.js";
+import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
 
 const PAGE = 1000;
 
-export const groupsView = (place) => (place.path.length ? groupView(place) : listView(place));
+export const groupsView = (route) => (route.path.length ? groupView(route) : listView(route));
 
-const address = (group) => `#/groups/${encodeURIComponent(group)}`;
+const groupUrl = (group) => `#/groups/${encodeURIComponent(group)}`;
 
-async function listView({ page, query, signal, gauge }) {
-  const lag = ({ group }) => gauge.reading?.value("ayder_group_lag_records", { group });
+async function listView({ page, query, signal, monitor }) {
+  const lag = ({ group }) => monitor.reading?.value("ayder_group_lag_records", { group });
   const table = new Table(
     [
-      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: address(group) }, group), by: ({ group }) => group },
-      { title: "Partitions committed", kind: "number", of: (one) => count(one.partitions), by: (one) => one.partitions },
-      { title: "Lag", kind: "number", of: (one) => count(lag(one)), by: (one) => lag(one) ?? 0 },
+      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
+      { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
+      { title: "Lag", kind: "number", of: (item) => count(lag(item)), by: (item) => lag(item) ?? 0 },
     ],
-    { key: (one) => one.group, empty: "No group. One exists once it has committed an offset." },
+    { key: (item) => item.group, empty: "No consumer groups found. A group is created when it first commits an offset." },
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [groups, wanted] = [[], ""];
-  const update = () => table.update(groups.filter(({ group }) => group.toLowerCase().includes(wanted)));
+  let [groups, filterText] = [[], ""];
+  const update = () => table.update(groups.filter(({ group }) => group.toLowerCase().includes(filterText)));
   const filter = filterField("Filter groups", (text) => {
-    wanted = text;
+    filterText = text;
     update();
   });
   page.append(h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter)), table.element, more);
-  gauge.follow(signal, update);
-  await every(5000, signal, async () => {
+  monitor.follow(signal, update);
+  await poll(5000, signal, async () => {
     const listed = await get(["broker", "groups"], { query: { limit: PAGE, after }, signal });
     groups = listed.groups;
     update();
@@ -42,33 +42,33 @@ async function listView({ page, query, signal, gauge }) {
   });
 }
 
-/** The groups that read one topic. */
+/** Show the groups that have committed offsets in one topic. */
 export async function groupsOfTopic({ page, topic, signal }) {
   const table = new Table(
     [
-      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: address(group) }, group), by: ({ group }) => group },
-      { title: "Partitions committed", kind: "number", of: (one) => count(one.partitions), by: (one) => one.partitions },
-      { title: "Lag", kind: "number", of: (one) => count(one.lag), by: (one) => one.lag },
+      { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
+      { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
+      { title: "Lag", kind: "number", of: (item) => count(item.lag), by: (item) => item.lag },
     ],
-    { key: (one) => one.group, empty: "No group has committed an offset in this topic." },
+    { key: (item) => item.group, empty: "No group has committed an offset in this topic." },
   );
   page.append(table.element);
-  await every(3000, signal, async () => {
+  await poll(3000, signal, async () => {
     table.update((await get(["broker", "groups"], { query: { topic, limit: PAGE }, signal })).groups);
   });
 }
 
-// A group that committed nothing in a partition begins at its start.
+// A group with no committed offset in a partition starts at the log start.
 const next = ({ committed_offset: last, log_start_offset: start }) => Math.max((last ?? -1) + 1, start);
-const read = ({ log_start_offset: start, high_watermark: end, lag }) => (end > start ? 1 - lag / (end - start) : 1);
+const progress = ({ log_start_offset: start, high_watermark: end, lag }) => (end > start ? 1 - lag / (end - start) : 1);
 
 function ago(time) {
   if (!time) return "never";
   const seconds = Math.max(1, Math.round((Date.now() - time) / 1000));
-  return h("time", { title: moment(time) }, `${duration(seconds * 1000)} ago`);
+  return h("time", { title: dateTime(time) }, `${duration(seconds * 1000)} ago`);
 }
 
-const share = (one) => `${Math.floor(read(one) * 100)} %`;
+const percentage = (item) => `${Math.floor(progress(item) * 100)}%`;
 
 async function groupView({ page, path: [group], signal }) {
   const head = h("div");
@@ -80,58 +80,62 @@ async function groupView({ page, path: [group], signal }) {
         of: ({ topic }) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic),
         by: ({ topic }) => topic,
       },
-      { title: "Partition", kind: "number", of: (one) => one.partition, by: (one) => one.partition },
-      { title: "Next offset", kind: "number", of: (one) => at(one, next(one)), by: next },
-      { title: "End", kind: "number", of: (one) => count(one.high_watermark), by: (one) => one.high_watermark },
-      { title: "Lag", kind: "number", of: (one) => count(one.lag), by: (one) => one.lag },
-      { title: "Processed", of: (one) => h("meter", { min: 0, max: 1, value: read(one), title: share(one) }), by: read },
-      { title: "Last commit", of: ({ committed_at_ms: time }) => ago(time), by: (one) => one.committed_at_ms ?? 0 },
+      { title: "Partition", kind: "number", of: (item) => item.partition, by: (item) => item.partition },
+      { title: "Next offset", kind: "number", of: (item) => at(item, next(item)), by: next },
+      { title: "High watermark", kind: "number", of: (item) => count(item.high_watermark), by: (item) => item.high_watermark },
+      { title: "Lag", kind: "number", of: (item) => count(item.lag), by: (item) => item.lag },
+      {
+        title: "Processed",
+        of: (item) => h("meter", { min: 0, max: 1, value: progress(item), title: percentage(item) }),
+        by: progress,
+      },
+      { title: "Last commit", of: ({ committed_at_ms: time }) => ago(time), by: (item) => item.committed_at_ms ?? 0 },
     ],
-    { key: (one) => `${one.topic} ${one.partition}` },
+    { key: (item) => `${item.topic} ${item.partition}` },
   );
   const reset = h("details.sheet");
-  let known = "";
+  let shownTopics = "";
   const load = async () => {
     const { lag, partitions } = await get(["broker", "groups", group], { signal });
     table.update(partitions);
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
     show(
       head,
-      facts([
+      properties([
         ["Lag", plural(lag, "record")],
         ["Topics", count(topics.length)],
         ["Partitions", count(partitions.length)],
       ]),
     );
-    if (known !== topics.join()) {
-      known = topics.join();
+    if (shownTopics !== topics.join()) {
+      shownTopics = topics.join();
       reset.replaceChildren(h("summary.button", {}, "Reset offsets"), resetForm(group, topics, load));
     }
   };
   page.append(
-    h("p.trail", {}, h("a", { href: "#/groups" }, "Consumer groups"), " /"),
+    h("p.breadcrumbs", {}, h("a", { href: "#/groups" }, "Consumer groups"), " /"),
     h("div.title", {}, h("h1", {}, group), reset),
     head,
     table.element,
-    removal(group),
+    deleteSection(group),
   );
-  await every(2000, signal, load);
+  await poll(2000, signal, load);
 }
 
 const at = ({ topic, partition }, offset) =>
   h("a", { href: `#/topics/${encodeURIComponent(topic)}?partition=${partition}&from=offset&offset=${offset}` }, count(offset));
 
-/** Where a group goes on: by topic, partition, offset or time. */
+/** Create the form that resets a group's offsets in one partition or all partitions of a topic. */
 function resetForm(group, topics, load) {
-  const topic = choice(
+  const topic = dropdown(
     topics.map((name) => [name, name]),
     topics[0],
   );
   const partition = h("input", { type: "number", min: 0, placeholder: "all" });
-  const to = choice(
+  const to = dropdown(
     [
-      ["earliest", "first record"],
-      ["latest", "end: skip what is there"],
+      ["earliest", "earliest offset"],
+      ["latest", "latest offset (skip existing records)"],
       ["offset", "offset"],
       ["time", "time"],
     ],
@@ -151,50 +155,51 @@ function resetForm(group, topics, load) {
   };
   to.addEventListener("change", choose);
   choose();
-  const where = [field("Topic", topic), field("Partition", partition), field("Go on at", to), offsetField, timeField];
+  const where = [field("Topic", topic), field("Partition", partition), field("Reset to", to), offsetField, timeField];
   const parts = h("div.fields", {}, where);
   return form([parts], "Reset", async () => {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
     const target =
       { offset: `offset ${offset.value}`, time: time.value.replace("T", " ") }[to.value] ?? to.selectedOptions[0].text;
-    const consequence = `In ${where} it goes on at: ${target}. Stop its consumers first, or they commit over it.`;
-    if (!(await confirmed(`Reset ${group}?`, consequence, "Reset"))) return;
+    const consequence = `Resets ${where} to ${target}. Stop the group's consumers first, or their commits will undo the reset.`;
+    if (!(await askToConfirm(`Reset ${group}?`, consequence, "Reset"))) return;
     const only = partition.value ? { partition: Number(partition.value) } : {};
     if (to.value === "offset") await moveTo(group, topic.value, only.partition, Number(offset.value));
     else {
-      const place = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
-      await call("POST", ["broker", "groups", group, "reset"], { body: { topic: topic.value, to: place, ...only } });
+      const position = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
+      await call("POST", ["broker", "groups", group, "reset"], { body: { topic: topic.value, to: position, ...only } });
     }
-    say(`${group} goes on at: ${target}.`);
+    notify(`Reset ${group} to ${target}.`);
     await load();
   });
 }
 
-/** An offset may lie outside of some partitions: there the group goes on at the nearest record. */
+/** Reset a group to an offset. When all partitions are reset, the offset is clamped to each partition's range. */
 async function moveTo(group, topic, partition, offset) {
   const { partitions } = await get(["broker", "topics", topic]);
   const body = partitions
-    .filter((one) => partition === undefined || one.partition === partition)
-    .map((one) => {
-      const next = partition === undefined ? Math.min(Math.max(offset, one.log_start_offset), one.high_watermark) : offset;
-      return { topic, group, partition: one.partition, next_offset: next, reset: true };
+    .filter((item) => partition === undefined || item.partition === partition)
+    .map((item) => {
+      const next = partition === undefined ? Math.min(Math.max(offset, item.log_start_offset), item.high_watermark) : offset;
+      return { topic, group, partition: item.partition, next_offset: next, reset: true };
     });
   if (!body.length) throw new Error(`${topic} has no partition ${partition}`);
   await call("POST", ["broker", "commit"], { body });
 }
 
-function removal(group) {
+function deleteSection(group) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete group",
     async () => {
-      const lost = "Its committed offsets and its queues are forgotten. A group of this name begins anew.";
-      if (!(await confirmed(`Delete ${group}?`, lost, "Delete group", group))) return;
+      const lost = "The group's committed offsets and queues will be deleted. A new group with this name starts from scratch.";
+      if (!(await askToConfirm(`Delete ${group}?`, lost, "Delete group", group))) return;
       await call("DELETE", ["broker", "groups", group]);
-      say(`${group} is deleted.`);
+      notify(`${group} was deleted.`);
       location.hash = "#/groups";
     },
     { kind: "danger", where: outcome },
   );
-  return h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "The records stay."), remove, outcome);
+  const note = h("p", {}, "Deleting a group does not delete any records.");
+  return h("section.danger", {}, h("h2", {}, "Delete"), note, remove, outcome);
 }

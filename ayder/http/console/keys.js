@@ -1,21 +1,21 @@
-// View of the key-value store: namespaces, their keys, and one key, which is edited with a check of its version.
+// KV store views: namespaces, their keys, and an editor that uses compare-and-set.
 
-import { call, every, get } from "./api.js";
-import { bytes, count, duration, h, moment, plural, show } from "./dom.js";
-import { action, confirmed, facts, field, form, say, Table } from "./parts.js";
+import { call, get, poll } from "./api.js";
+import { bytes, count, dateTime, duration, h, plural, show } from "./dom.js";
+import { action, askToConfirm, field, form, notify, properties, Table } from "./parts.js";
 import { edited } from "./edited_text.js";
 import { exactTextOf, fromBase64, textOf, valueView } from "./values.js";
 
 const PAGE = 100;
 const PREVIEW = 200;
-const LOOKED_AT = 1000;
-const MOST_LOOKED_AT = 10_000;
+const SCAN_PAGE = 1000;
+const MAX_SCANNED = 10_000;
 
-export const keysView = (place) => [namespacesView, namespaceView, keyView][Math.min(place.path.length, 2)](place);
+export const keysView = (route) => [namespacesView, namespaceView, keyView][Math.min(route.path.length, 2)](route);
 
-const address = (...path) => `#/keys/${path.map(encodeURIComponent).join("/")}`;
+const keyUrl = (...path) => `#/keys/${path.map(encodeURIComponent).join("/")}`;
 
-/** What the browser calls to put a key: only if it has that version still; 0: only if there is none. */
+/** Write a key only if it still has `version`. Version 0 means that the key must not exist. */
 const put = (namespace, key, value, version, seconds) =>
   call("PUT", ["kv", namespace, key], {
     body: value,
@@ -27,10 +27,10 @@ const secondsField = (value = "") => h("input", { type: "number", min: 0, step: 
 
 // -- namespaces --------------------------------------------------------------------------------------------------------
 async function namespacesView({ page, query, signal }) {
-  const columns = [{ title: "Namespace", kind: "wide", of: (name) => h("a", { href: address(name) }, name), by: (name) => name }];
+  const columns = [{ title: "Namespace", kind: "wide", of: (name) => h("a", { href: keyUrl(name) }, name), by: (name) => name }];
   const table = new Table(columns, {
     key: (name) => name,
-    empty: "No namespace yet. Putting a key makes one.",
+    empty: "No namespaces yet. Open one below and create a key in it.",
   });
   const name = h("input", {
     required: true,
@@ -38,13 +38,13 @@ async function namespacesView({ page, query, signal }) {
     autocomplete: "off",
     spellcheck: "false",
   });
-  const another = form([h("div.fields", {}, field("Another namespace", name, "It need not have keys yet."))], "Open", () => {
-    location.hash = address(name.value);
+  const another = form([h("div.fields", {}, field("Namespace", name, "Enter a new or existing name."))], "Open", () => {
+    location.hash = keyUrl(name.value);
   });
   const more = h("p.buttons");
   const after = query.get("after");
-  page.append(h("h1", {}, "Keys"), table.element, more, another);
-  await every(5000, signal, async () => {
+  page.append(h("h1", {}, "KV store"), table.element, more, another);
+  await poll(5000, signal, async () => {
     const listed = await get(["kv"], { query: { limit: PAGE, after }, signal });
     table.update(listed.namespaces);
     show(
@@ -63,79 +63,81 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
         title: "Key",
         kind: "wide",
         of: ({ key, key_b64: encoded }) =>
-          key === undefined ? h("code", {}, `base64 ${encoded}`) : h("a", { href: address(namespace, key) }, key),
-        by: (one) => one.key ?? one.key_b64,
+          key === undefined ? h("code", {}, `base64 ${encoded}`) : h("a", { href: keyUrl(namespace, key) }, key),
+        by: (item) => item.key ?? item.key_b64,
       },
       { title: "Value", kind: "content", of: ({ value }) => preview(fromBase64(value)) },
-      { title: "Size", kind: "number", of: (one) => bytes(sizeOf(one)), by: sizeOf },
-      { title: "Version", kind: "number", of: (one) => count(one.cas), by: (one) => one.cas },
+      { title: "Size", kind: "number", of: (item) => bytes(sizeOf(item)), by: sizeOf },
+      { title: "Version", kind: "number", of: (item) => count(item.cas), by: (item) => item.cas },
       {
         title: "Expires",
-        of: ({ expires_at_ms: at }) => (at ? moment(at).slice(0, 19) : "never"),
-        by: (one) => one.expires_at_ms || Infinity,
+        of: ({ expires_at_ms: at }) => (at ? dateTime(at).slice(0, 19) : "never"),
+        by: (item) => item.expires_at_ms || Infinity,
       },
     ],
-    { key: (one) => one.key ?? `\0${one.key_b64}`, empty: "No key here." },
+    { key: (item) => item.key ?? `\0${item.key_b64}`, empty: "No keys found." },
   );
   const search = h("input", { type: "search", value: query.get("prefix") ?? "", placeholder: "any", spellcheck: "false" });
-  const inside = h("input", { type: "search", value: query.get("contains") ?? "", placeholder: "any", spellcheck: "false" });
+  const substring = h("input", { type: "search", value: query.get("contains") ?? "", placeholder: "any", spellcheck: "false" });
   const more = h("p.buttons");
   let after = {};
   const load = async () => {
-    if (inside.value) return look();
+    if (substring.value) return scan();
 
     const listed = await get(["kv", namespace], { query: { limit: PAGE, prefix: search.value, values: 1, ...after }, signal });
     table.update(listed.items);
     const next = listed.next_after_b64 ? { after_b64: listed.next_after_b64 } : { after: listed.next_after };
-    const turn = (text, to) =>
+    const pageButton = (text, to) =>
       action(text, () => {
         after = to;
         return load();
       });
     show(
       more,
-      Object.keys(after).length > 0 && turn("First page", {}),
-      (listed.next_after ?? listed.next_after_b64) && turn("Next page", next),
+      Object.keys(after).length > 0 && pageButton("First page", {}),
+      (listed.next_after ?? listed.next_after_b64) && pageButton("Next page", next),
     );
   };
-  /** The keys that hold a text, after looking at so many. */
-  const look = async () => {
-    const [wanted, found] = [inside.value.toLowerCase(), []];
-    let [from, looked] = [{}, 0];
+  /** Show the keys that contain the search text, scanning at most `MAX_SCANNED` keys. */
+  const scan = async () => {
+    const [wanted, found] = [substring.value.toLowerCase(), []];
+    let [from, scanned] = [{}, 0];
     do {
-      const options = { query: { limit: LOOKED_AT, prefix: search.value, values: 1, ...from }, signal };
+      const options = { query: { limit: SCAN_PAGE, prefix: search.value, values: 1, ...from }, signal };
       const listed = await get(["kv", namespace], options);
       found.push(...listed.items.filter(({ key }) => key?.toLowerCase().includes(wanted)));
-      looked += listed.items.length;
+      scanned += listed.items.length;
       from = listed.next_after_b64
         ? { after_b64: listed.next_after_b64 }
         : listed.next_after
           ? { after: listed.next_after }
           : null;
-    } while (from && found.length < PAGE && looked < MOST_LOOKED_AT);
-    if (wanted !== inside.value.toLowerCase()) return; // typed on meanwhile
+    } while (from && found.length < PAGE && scanned < MAX_SCANNED);
+    if (wanted !== substring.value.toLowerCase()) return; // the search text changed during the scan
     table.update(found);
-    show(more, h("span.quiet", {}, `${plural(found.length, "key")} found in ${count(looked)}${from ? "; there are more" : ""}.`));
+    const hint = from ? " More keys were not scanned; narrow the search with a prefix." : "";
+    const summary = `Found ${plural(found.length, "key")} in ${count(scanned)} scanned.${hint}`;
+    show(more, h("span.quiet", {}, summary));
   };
   const changed = () => {
     after = {};
-    const kept = Object.entries({ prefix: search.value, contains: inside.value }).filter(([, value]) => value);
-    history.replaceState(null, "", address(namespace) + (kept.length ? `?${new URLSearchParams(kept)}` : ""));
-    load().catch(() => {}); // the next round says it
+    const kept = Object.entries({ prefix: search.value, contains: substring.value }).filter(([, value]) => value);
+    history.replaceState(null, "", keyUrl(namespace) + (kept.length ? `?${new URLSearchParams(kept)}` : ""));
+    load().catch(() => {}); // the next poll reports the error
   };
   search.addEventListener("input", changed);
-  inside.addEventListener("input", changed);
+  substring.addEventListener("input", changed);
   page.append(
-    trail(),
+    breadcrumbs(),
     h("div.title", {}, h("h1", {}, namespace), newKey(namespace)),
-    h("div.fields.controls", {}, field("Begins with", search), field("Contains", inside)),
+    h("div.fields.controls", {}, field("Prefix", search), field("Contains", substring)),
     table.element,
     more,
   );
-  await every(3000, signal, load);
+  await poll(3000, signal, load);
 }
 
-/** How many bytes a value has that is written in base64. */
+/** Return the decoded size, in bytes, of an item's base64 value. */
 const sizeOf = ({ value }) => (value.length / 4) * 3 - (value.endsWith("==") ? 2 : value.endsWith("=") ? 1 : 0);
 
 function preview(content) {
@@ -150,75 +152,76 @@ function newKey(namespace) {
     secondsField(),
   ];
   const sheet = form(
-    [h("div.fields", {}, field("Key", key), field("Expires after seconds", seconds)), field("Value", value)],
+    [h("div.fields", {}, field("Key", key), field("TTL (seconds)", seconds)), field("Value", value)],
     "Create key",
     async () => {
       await put(namespace, key.value, value.value, 0, seconds.value);
-      location.hash = address(namespace, key.value);
+      location.hash = keyUrl(namespace, key.value);
     },
   );
   return h("details.sheet", {}, h("summary.button", {}, "New key"), sheet);
 }
 
-const trail = (...names) =>
+const breadcrumbs = (...names) =>
   h(
-    "p.trail",
+    "p.breadcrumbs",
     {},
-    h("a", { href: "#/keys" }, "Keys"),
+    h("a", { href: "#/keys" }, "KV store"),
     " /",
-    names.map((name) => [" ", h("a", { href: address(name) }, name), " /"]),
+    names.map((name) => [" ", h("a", { href: keyUrl(name) }, name), " /"]),
   );
 
 // -- one key -----------------------------------------------------------------------------------------------------------
 async function keyView({ page, path: [namespace, key], signal }) {
   const sheet = h("div");
-  page.append(trail(namespace), h("h1", {}, key), sheet);
+  page.append(breadcrumbs(namespace), h("h1", {}, key), sheet);
   const load = async () => {
-    // The first key that begins with this one is this one: value, version and expiry come from one read.
+    // A key sorts first among the keys that it prefixes, so one listing returns its value, version and expiry atomically.
     const {
       items: [found],
       log_time_ms: now,
     } = await get(["kv", namespace], { query: { prefix: key, limit: 1, values: 1 }, signal });
     if (found?.key === key)
       sheet.replaceChildren(...editor(namespace, key, found, found.expires_at_ms ? found.expires_at_ms - now : 0, load));
-    else sheet.replaceChildren(h("p.quiet", {}, "There is no such key (any more)."));
+    else sheet.replaceChildren(h("p.quiet", {}, "This key does not exist. It may have expired or been deleted."));
   };
   await load();
 }
 
-function editor(namespace, key, { value, cas: version }, left, load) {
+function editor(namespace, key, { value, cas: version }, remainingMs, load) {
   const content = fromBase64(value);
   const text = exactTextOf(content);
   const outcome = h("div.outcome");
   const remove = action(
     "Delete key",
     async () => {
-      if (!(await confirmed(`Delete ${key}?`, `It is deleted if it still has version ${version}.`, "Delete key"))) return;
+      const condition = `The key is deleted only if it is still at version ${version}.`;
+      if (!(await askToConfirm(`Delete ${key}?`, condition, "Delete key"))) return;
       await call("DELETE", ["kv", namespace, key], { query: { cas: version } });
-      say(`${key} is deleted.`);
-      location.hash = address(namespace);
+      notify(`${key} was deleted.`);
+      location.hash = keyUrl(namespace);
     },
     { kind: "danger", where: outcome },
   );
-  const about = facts([
+  const about = properties([
     ["Version", count(version)],
     ["Size", bytes(content.length)],
-    ["Expires", left ? `in ${duration(left)}` : "never"],
+    ["Expires", remainingMs ? `in ${duration(remainingMs)}` : "never"],
   ]);
-  const others = [action("Read again", load, { where: outcome }), remove];
+  const others = [action("Reload", load, { where: outcome }), remove];
   if (text === null) return [about, valueView(null, content), h("div.buttons", {}, others), outcome];
-  const written = h("textarea.code", { rows: Math.min(24, Math.max(4, text.split("\n").length + 1)), spellcheck: "false" });
-  written.value = text;
-  const seconds = secondsField(left ? Math.round(left / 1000) : "");
+  const textarea = h("textarea.code", { rows: Math.min(24, Math.max(4, text.split("\n").length + 1)), spellcheck: "false" });
+  textarea.value = text;
+  const seconds = secondsField(remainingMs ? Math.round(remainingMs / 1000) : "");
   const change = form(
-    [field("Value", written), h("div.fields", {}, field("Expires after seconds", seconds))],
+    [field("Value", textarea), h("div.fields", {}, field("TTL (seconds)", seconds))],
     "Save",
     async () => {
-      await put(namespace, key, edited(text, written.value), version, seconds.value);
-      say(`${key} is changed.`);
+      await put(namespace, key, edited(text, textarea.value), version, seconds.value);
+      notify(`${key} was saved.`);
       await load();
     },
   );
   change.querySelector(".buttons").append(...others);
-  return [about, change, outcome, h("p.quiet", {}, "Saved and deleted only if nobody has changed it since you opened it.")];
+  return [about, change, outcome, h("p.quiet", {}, "Save and Delete fail if the key has changed since you loaded it.")];
 }

@@ -1,18 +1,15 @@
-// Reader of the node's metrics, every two seconds while the tab is visible.
-//
-// Owns: parsing Prometheus text, rates between two readings, the history for charts, how the nodes of the cluster stand. Must not
-// know: how charts are drawn, what is good or bad.
+// Polls the node's metrics every two seconds while the tab is visible, and derives rates, chart history and node states.
 
-import { every, get, pastHour, standing } from "./api.js";
+import { fetchHistory, fetchStatus, get, poll } from "./api.js";
 
 const INTERVAL_MS = 2000;
 const HISTORY_MS = 60 * 60_000;
 const GAP_MS = 15_000;
-const PATIENCE_MS = 4000;
+const TIMEOUT_MS = 4000;
 const SERIES = /^([a-z_0-9]+)(?:\{(.*)\})? (\S+)$/i;
 const LABEL = /(\w+)="((?:[^"\\]|\\.)*)"/g;
 
-/** Prometheus text: by name, the series as `{labels, value}`. */
+/** Parse the Prometheus text format into a map from metric name to series, each `{labels, key, value}`. */
 export function parseMetrics(text) {
   const families = new Map();
   for (const line of text.split("\n")) {
@@ -26,7 +23,7 @@ export function parseMetrics(text) {
   return families;
 }
 
-/** One reading, and what happened since the one before. */
+/** One scrape of the metrics, with rates and quantiles since the previous scrape. */
 export class Reading {
   constructor({ node, ready, metrics }, previous) {
     this.time = Date.now();
@@ -37,51 +34,51 @@ export class Reading {
     this.seconds = previous ? (this.time - previous.time) / 1000 : 0;
   }
 
-  /** A gauge, or a counter as it stands; summed over its series. */
+  /** Return the current value of a gauge or counter, summed over the matching series. */
   value(name, labels = {}) {
-    const series = (this.families.get(name) ?? []).filter((one) => carries(one, labels));
-    return series.length ? series.reduce((sum, one) => sum + one.value, 0) : null;
+    const series = (this.families.get(name) ?? []).filter((item) => hasLabels(item, labels));
+    return series.length ? series.reduce((sum, item) => sum + item.value, 0) : null;
   }
 
-  /** How much a counter grew in a second, summed over its series. A counter that began anew counts from 0. */
+  /** Return a counter's increase per second, summed over the matching series. A counter that was reset counts from 0. */
   rate(name, labels = {}) {
     if (!this.seconds) return null;
-    return this.#grown(name, labels).reduce((sum, [, grown]) => sum + grown, 0) / this.seconds;
+    return this.#increase(name, labels).reduce((sum, [, increase]) => sum + increase, 0) / this.seconds;
   }
 
-  /** The quantile of a histogram since the last reading, or null when nothing was observed. As Prometheus reckons it. */
-  quantile(name, share) {
-    const buckets = this.#grown(`${name}_bucket`, {}).map(([one, grown]) => [
-      Number(one.labels.le.replace("+Inf", "Infinity")),
-      grown,
+  /** Estimate a histogram quantile since the previous reading, as Prometheus does. Return null if there were no observations. */
+  quantile(name, fraction) {
+    const buckets = this.#increase(`${name}_bucket`, {}).map(([item, increase]) => [
+      Number(item.labels.le.replace("+Inf", "Infinity")),
+      increase,
     ]);
     buckets.sort(([a], [b]) => a - b);
-    const wanted = share * (buckets.at(-1)?.[1] ?? 0);
+    const wanted = fraction * (buckets.at(-1)?.[1] ?? 0);
     if (!wanted) return null;
     let [below, seen] = [0, 0];
-    for (const [bound, grown] of buckets) {
-      if (grown >= wanted) return bound === Infinity ? below : below + ((bound - below) * (wanted - seen)) / (grown - seen);
-      [below, seen] = [bound, grown];
+    for (const [bound, increase] of buckets) {
+      if (increase >= wanted) return bound === Infinity ? below : below + ((bound - below) * (wanted - seen)) / (increase - seen);
+      [below, seen] = [bound, increase];
     }
     return below;
   }
 
-  /** The series with what each has grown by since the last reading. */
-  #grown(name, labels) {
-    const before = new Map((this.before.get(name) ?? []).map((one) => [one.key, one.value]));
+  /** Return `[series, increase since the previous reading]` for each matching series. */
+  #increase(name, labels) {
+    const before = new Map((this.before.get(name) ?? []).map((item) => [item.key, item.value]));
     return (this.families.get(name) ?? [])
-      .filter((one) => carries(one, labels))
-      .map((one) => {
-        const old = before.get(one.key) ?? 0;
-        return [one, one.value >= old ? one.value - old : one.value];
+      .filter((item) => hasLabels(item, labels))
+      .map((item) => {
+        const old = before.get(item.key) ?? 0;
+        return [item, item.value >= old ? item.value - old : item.value];
       });
   }
 }
 
-const carries = (series, labels) => Object.entries(labels).every(([name, value]) => series.labels[name] === value);
+const hasLabels = (series, labels) => Object.entries(labels).every(([name, value]) => series.labels[name] === value);
 
-/** What a chart can show of a reading. */
-function figures(reading) {
+/** Convert a reading to a chart point. */
+function chartPoint(reading) {
   return {
     time: reading.time,
     recordsIn: reading.rate("ayder_topic_records_in_total"),
@@ -89,8 +86,8 @@ function figures(reading) {
     bytesIn: reading.rate("ayder_topic_bytes_in_total"),
     bytesOut: reading.rate("ayder_topic_bytes_out_total"),
     requests: reading.rate("ayder_http_requests_total"),
-    refused: answers(reading, "4xx", "401", "429"),
-    failed: answers(reading, "5xx", "503"),
+    refused: responseRate(reading, "4xx", "401", "429"),
+    failed: responseRate(reading, "5xx", "503"),
     fsyncMedian: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.5)),
     fsyncTail: milliseconds(reading.quantile("ayder_fsync_duration_seconds", 0.99)),
     commitMedian: milliseconds(reading.quantile("ayder_commit_latency_seconds", 0.5)),
@@ -99,15 +96,15 @@ function figures(reading) {
   };
 }
 
-/** Answers a second. The codes with a series of their own do not count in that of their class. */
-const answers = (reading, ...codes) =>
+/** Return responses per second. Status codes that have their own series are not included in their class, such as 4xx. */
+const responseRate = (reading, ...codes) =>
   codes.reduce((sum, code) => sum + (reading.rate("ayder_http_responses_total", { code }) ?? 0), 0);
 
-/** The last hour, as the node has kept it, in the form of `figures`. */
+/** Convert the node's metrics history to chart points, in the same form as `chartPoint` returns. */
 function points({ now_ms: now, figures: kept }) {
-  const late = Date.now() - now; // the clock of this browser may differ from the node's
+  const clockOffset = Date.now() - now; // the browser's clock may differ from the node's
   return kept.time_ms.map((time, at) => ({
-    time: time + late,
+    time: time + clockOffset,
     recordsIn: kept.records_in[at],
     recordsOut: kept.records_out[at],
     bytesIn: kept.bytes_in[at],
@@ -126,72 +123,74 @@ function points({ now_ms: now, figures: kept }) {
 const milliseconds = (seconds) => (seconds === null ? null : seconds * 1000);
 
 /**
- * Reads while anybody looks at the page. `reading` is the newest, null until there is one; `lost` is why the last attempt failed,
- * or null; `history` has the figures of the last hour; `nodes` says how each node of the cluster stands.
+ * Polls the node while the tab is visible.
+ *
+ * `reading` is the latest reading, or null before the first. `lost` is the error from the last attempt, or null. `history` holds
+ * the last hour's chart points, and `nodes` holds the state of each cluster member.
  */
-export class Gauge extends EventTarget {
+export class Monitor extends EventTarget {
   reading = null;
   lost = null;
   history = [];
   nodes = [];
-  #known = null;
-  #mayAsk = true;
+  #members = null;
+  #hasAdminScope = true;
 
-  /** Until the signal aborts. Dispatches `reading` after each attempt. */
+  /** Poll until the signal aborts, dispatching a `reading` event after each attempt. */
   async run(signal) {
     await Promise.all([this.#read(signal), this.#watchNodes(signal)]);
   }
 
   async #read(signal) {
-    await every(INTERVAL_MS, signal, async () => {
+    await poll(INTERVAL_MS, signal, async () => {
       try {
         const before = this.reading;
-        this.reading = new Reading(await standing(signal), before);
+        this.reading = new Reading(await fetchStatus(signal), before);
         this.lost = null;
-        if (!before || this.reading.time - before.time > GAP_MS) await this.#recall(signal);
-        else this.history.push(figures(this.reading));
+        if (!before || this.reading.time - before.time > GAP_MS) await this.#loadHistory(signal);
+        else this.history.push(chartPoint(this.reading));
         while (this.history[0]?.time < this.reading.time - HISTORY_MS) this.history.shift();
       } catch (error) {
         signal.throwIfAborted();
         this.lost = error;
       }
-      this.#tell();
+      this.#publish();
     });
   }
 
-  /** Calls `listener` now, if there is a reading, and after each one, until the signal aborts. */
+  /** Call `listener` now, if there is a reading, and after every later one until the signal aborts. */
   follow(signal, listener) {
     this.addEventListener("reading", listener, { signal });
     if (this.reading) listener();
   }
 
-  /** After the start, and after the tab was hidden: what the node did meanwhile. */
-  async #recall(signal) {
-    this.history = points(await pastHour(signal));
+  /** Load the history from the node, at start-up and after the tab has been hidden. */
+  async #loadHistory(signal) {
+    this.history = points(await fetchHistory(signal));
   }
 
-  /** What the leader knows of the others; where it does not say, what this node knows. */
+  /** Poll the leader for the members' states. If it cannot provide them, `#publish` falls back to this node's metrics. */
   async #watchNodes(signal) {
-    await every(INTERVAL_MS, signal, async () => {
+    await poll(INTERVAL_MS, signal, async () => {
       try {
-        const patience = AbortSignal.any([signal, AbortSignal.timeout(PATIENCE_MS)]);
-        if (this.#mayAsk) this.#known = (await get(["ha", "nodes"], { signal: patience })).nodes;
+        const deadline = AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]);
+        if (this.#hasAdminScope) this.#members = (await get(["ha", "nodes"], { signal: deadline })).nodes;
       } catch (error) {
         signal.throwIfAborted();
-        if (error.status === 403) this.#mayAsk = false;
-        if (error.status !== 0) this.#known = null; // one that does not answer leaves the addresses of the others on the page
+        if (error.status === 403) this.#hasAdminScope = false;
+        if (error.status !== 0) this.#members = null; // if this node is down, keep the links to the other nodes
       }
-      if (this.reading) this.#tell();
+      if (this.reading) this.#publish();
     });
   }
 
-  #tell() {
-    this.nodes = this.#known?.filter(({ role }) => role !== "none") ?? seenFromHere(this.reading);
+  #publish() {
+    this.nodes = this.#members?.filter(({ role }) => role !== "none") ?? membersFromMetrics(this.reading);
     this.dispatchEvent(new Event("reading"));
   }
 }
 
-function seenFromHere(reading) {
+function membersFromMetrics(reading) {
   if (!reading) return [];
   const { role, leader } = reading.ready;
   const mine = { node_id: reading.node, role: role === "leader" ? role : "voter", state: "ready", lag_entries: null };
@@ -201,5 +200,5 @@ function seenFromHere(reading) {
     state: value ? "ready" : "unreachable",
     lag_entries: reading.value("ayder_raft_peer_lag_entries", { peer }),
   }));
-  return [mine, ...others].sort((one, other) => one.node_id.localeCompare(other.node_id));
+  return [mine, ...others].sort((a, b) => a.node_id.localeCompare(b.node_id));
 }

@@ -1,16 +1,16 @@
-// Overview: whether the whole works, how each node stands, traffic of the last hour, amounts.
+// Overview page: cluster health, node states, the last hour's traffic and totals.
 
 import { Chart } from "./chart.js";
-import { bytes, count, duration, h, moment, plural, short, show } from "./dom.js";
+import { bytes, count, dateTime, duration, h, plural, short, show } from "./dom.js";
 import { health, levelOf } from "./health.js";
-import { choice, facts } from "./parts.js";
+import { dropdown, properties } from "./parts.js";
 
 const SPANS = [
   [5 * 60_000, "last 5 minutes"],
   [15 * 60_000, "last 15 minutes"],
   [60 * 60_000, "last hour"],
 ];
-const KEPT = "ayder.span";
+const STORAGE_KEY = "ayder.span";
 const traffic = (figures) => figures.map(([name, figure]) => ({ name, of: (point) => point[figure] }));
 const latency = (figures) => traffic(figures).map((line) => ({ ...line, peaks: true }));
 
@@ -24,7 +24,7 @@ const CHARTS = [
     ]),
   ],
   [
-    "Throughput per second",
+    "Bytes per second",
     bytes,
     traffic([
       ["in", "bytesIn"],
@@ -40,7 +40,7 @@ const CHARTS = [
     ]),
   ],
   [
-    "Log write and sync",
+    "Log write and sync latency",
     duration,
     latency([
       ["p50", "fsyncMedian"],
@@ -56,104 +56,104 @@ const CHARTS = [
       ["5xx", "failed"],
     ]),
   ],
-  ["Log on disk", bytes, traffic([["size", "logBytes"]])],
+  ["Log size on disk", bytes, traffic([["size", "logBytes"]])],
 ];
 
-export function overview({ page, signal, gauge }) {
+export function overview({ page, signal, monitor }) {
   const charts = CHARTS.map(([title, format, lines]) => new Chart(title, lines, format));
-  const span = choice(SPANS, sessionStorage.getItem(KEPT) ?? SPANS[2][0], { "aria-label": "Time shown" });
-  const [whole, nodes, amounts] = [h("div", { role: "status" }), h("div.nodes"), h("section")];
+  const span = dropdown(SPANS, sessionStorage.getItem(STORAGE_KEY) ?? SPANS[2][0], { "aria-label": "Time range" });
+  const [banner, nodes, totals] = [h("div", { role: "status" }), h("div.nodes"), h("section")];
   const draw = () => {
-    for (const chart of charts) chart.update(gauge.history, Number(span.value));
+    for (const chart of charts) chart.update(monitor.history, Number(span.value));
   };
   span.addEventListener("change", () => {
-    sessionStorage.setItem(KEPT, span.value);
+    sessionStorage.setItem(STORAGE_KEY, span.value);
     draw();
   });
   page.append(
     h("h1", {}, "Overview"),
-    whole,
+    banner,
     nodes,
-    h("div.title", {}, h("h2", {}, "Traffic of this node"), span),
+    h("div.title", {}, h("h2", {}, "Traffic on this node"), span),
     h(
       "div.charts",
       {},
       charts.map((chart) => chart.element),
     ),
-    amounts,
+    totals,
   );
-  gauge.follow(signal, () => {
-    show(whole, verdict(health(gauge)));
-    if (gauge.reading) {
+  monitor.follow(signal, () => {
+    show(banner, healthBanner(health(monitor)));
+    if (monitor.reading) {
       show(
         nodes,
-        gauge.nodes.map((one) => card(one, gauge)),
+        monitor.nodes.map((item) => card(item, monitor)),
       );
-      show(amounts, howMuch(gauge.reading));
+      show(totals, statistics(monitor.reading));
     }
     draw();
   });
 }
 
-/** One box in the colour of the worst there is. */
-function verdict({ level, title, problems }) {
+/** Create the health banner, coloured by the most severe problem. */
+function healthBanner({ level, title, problems }) {
   const [first, ...others] = problems;
   return h(
-    `div.verdict.${level}`,
+    `div.health-banner.${level}`,
     {},
     h("strong", {}, title),
-    first && told(first),
+    first && problemDetail(first),
     others.length
       ? h(
           "ul",
           {},
-          others.map((one) => h("li", {}, h("strong", {}, one.text), told(one))),
+          others.map((item) => h("li", {}, h("strong", {}, item.text), problemDetail(item))),
         )
       : null,
   );
 }
 
-const told = ({ detail, href }) => [detail ? ` ${detail}` : "", href ? [" ", h("a", { href }, "Details")] : null];
+const problemDetail = ({ detail, href }) => [detail ? ` ${detail}` : "", href ? [" ", h("a", { href }, "Details")] : null];
 
-function card(one, { reading, lost }) {
-  const here = one.node_id === reading.node;
-  const state = here && lost ? { state: "unreachable" } : one;
-  const name = here || !one.http_url ? one.node_id : h("a", { href: `${one.http_url}/console/` }, one.node_id);
-  const lag = one.lag_entries ? ` · ${plural(one.lag_entries, "entry", "entries")} behind` : "";
+function card(item, { reading, lost }) {
+  const here = item.node_id === reading.node;
+  const state = here && lost ? { state: "unreachable" } : item;
+  const name = here || !item.http_url ? item.node_id : h("a", { href: `${item.http_url}/console/` }, item.node_id);
+  const lag = item.lag_entries ? ` · ${plural(item.lag_entries, "entry", "entries")} behind` : "";
   return h(
     `div.node.${levelOf(state)}`,
     {},
     h("strong", {}, name),
-    h("span.badge", { class: one.role === "leader" && "good" }, one.role),
-    h("small", {}, `${state.state}${lag}${here ? " · this page" : ""}`),
+    h("span.badge", { class: item.role === "leader" && "good" }, item.role),
+    h("small", {}, `${state.state}${lag}${here ? " · this node" : ""}`),
   );
 }
 
-function howMuch(reading) {
+function statistics(reading) {
   const value = (name) => reading.value(name) ?? 0;
   const failed = value("ayder_streams_failed");
   const cpu = reading.rate("process_cpu_seconds_total");
   const { ready } = reading;
   const linked = (view, name) => h("a", { href: `#/${view}` }, count(value(name)));
   return [
-    h("h2", {}, "What there is"),
-    facts([
+    h("h2", {}, "Totals"),
+    properties([
       ["Topics", linked("topics", "ayder_topics"), ` with ${plural(value("ayder_partitions"), "partition")}`],
       ["Consumer groups", linked("groups", "ayder_consumer_groups"), ` · lag ${count(value("ayder_group_lag_records"))}`],
-      ["Keys", linked("keys", "ayder_kv_keys"), ` · ${bytes(value("ayder_kv_live_bytes"))}`],
+      ["KV keys", linked("keys", "ayder_kv_keys"), ` · ${bytes(value("ayder_kv_live_bytes"))}`],
       ["Continuous queries", linked("streams", "ayder_streams"), failed ? ` · ${count(failed)} failed` : ""],
       ["Schemas", linked("schemas", "ayder_schemas")],
       ["Log", `${bytes(value("ayder_log_bytes"))} in ${plural(value("ayder_log_segments"), "segment")}`],
     ]),
     h("h2", {}, "This node"),
-    facts([
+    properties([
       ["Term", count(ready.term)],
-      ["Applied", `${count(ready.applied_index)} of ${count(ready.commit_index)}`],
-      ["Waiting for the disk", bytes(value("ayder_queue_bytes"))],
+      ["Entries applied", `${count(ready.applied_index)} of ${count(ready.commit_index)}`],
+      ["Pending writes", bytes(value("ayder_queue_bytes"))],
       ["Connections", count(value("ayder_http_active_connections"))],
       ["Memory", bytes(value("process_resident_memory_bytes"))],
-      cpu !== null && ["CPU", `${Number((cpu * 100).toPrecision(2))} % of a core`],
-      ["Started", moment(value("process_start_time_seconds") * 1000).slice(0, 19)],
+      cpu !== null && ["CPU", `${Number((cpu * 100).toPrecision(2))}% of a core`],
+      ["Started", dateTime(value("process_start_time_seconds") * 1000).slice(0, 19)],
     ]),
   ];
 }

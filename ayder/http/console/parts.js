@@ -1,17 +1,16 @@
-// Components shared by the views: tables, forms, dialogs, messages.
-//
-// Owns: how they look and behave, with the keyboard too. Must not know: the API, except the fields of its errors.
+// Components shared by the views: tables, forms, dialogs and notifications.
 
 import { ApiError, asCurl } from "./api.js";
 import { h, show } from "./dom.js";
 
 /**
- * A table, updated in place. `columns`: `{title, of, kind, by}`: `of` is what a cell shows of an item, `kind` a class for it,
- * `by` what its column sorts by. On a narrow screen each row becomes a card, where the titles stand before the values.
+ * A sortable table that is updated in place. On a narrow screen, each row becomes a card with labelled values.
+ *
+ * Each column is `{title, of, kind, by}`: `of` renders an item's cell, `kind` is a CSS class, and `by` returns the sort key.
  */
 export class Table {
   constructor(columns, { key, empty = "Nothing here yet." }) {
-    Object.assign(this, { columns, key, items: [], rows: new Map(), sorted: null, falling: false });
+    Object.assign(this, { columns, key, items: [], rows: new Map(), sorted: null, descending: false });
     this.body = h("tbody", { role: "rowgroup" });
     this.empty = h("p.quiet", { hidden: true }, empty);
     this.heads = columns.map((column) =>
@@ -19,7 +18,7 @@ export class Table {
     );
     const head = h("thead", { role: "rowgroup" }, h("tr", { role: "row" }, this.heads));
     this.table = h("table", { role: "table" }, head, this.body);
-    this.element = h("div.scrolls", {}, this.table, this.empty);
+    this.element = h("div.table-frame", {}, this.table, this.empty);
   }
 
   update(items = this.items) {
@@ -36,15 +35,15 @@ export class Table {
     this.empty.hidden = items.length > 0;
   }
 
-  /** Numbers fall first, since the largest is looked for; names rise. A third click brings the old order back. */
+  /** Create a sort button. Numbers sort descending first and text ascending; a third click restores the original order. */
   #sorter(column) {
     const number = column.kind === "number";
     const clicked = () => {
-      if (this.sorted !== column) [this.sorted, this.falling] = [column, number];
-      else if (this.falling === number) this.falling = !number;
+      if (this.sorted !== column) [this.sorted, this.descending] = [column, number];
+      else if (this.descending === number) this.descending = !number;
       else this.sorted = null;
       this.columns.forEach((one, at) => {
-        if (one === this.sorted) this.heads[at].setAttribute("aria-sort", this.falling ? "descending" : "ascending");
+        if (one === this.sorted) this.heads[at].setAttribute("aria-sort", this.descending ? "descending" : "ascending");
         else this.heads[at].removeAttribute("aria-sort");
       });
       this.update();
@@ -54,9 +53,9 @@ export class Table {
 
   #ordered() {
     if (!this.sorted) return this.items;
-    const side = this.falling ? -1 : 1;
+    const side = this.descending ? -1 : 1;
     const valued = this.items.map((item) => [this.sorted.by(item) ?? "", item]);
-    return valued.sort(([one], [other]) => side * compared(one, other)).map(([, item]) => item);
+    return valued.sort(([one], [other]) => side * compare(one, other)).map(([, item]) => item);
   }
 
   #row = () =>
@@ -67,67 +66,68 @@ export class Table {
     );
 }
 
-function compared(one, other) {
+function compare(one, other) {
   if (typeof one === "number" && typeof other === "number") return one === other ? 0 : one - other;
   return String(one).localeCompare(String(other), "en", { numeric: true });
 }
 
-/** A field that narrows a list as one types. `changed` gets what a name must hold, in lower case. */
+/** Create a field that filters a list as the user types. `changed` receives the search text in lower case. */
 export function filterField(label, changed, value = "") {
-  const input = h("input", { type: "search", placeholder: "/ to filter", spellcheck: "false", value });
+  const input = h("input", { type: "search", placeholder: "Press / to filter", spellcheck: "false", value });
   input.addEventListener("input", () => changed(input.value.trim().toLowerCase()));
-  return h("label.filter", {}, h("span.unseen", {}, label), input);
+  return h("label.filter", {}, h("span.visually-hidden", {}, label), input);
 }
 
-/** Names with what they stand for: `[["Role", "leader"], …]`. */
-export function facts(pairs) {
+/** Create a list of labelled values from `[["Role", "leader"], …]`. Falsy entries are skipped. */
+export function properties(pairs) {
   return h(
-    "dl.facts",
+    "dl.properties",
     {},
     pairs.filter(Boolean).map(([name, ...value]) => h("div", {}, h("dt", {}, name), h("dd", {}, ...value))),
   );
 }
 
-/** What was said behind a colon as it stands alone. Names of fields stay as they are. */
+/** Turn an API error message into a sentence. A leading field name such as `ttl_ms` is not capitalised. */
 const sentence = (text) =>
   `${text.replace(/^[a-z]+ /, (word) => word[0].toUpperCase() + word.slice(1))}${text.endsWith(".") ? "" : "."}`;
 
-/** What an error says. A missing scope is no failure: the rest of the console still works. `title` stands for what was tried. */
-export function failure(error, title = "That did not work") {
+/** Create a notice for an error. A 403 is styled as a restriction, because the rest of the console still works. */
+export function errorNotice(error, title = "Request failed") {
   const forbidden = error.status === 403;
-  const known = error instanceof ApiError;
+  const isApiError = error instanceof ApiError;
   return h(
     `div.notice.${forbidden ? "forbidden" : "failed"}`,
     { role: "status" },
-    h("strong", {}, forbidden ? "Not with this token" : known ? title : "The console made a mistake"),
+    h("strong", {}, forbidden ? "Permission denied" : isApiError ? title : "Console error"),
     h("p", {}, sentence(error.message)),
-    known && error.outcome === "unknown" ? h("p", {}, "Whether it happened is not known: look before you repeat it.") : null,
-    known && error.code ? h("code", {}, error.code) : null,
+    isApiError && error.outcome === "unknown" ? h("p", {}, "The operation may have been applied. Check before you retry.") : null,
+    isApiError && error.code ? h("code", {}, error.code) : null,
   );
 }
 
-/** The call behind something, for a shell. */
-export const curlOf = (...call) => h("details", {}, h("summary", {}, "As a call of curl"), h("pre.value", {}, asCurl(...call)));
+/** Create a collapsible section with the curl command for a request. */
+export const curlDetails = (...call) =>
+  h("details", {}, h("summary", {}, "Show curl command"), h("pre.value", {}, asCurl(...call)));
 
-/** A labelled input. `control` is the element, `hint` stands below it. */
+/** Create a labelled input from the `control` element, with an optional hint below it. */
 export const field = (label, control, hint) =>
   h("label.field", {}, h("span", {}, label), control, hint ? h("small", {}, hint) : null);
 
-export const choice = (options, chosen, attributes = {}) =>
+export const dropdown = (options, chosen, attributes = {}) =>
   h(
     "select",
     attributes,
     options.map(([value, text]) => h("option", { value, selected: String(value) === String(chosen) }, text)),
   );
 
-/** A button that works once at a time; what goes wrong is said beside it, in `where`. */
+/** Create a button that is disabled while `run` is in progress. Errors appear in `where`, or else as a notification. */
 export function action(text, run, { kind = "", where = null } = {}) {
   const button = h("button", { type: "button", class: kind }, text);
   button.addEventListener("click", () => attempt(button, run, where));
   return button;
 }
 
-/** A form that is sent with Enter, or Control+Enter out of a text area. `send` gets the form. */
+/** Create a form that submits on Enter, or Ctrl+Enter in a text area. `send` receives the form and its result area. */
 export function form(parts, submit, send) {
   const outcome = h("div.outcome", { "aria-live": "polite" });
   const button = h("button.primary", { type: "submit" }, submit);
@@ -150,32 +150,30 @@ async function attempt(button, run, where) {
     await run();
   } catch (error) {
     if (error.name === "AbortError") return;
-    if (where) where.replaceChildren(failure(error));
-    else say(error.message, "failed");
+    if (where) where.replaceChildren(errorNotice(error));
+    else notify(error.message, "failed");
   } finally {
     button.disabled = false;
   }
 }
 
-/** Closes what waits for an answer, as Escape would: the page that asked is left. */
+/** Cancel all open dialogs, as Escape would, when the user leaves the view that opened them. */
 export function closeDialogs() {
   for (const dialog of document.querySelectorAll("dialog[open]")) dialog.close("no");
 }
 
 const messages = h("div.messages", { role: "status", "aria-live": "polite" });
 
-/** A message that goes by itself. */
-export function say(text, kind = "done") {
+/** Show a notification that disappears automatically. */
+export function notify(text, kind = "done") {
   if (!messages.isConnected) document.body.append(messages);
   const message = h(`div.message.${kind}`, {}, text);
   messages.append(message);
   setTimeout(() => message.remove(), kind === "failed" ? 20_000 : 8000);
 }
 
-/**
- * Asks before something is lost. Resolves to whether it was confirmed. With `name`, that has to be typed first. Escape is no.
- */
-export function confirmed(question, consequence, verb, name = null) {
+/** Ask the user to confirm a destructive action, and resolve to whether they did. If `name` is given, they must type it first. */
+export function askToConfirm(question, consequence, verb, name = null) {
   return new Promise((resolve) => {
     const typed =
       name === null ? null : h("input", { autocomplete: "off", spellcheck: "false", "aria-label": `Type ${name} to confirm` });

@@ -1,14 +1,14 @@
-// Form that appends one record.
+// Form that produces one record.
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
-import { curlOf, field, form } from "./parts.js";
+import { curlDetails, field, form } from "./parts.js";
 
-const TYPED = "application/vnd.ayder.records+ndjson";
+const NDJSON_RECORDS = "application/vnd.ayder.records+ndjson";
 
-/** `known` is what the API says of the topic. */
-export function produceForm({ page, topic, known }) {
-  const partition = h("input", { type: "number", min: 0, max: known.partition_count - 1, placeholder: "by key, else in turn" });
+/** Show the form. `info` is the API's description of the topic. */
+export function produceForm({ page, topic, info }) {
+  const partition = h("input", { type: "number", min: 0, max: info.partition_count - 1, placeholder: "automatic" });
   const key = h("input", { autocomplete: "off", spellcheck: "false", placeholder: "none" });
   const headers = h("textarea", { rows: 2, spellcheck: "false", placeholder: "source: console" });
   const value = h("textarea.code", {
@@ -20,13 +20,13 @@ export function produceForm({ page, topic, known }) {
   page.append(
     form(
       [
-        field("Value", value, "Stored as it stands here. Control+Enter produces."),
+        field("Value", value, "Stored exactly as entered. Press Ctrl+Enter to produce."),
         h(
           "div.fields",
           {},
           field("Key", key),
           field("Partition", partition),
-          field("Headers", headers, "One a line: name: value"),
+          field("Headers", headers, "One per line, as name: value"),
         ),
       ],
       "Produce",
@@ -34,21 +34,21 @@ export function produceForm({ page, topic, known }) {
         const record = { value: value.value };
         if (key.value) record.key = key.value;
         if (partition.value) record.partition = Number(partition.value);
-        if (headers.value.trim()) record.headers = parsed(headers.value);
+        if (headers.value.trim()) record.headers = parseHeaders(headers.value);
         const request = ["POST", ["broker", "topics", topic, "produce-ndjson"]];
-        request.push({ body: JSON.stringify(record), headers: { "Content-Type": TYPED } });
+        request.push({ body: JSON.stringify(record), headers: { "Content-Type": NDJSON_RECORDS } });
         const done = await call(...request);
         const where = `#/topics/${encodeURIComponent(topic)}?partition=${done.partition}&from=offset&offset=${done.first_offset}`;
-        const safe = done.durable ? "durable" : "in memory only";
+        const durability = done.durable ? "durable" : "in memory only";
         outcome.replaceChildren(
           h(
             "div.notice.done",
             {},
-            "Produced, ",
-            safe,
-            ": ",
+            "Record produced (",
+            durability,
+            "): ",
             h("a", { href: where }, `partition ${done.partition}, offset ${done.first_offset}`),
-            curlOf(...request),
+            curlDetails(...request),
           ),
         );
         value.select();
@@ -58,7 +58,7 @@ export function produceForm({ page, topic, known }) {
   value.focus();
 }
 
-function parsed(text) {
+function parseHeaders(text) {
   const pairs = text
     .split("\n")
     .filter((line) => line.trim())

@@ -2,28 +2,28 @@
 
 import { ApiError, call, get } from "./api.js";
 import { count, h, plural } from "./dom.js";
-import { curlOf, field, form, say, Table } from "./parts.js";
+import { curlDetails, field, form, notify, Table } from "./parts.js";
 import { parse, valueView } from "./values.js";
 
-const KEPT = "ayder.query";
+const STORAGE_KEY = "ayder.query";
 const LONG = 30;
-const GUIDE = "A body of POST /broker/query; with left and right, of POST /broker/join. Control+Enter runs it.";
+const HINT = "The JSON body for POST /broker/query, or for POST /broker/join if it has left and right. Press Ctrl+Enter to run.";
 
 export async function queryView({ page, query, signal }) {
   const text = h("textarea.code", { rows: 14, spellcheck: "false", "aria-label": "Query", required: true });
   const result = h("section", { "aria-live": "polite" });
-  const ask = form([field("Query", text, GUIDE)], "Run", async () => {
-    result.replaceChildren(); // what an earlier query answered is no answer to this one
-    sessionStorage.setItem(KEPT, text.value);
-    const began = performance.now();
+  const queryForm = form([field("Query", text, HINT)], "Run", async () => {
+    result.replaceChildren(); // do not leave a stale result on screen if this query fails
+    sessionStorage.setItem(STORAGE_KEY, text.value);
+    const started = performance.now();
     const body = parsed(text.value);
     const request = ["POST", ["broker", "left" in body ? "join" : "query"], { body: text.value, signal }];
-    const answer = await call(...request);
-    result.replaceChildren(...answered(answer, performance.now() - began), curlOf(...request));
+    const response = await call(...request);
+    result.replaceChildren(...resultView(response, performance.now() - started), curlDetails(...request));
   });
-  page.append(h("h1", {}, "Query"), ask, result, continuous(text, result));
+  page.append(h("h1", {}, "Query"), queryForm, result, continuous(text, result));
   const topic = query.get("topic");
-  text.value = (topic ? null : sessionStorage.getItem(KEPT)) ?? example(topic ?? (await anyTopic(signal)));
+  text.value = (topic ? null : sessionStorage.getItem(STORAGE_KEY)) ?? example(topic ?? (await anyTopic(signal)));
   text.focus();
 }
 
@@ -33,7 +33,7 @@ const anyTopic = (signal) =>
     () => null,
   );
 
-/** Something that runs as it stands. */
+/** Return an example query that runs without editing. */
 function example(topic) {
   const source = { topic: topic ?? "orders", partitions: "all", limit: 1000 };
   return JSON.stringify({ source, filter: [], transform: { emit_rows: 100 } }, null, 2);
@@ -43,31 +43,32 @@ function parsed(text) {
   try {
     return Object(parse(text));
   } catch (error) {
-    throw new ApiError(400, { message: `this is not JSON: ${error.message}`, error: "invalid_json", outcome: "not_applied" });
+    const message = `the query is not JSON: ${error.message}`;
+    throw new ApiError(400, { message, error: "invalid_json", outcome: "not_applied" });
   }
 }
 
-function answered(answer, milliseconds) {
-  const { rows = [], aggregates = [], stats = {}, truncated, stopped_by: bound } = answer;
+function resultView(response, milliseconds) {
+  const { rows = [], aggregates = [], stats = {}, truncated, stopped_by: bound } = response;
   const read = stats.scanned ?? stats.left_scanned + stats.right_scanned;
-  const told = `${plural(rows.length + aggregates.length, "row")} out of ${plural(read, "record")} in ${count(milliseconds)} ms`;
+  const summary = `${plural(rows.length + aggregates.length, "row")} from ${plural(read, "record")} in ${count(milliseconds)} ms`;
   return [
     h("h2", {}, "Result"),
-    h("p.quiet", {}, told, truncated ? ` · there is more: it ended at ${bound}` : "", "."),
+    h("p.quiet", {}, summary, truncated ? ` · the result is incomplete (limit reached: ${bound})` : "", "."),
     aggregates.length ? rowTable(aggregates.map(flat)) : null,
     rows.length ? rowTable(rows) : null,
-    h("details", {}, h("summary", {}, "Whole response"), valueView(JSON.stringify(answer))),
+    h("details", {}, h("summary", {}, "Full response"), valueView(JSON.stringify(response))),
   ].filter(Boolean);
 }
 
-/** An aggregate with a column for each field it is grouped by, unless a measure has the same name. */
+/** Flatten an aggregate into one column per grouping field, unless a measure has the same name as a field. */
 function flat(row) {
   const { key, group, ...measures } = row;
   const isPlain = typeof group === "object" && group && !Object.keys(group).some((name) => name in measures);
   return isPlain ? { ...group, ...measures } : row;
 }
 
-/** Rows under the names of their fields, in the order in which they appear. */
+/** Create a table with one column per field, in order of first appearance. */
 function rowTable(rows) {
   const names = [...new Set(rows.flatMap((row) => Object.keys(row)))];
   const cell = (value) =>
@@ -86,7 +87,7 @@ function rowTable(rows) {
   return table.element;
 }
 
-/** The same text as a continuous query: its rows go into a topic, or into keys. */
+/** Create the form that starts the query as a continuous query, writing to a topic or a KV namespace. */
 function continuous(text, result) {
   const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
   const topic = h("input", { autocomplete: "off", spellcheck: "false" });
@@ -96,18 +97,18 @@ function continuous(text, result) {
     "div.fields",
     {},
     field("Name", name),
-    field("Into topic", topic),
-    field("Into keys of namespace", keys),
-    h("label.switch", {}, dry, "Dry run: only show its output"),
+    field("Output topic", topic),
+    field("Output KV namespace", keys),
+    h("label.switch", {}, dry, "Dry run (preview the output only)"),
   );
   const sheet = form([parts], "Create", async () => {
     result.replaceChildren();
     const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
     const body = { ...parsed(text.value), ...(Object.keys(into).length > 0 && { into }) };
-    const answer = await call("PUT", ["streams", name.value], { body, query: { dry_run: dry.checked ? 1 : null } });
-    if (dry.checked) result.replaceChildren(h("h2", {}, "Output of the dry run"), valueView(JSON.stringify(answer)));
+    const response = await call("PUT", ["streams", name.value], { body, query: { dry_run: dry.checked ? 1 : null } });
+    if (dry.checked) result.replaceChildren(h("h2", {}, "Dry run output"), valueView(JSON.stringify(response)));
     else {
-      say(answer.created ? `${name.value} runs.` : `${name.value} was there already.`);
+      notify(response.created ? `${name.value} was started.` : `${name.value} already exists.`);
       location.hash = `#/streams/${encodeURIComponent(name.value)}`;
     }
   });

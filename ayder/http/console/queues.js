@@ -1,18 +1,18 @@
-// View of the queues: what waits, what workers have, dead letters and their redrive.
+// Queue views: ready, in-flight and delayed records, settings, dead letters and purging.
 
-import { call, every, get } from "./api.js";
+import { call, get, poll } from "./api.js";
 import { count, duration, h, plural, show } from "./dom.js";
 import { deadLetters } from "./dead_letters.js";
-import { action, choice, confirmed, facts, field, filterField, form, say, Table } from "./parts.js";
+import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
 
 const SHOWN = 100;
 
-export const queuesView = (place) => (place.path.length === 2 ? queueView(place) : listView(place));
+export const queuesView = (route) => (route.path.length === 2 ? queueView(route) : listView(route));
 
-const address = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
+const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
 const topicLink = (topic) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic);
 
-/** The queues out of the metrics: which there are, and how many records each has. */
+/** Extract the list of queues and their record counts from the metrics. */
 function queuesIn(reading) {
   const series = (reading?.families.get("ayder_queue_ready_records") ?? []).filter(({ labels }) => labels.topic !== "_other");
   return series.map(({ labels: { group, topic } }) => {
@@ -29,130 +29,135 @@ function queuesIn(reading) {
   });
 }
 
-async function listView({ page, signal, gauge }) {
-  const number = (title, name) => ({ title, kind: "number", of: (one) => count(one[name]), by: (one) => one[name] });
+async function listView({ page, signal, monitor }) {
+  const number = (title, name) => ({ title, kind: "number", of: (item) => count(item[name]), by: (item) => item[name] });
   const table = new Table(
     [
-      { title: "Queue", kind: "wide", of: (one) => h("a", { href: address(one) }, one.group), by: ({ group }) => group },
+      { title: "Queue", kind: "wide", of: (item) => h("a", { href: queueUrl(item) }, item.group), by: ({ group }) => group },
       { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       number("Ready", "ready"),
       number("In flight", "inFlight"),
       number("Delayed", "delayed"),
-      { title: "Dead letters", kind: "number", of: died, by: (one) => one.dead },
-      { title: "Oldest", kind: "number", of: ({ oldest }) => (oldest ? duration(oldest * 1000) : "–"), by: (one) => one.oldest },
+      { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead },
+      {
+        title: "Oldest record",
+        kind: "number",
+        of: ({ oldest }) => (oldest ? duration(oldest * 1000) : "–"),
+        by: (item) => item.oldest,
+      },
     ],
-    { key: address, empty: "No queue. A group becomes one when its workers first ask for records." },
+    { key: queueUrl, empty: "No queues found. A queue is created when a worker first receives from a topic." },
   );
-  let wanted = "";
+  let filterText = "";
   const update = () =>
-    table.update(queuesIn(gauge.reading).filter(({ group, topic }) => `${group} ${topic}`.toLowerCase().includes(wanted)));
+    table.update(queuesIn(monitor.reading).filter(({ group, topic }) => `${group} ${topic}`.toLowerCase().includes(filterText)));
   const filter = filterField("Filter queues", (text) => {
-    wanted = text;
+    filterText = text;
     update();
   });
   page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter)), table.element);
-  gauge.follow(signal, update);
+  monitor.follow(signal, update);
 }
 
-const died = (one) => (one.dead ? h("span.badge.bad", {}, count(one.dead)) : "0");
+const deadBadge = (item) => (item.dead ? h("span.badge.bad", {}, count(item.dead)) : "0");
 
 async function queueView({ page, path: [topic, group], signal }) {
   const path = ["broker", "queue", topic, group];
   const [head, letters, outcome] = [h("div"), h("section"), h("div.outcome")];
-  const record = (one) => `#/topics/${encodeURIComponent(topic)}?partition=${one.partition}&from=offset&offset=${one.offset}`;
+  const record = (item) => `#/topics/${encodeURIComponent(topic)}?partition=${item.partition}&from=offset&offset=${item.offset}`;
   const table = new Table(
     [
-      { title: "Record", kind: "wide", of: (one) => h("a", { href: record(one) }, `${one.partition} : ${one.offset}`) },
+      { title: "Record", kind: "wide", of: (item) => h("a", { href: record(item) }, `${item.partition} : ${item.offset}`) },
       { title: "State", of: stateOf },
-      { title: "Attempt", kind: "number", of: (one) => count(one.attempt), by: (one) => one.attempt },
-      { title: "Time left", kind: "number", of: leftOf, by: (one) => one.ends_in_ms },
+      { title: "Attempt", kind: "number", of: (item) => count(item.attempt), by: (item) => item.attempt },
+      { title: "Time left", kind: "number", of: timeLeft, by: (item) => item.ends_in_ms },
     ],
-    { key: (one) => `${one.partition} ${one.offset}`, empty: "No record is with a worker, and none waits." },
+    { key: (item) => `${item.partition} ${item.offset}`, empty: "No records are in flight or delayed." },
   );
   let dead;
   const load = async () => {
-    const known = await get(path, { query: { limit: SHOWN }, signal });
-    table.update(known.records);
-    show(head, standing(known));
-    if (!dead || letters.dataset.topic !== (known.dead_letter ?? "")) {
-      letters.dataset.topic = known.dead_letter ?? "";
-      dead = deadLetters(path, known, load, signal);
+    const info = await get(path, { query: { limit: SHOWN }, signal });
+    table.update(info.records);
+    show(head, queueStats(info));
+    if (!dead || letters.dataset.topic !== (info.dead_letter ?? "")) {
+      letters.dataset.topic = info.dead_letter ?? "";
+      dead = deadLetters(path, info, load, signal);
       letters.replaceChildren(...dead.parts);
     }
-    await dead.follow(known.dead);
+    await dead.follow(info.dead);
   };
   const purge = action(
     "Purge queue",
     async () => {
-      const lost = "The group is done with every record that is in the topic now. The records stay for other groups.";
-      if (!(await confirmed(`Purge ${group}?`, lost, "Purge", group))) return;
-      say(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
+      const lost = "This queue will skip every record now in the topic. Other groups can still read the records.";
+      if (!(await askToConfirm(`Purge ${group}?`, lost, "Purge", group))) return;
+      notify(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
       await load();
     },
     { kind: "danger", where: outcome },
   );
   page.append(
-    h("p.trail", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " /"),
+    h("p.breadcrumbs", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " /"),
     h("h1", {}, group),
     head,
     letters,
     h("h2", {}, "In flight and delayed"),
     table.element,
     settings(path, await get(path, { query: { limit: 1 }, signal }), load),
-    h("section.danger", {}, h("h2", {}, "Purge"), h("p", {}, "Skips everything that is in the topic now."), purge, outcome),
+    h("section.danger", {}, h("h2", {}, "Purge"), h("p", {}, "Skip all records now in the topic."), purge, outcome),
   );
-  await every(2000, signal, load);
+  await poll(2000, signal, load);
 }
 
-/** A record whose lease ended is free: the next worker that asks gets it. */
+/** Create a record's state badge. A record whose lease has expired is redelivered to the next worker that asks. */
 function stateOf({ state, ends_in_ms: left }) {
   if (state !== "in_flight") return h("span.badge", {}, state);
-  return left ? h("span.badge.good", {}, "in flight") : h("span.badge.warn", {}, "lease ended");
+  return left ? h("span.badge.good", {}, "in flight") : h("span.badge.warn", {}, "lease expired");
 }
 
-const leftOf = ({ ends_in_ms: left }) => (left ? duration(left) : "–");
+const timeLeft = ({ ends_in_ms: left }) => (left ? duration(left) : "–");
 
-const ORDERS = { none: "any", key: "by key", partition: "by partition" };
+const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
-const standing = (known) =>
-  facts([
-    ["Ready", count(known.ready)],
-    ["In flight", count(known.in_flight)],
-    ["Delayed", count(known.delayed)],
-    ["Dead letters so far", known.dead ? h("span.badge.bad", {}, count(known.dead)) : "0"],
-    known.removed > 0 && ["Removed by retention", count(known.removed)],
-    ["Oldest", known.oldest_ms === null ? "–" : duration(known.oldest_ms)],
-    ["Order", ORDERS[known.order]],
-    ["Most attempts", known.max_attempts ?? "no limit"],
-    known.workers && ["Workers", count(new Set(known.workers.filter(Boolean)).size)],
+const queueStats = (info) =>
+  properties([
+    ["Ready", count(info.ready)],
+    ["In flight", count(info.in_flight)],
+    ["Delayed", count(info.delayed)],
+    ["Total dead letters", info.dead ? h("span.badge.bad", {}, count(info.dead)) : "0"],
+    info.removed > 0 && ["Removed by retention", count(info.removed)],
+    ["Oldest record", info.oldest_ms === null ? "–" : duration(info.oldest_ms)],
+    ["Ordering", ORDERS[info.order]],
+    ["Maximum attempts", info.max_attempts ?? "no limit"],
+    info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],
   ]);
 
-function settings(path, known, load) {
-  const order = choice(
+function settings(path, info, load) {
+  const order = dropdown(
     [
-      ["none", "any record to any worker"],
-      ["key", "by key: records of one key one by one"],
-      ["partition", "by partition: each belongs to one worker"],
+      ["none", "none: any record to any worker"],
+      ["key", "by key: one record at a time per key"],
+      ["partition", "by partition: one worker per partition"],
     ],
-    known.order,
+    info.order,
   );
-  const letters = h("input", { value: known.dead_letter ?? "", placeholder: "none", autocomplete: "off", spellcheck: "false" });
-  const attempts = h("input", { type: "number", min: 1, max: 10_000, value: known.max_attempts ?? "", placeholder: "5" });
-  const backoff = h("input", { value: known.backoff_ms.map((one) => one / 1000).join(", "), placeholder: "1, 10, 60" });
+  const letters = h("input", { value: info.dead_letter ?? "", placeholder: "none", autocomplete: "off", spellcheck: "false" });
+  const attempts = h("input", { type: "number", min: 1, max: 10_000, value: info.max_attempts ?? "", placeholder: "5" });
+  const backoff = h("input", { value: info.backoff_ms.map((item) => item / 1000).join(", "), placeholder: "1, 10, 60" });
   const parts = h(
     "div.fields",
     {},
-    field("Order", order),
-    field("Topic for dead letters", letters),
-    field("Most attempts", attempts, "With dead letters only"),
-    field("Retry after seconds", backoff, "After the first, second, … attempt"),
+    field("Ordering", order),
+    field("Dead-letter topic", letters),
+    field("Maximum attempts", attempts, "Requires a dead-letter topic"),
+    field("Retry delays (seconds)", backoff, "One per attempt, separated by commas"),
   );
   const sheet = form([parts], "Save settings", async () => {
-    const waits = backoff.value.split(",").filter((one) => one.trim());
-    const body = { order: order.value, backoff_ms: waits.map((one) => Math.round(Number(one) * 1000)) };
+    const waits = backoff.value.split(",").filter((item) => item.trim());
+    const body = { order: order.value, backoff_ms: waits.map((item) => Math.round(Number(item) * 1000)) };
     if (letters.value) Object.assign(body, { dead_letter: letters.value, max_attempts: Number(attempts.value) || 5 });
     await call("PUT", path, { body });
-    say("Settings are saved.");
+    notify("Settings saved.");
     await load();
   });
   return h("details.sheet", {}, h("summary.button", {}, "Settings"), sheet);

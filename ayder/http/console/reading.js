@@ -1,25 +1,24 @@
-// Reader of the records of one or several partitions, merged by time, page by page.
-//
-// Owns: the next offset of each partition, in both directions and at the end. Must not know: how records are shown.
+// Paginated readers that merge the records of one or more partitions by timestamp.
 
 import { get } from "./api.js";
 
 const PAGE = 50;
 
-/** A page from `offset` on. Where retention was faster than we, from the first record there is. */
-async function fetched(topic, partition, query, signal) {
-  const ask = (more) => get(["broker", "topics", topic, String(partition), "records"], { query: { ...query, ...more }, signal });
+/** Fetch a page of records. If retention has deleted the requested offset, start at the log start instead. */
+async function fetchPage(topic, partition, query, signal) {
+  const request = (more) =>
+    get(["broker", "topics", topic, String(partition), "records"], { query: { ...query, ...more }, signal });
   try {
-    return await ask({});
+    return await request({});
   } catch (error) {
     if (error.status !== 416) throw error;
-    return ask({ offset: error.facts.log_start_offset });
+    return request({ offset: error.payload.log_start_offset });
   }
 }
 
-/** One partition, read towards its end. `begin` is the query of the first page: an offset, or `from`. */
+/** Reads one partition from older to newer records. `begin` is the first page's query: `offset` or `from`. */
 class Forwards {
-  heads = [];
+  buffer = [];
   ended = false;
 
   constructor(topic, { partition }, size, begin) {
@@ -27,18 +26,18 @@ class Forwards {
   }
 
   async fill(signal) {
-    const page = await fetched(this.topic, this.partition, { ...this.begin, limit: this.size }, signal);
-    this.heads = page.messages;
+    const page = await fetchPage(this.topic, this.partition, { ...this.begin, limit: this.size }, signal);
+    this.buffer = page.messages;
     this.begin = { offset: page.next_offset };
     this.ended = !page.truncated;
   }
 
-  static precedes = (one, other) => one.timestamp_ms < other.timestamp_ms;
+  static precedes = (a, b) => a.timestamp_ms < b.timestamp_ms;
 }
 
-/** One partition, read from its end towards its start. */
+/** Reads one partition from newer to older records. */
 class Backwards {
-  heads = [];
+  buffer = [];
 
   constructor(topic, { partition, log_start_offset: start, high_watermark: end }, size) {
     Object.assign(this, { topic, partition, size, start, end });
@@ -48,25 +47,27 @@ class Backwards {
     return this.end <= this.start;
   }
 
-  /** The records before `end`. A page that its bytes cut short lacks the newest of them: then fewer are asked for. */
+  /** Fetch the records before `end`. A page truncated by its byte limit lacks the newest ones, so retry with fewer. */
   async fill(signal) {
     for (let wanted = this.size; ; wanted = Math.ceil(wanted / 4)) {
       const offset = Math.max(this.start, this.end - wanted);
-      const page = await fetched(this.topic, this.partition, { offset, limit: this.end - offset }, signal);
+      const page = await fetchPage(this.topic, this.partition, { offset, limit: this.end - offset }, signal);
       if (page.next_offset < this.end && wanted > 1 && page.count) continue;
-      this.heads = page.messages.filter((message) => message.offset < this.end).reverse();
+      this.buffer = page.messages.filter((message) => message.offset < this.end).reverse();
       this.start = Math.max(this.start, page.log_start_offset);
       this.end = offset;
       return;
     }
   }
 
-  static precedes = (one, other) => one.timestamp_ms > other.timestamp_ms;
+  static precedes = (a, b) => a.timestamp_ms > b.timestamp_ms;
 }
 
 /**
- * Pages of all partitions together. `from`: "latest" reads backwards; "earliest", "offset" and "time" forwards from `at`; `size`
- * records a page.
+ * Merges several partitions by timestamp, fetching `size` records at a time.
+ *
+ * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "time" forwards from
+ * `at`.
  */
 export class MergedRecords {
   constructor(topic, partitions, { from, at, size = PAGE }) {
@@ -74,41 +75,41 @@ export class MergedRecords {
     const begin = { earliest: { from: "earliest" }, offset: { offset: at }, time: { from: `time:${at}` } }[from];
     this.precedes = kind.precedes;
     this.sources = partitions
-      .filter((one) => one.high_watermark > one.log_start_offset)
-      .map((one) => new kind(topic, one, size, begin));
+      .filter((item) => item.high_watermark > item.log_start_offset)
+      .map((item) => new kind(topic, item, size, begin));
   }
 
   get ended() {
-    return this.sources.every((one) => one.ended && !one.heads.length);
+    return this.sources.every((item) => item.ended && !item.buffer.length);
   }
 
-  /** The next record in order of time, or null. Within a partition the order is that of the offsets, whatever the times say. */
+  /** Return the next record by timestamp, or null at the end. Records of one partition always stay in offset order. */
   async next(signal) {
-    const empty = this.sources.filter((one) => !one.heads.length && !one.ended);
-    if (empty.length) await Promise.all(empty.map((one) => one.fill(signal)));
-    const open = this.sources.filter((one) => one.heads.length);
+    const empty = this.sources.filter((item) => !item.buffer.length && !item.ended);
+    if (empty.length) await Promise.all(empty.map((item) => item.fill(signal)));
+    const open = this.sources.filter((item) => item.buffer.length);
     if (!open.length) return null;
-    return open.reduce((best, one) => (this.precedes(one.heads[0], best.heads[0]) ? one : best)).heads.shift();
+    return open.reduce((best, item) => (this.precedes(item.buffer[0], best.buffer[0]) ? item : best)).buffer.shift();
   }
 }
 
-/** What comes from now on. */
+/** Polls partitions for new records. */
 export class Tail {
   constructor(topic, partitions) {
     this.topic = topic;
-    this.next = new Map(partitions.map((one) => [one.partition, one.high_watermark]));
+    this.next = new Map(partitions.map((item) => [item.partition, item.high_watermark]));
   }
 
-  /** The records since the last call, oldest first; of a partition that grew by more than a page, the newest page. */
+  /** Return the records since the last call, oldest first. If a partition grew by more than a page, return its newest page. */
   async arrived(signal) {
     const { partitions } = await get(["broker", "topics", this.topic], { signal });
     for (const { partition, high_watermark: end } of partitions) {
-      if (end < this.next.get(partition)) this.next.set(partition, 0); // a rocket topic began anew, or the topic was made again
+      if (end < this.next.get(partition)) this.next.set(partition, 0); // a new rocket epoch, or a recreated topic
     }
-    const grown = partitions.filter((one) => one.high_watermark > this.next.get(one.partition)); // none that is not followed
+    const grown = partitions.filter((item) => item.high_watermark > this.next.get(item.partition)); // false if not followed
     const pages = await Promise.all(
       grown.map(async ({ partition, high_watermark: end }) => {
-        const page = await fetched(
+        const page = await fetchPage(
           this.topic,
           partition,
           { offset: Math.max(this.next.get(partition), end - PAGE), limit: PAGE },
@@ -118,6 +119,6 @@ export class Tail {
         return page.messages;
       }),
     );
-    return pages.flat().sort((one, other) => one.timestamp_ms - other.timestamp_ms);
+    return pages.flat().sort((a, b) => a.timestamp_ms - b.timestamp_ms);
   }
 }

@@ -1,40 +1,37 @@
-// View of the records of a topic: start position, filter, live tail.
-//
-// Owns: the list, its controls, and their state in the URL. Must not know: how partitions are merged (reading.js), how a value is
-// decoded (values.js).
+// Records view of a topic: start position, search, live tail and download. The controls' state is kept in the URL.
 
-import { every, get } from "./api.js";
-import { count, h, moment, plural, show } from "./dom.js";
-import { choice, facts, failure, field, say } from "./parts.js";
+import { get, poll } from "./api.js";
+import { count, dateTime, h, plural, show } from "./dom.js";
+import { dropdown, errorNotice, field, notify, properties } from "./parts.js";
 import { MergedRecords, Tail } from "./reading.js";
 import { fromBase64, textOf, valueView } from "./values.js";
 
 const ROWS = 50;
-const MOST_LIVE_ROWS = 500;
-const MOST_LOOKED_AT = 5000;
+const MAX_LIVE_ROWS = 500;
+const MAX_SCANNED = 5000;
 const PREVIEW = 300;
-const MOST_SAVED = 100_000;
-const SAVED_AT_ONCE = 1000;
+const MAX_DOWNLOAD = 100_000;
+const DOWNLOAD_PAGE = 1000;
 
-/** `known` is what the API says of the topic; `query` what the address asks for. */
-export async function recordsView({ page, topic, known, query, signal }) {
-  const view = new Records(topic, known, signal);
+/** Show the view. `info` is the API's description of the topic, and `query` holds the URL fragment's parameters. */
+export async function recordsView({ page, topic, info, query, signal }) {
+  const view = new Records(topic, info, signal);
   view.read(query);
   page.append(view.element);
   await view.begin();
 }
 
 class Records {
-  constructor(topic, known, signal) {
+  constructor(topic, info, signal) {
     Object.assign(this, { topic, signal });
-    this.reading = null;
+    this.reader = null;
     this.run = new AbortController();
-    const partitions = known.partitions.map(({ partition }) => [partition, `partition ${partition}`]);
-    this.partition = choice([["", "all partitions"], ...partitions], "");
-    this.from = choice(
+    const partitions = info.partitions.map(({ partition }) => [partition, `partition ${partition}`]);
+    this.partition = dropdown([["", "all partitions"], ...partitions], "");
+    this.from = dropdown(
       [
         ["latest", "newest first"],
-        ["earliest", "from the first"],
+        ["earliest", "oldest first"],
         ["offset", "from an offset"],
         ["time", "from a time"],
       ],
@@ -44,14 +41,15 @@ class Records {
     this.time = h("input", { type: "datetime-local", step: 1 });
     this.search = h("input", {
       type: "search",
-      placeholder: "/ to search",
-      title: "Looked for in keys, values and headers",
+      placeholder: "Press / to search",
+      title: "Searches keys, values and headers",
       spellcheck: "false",
     });
     this.live = h("input", { type: "checkbox", role: "switch" });
     this.list = h("div.records", { "aria-label": "Records" });
     this.state = h("p.quiet", { "aria-live": "polite" });
-    this.more = h("button", { type: "button", hidden: true, onclick: () => this.#go((signal) => this.#read(signal)) }, "More");
+    const loadMore = () => this.#runTask((signal) => this.#read(signal));
+    this.more = h("button", { type: "button", hidden: true, onclick: loadMore }, "Load more");
     this.save = h("button", { type: "button", onclick: () => this.#download() }, "Download");
     this.offsetField = field("Offset", this.offset);
     this.timeField = field("Time", this.time);
@@ -59,7 +57,7 @@ class Records {
       "form.fields.controls",
       {},
       field("Partition", this.partition),
-      field("Begin", this.from),
+      field("Show", this.from),
       this.offsetField,
       this.timeField,
       field("Contains", this.search),
@@ -72,7 +70,7 @@ class Records {
     this.element = h("div", {}, controls, titles, this.list, this.state, h("div.buttons", {}, this.more, this.save));
   }
 
-  /** Sets the controls as the address has them. */
+  /** Set the controls from the URL fragment's parameters. */
   read(query) {
     for (const [name, control] of Object.entries({
       partition: this.partition,
@@ -86,8 +84,8 @@ class Records {
     this.live.checked = query.has("live");
   }
 
-  /** The address of what is shown: it can be kept and sent. */
-  #address() {
+  /** Return a shareable URL fragment for the current controls. */
+  #fragment() {
     const query = new URLSearchParams();
     if (this.partition.value) query.set("partition", this.partition.value);
     if (this.from.value !== "latest") query.set("from", this.from.value);
@@ -100,85 +98,85 @@ class Records {
 
   #changed() {
     if (this.live.checked) this.from.value = "latest";
-    history.replaceState(null, "", this.#address());
+    history.replaceState(null, "", this.#fragment());
     return this.begin();
   }
 
-  /** Reads anew, as the controls say. */
+  /** Restart reading with the current controls. */
   async begin() {
     this.run.abort();
     this.run = new AbortController();
     this.offsetField.hidden = this.from.value !== "offset";
     this.timeField.hidden = this.from.value !== "time";
-    if (this.from.value === "time" && !this.time.value) return; // not chosen yet
-    await this.#go(async (signal) => {
-      const partitions = await this.#chosen(signal);
-      this.reading = this.#opened(partitions);
+    if (this.from.value === "time" && !this.time.value) return; // no time has been chosen yet
+    await this.#runTask(async (signal) => {
+      const partitions = await this.#selectedPartitions(signal);
+      this.reader = this.#createReader(partitions);
       this.list.replaceChildren();
       await this.#read(signal);
       if (this.live.checked) await this.#follow(new Tail(this.topic, partitions), signal);
     });
   }
 
-  async #chosen(signal) {
+  async #selectedPartitions(signal) {
     const { partitions } = await get(["broker", "topics", this.topic], { signal });
-    return partitions.filter((one) => !this.partition.value || String(one.partition) === this.partition.value);
+    return partitions.filter((byte) => !this.partition.value || String(byte.partition) === this.partition.value);
   }
 
-  /** A reader that stands where the controls say. */
-  #opened(partitions, size) {
+  /** Create a reader at the selected start position. */
+  #createReader(partitions, size) {
     const at = this.from.value === "time" ? new Date(this.time.value).toISOString() : this.offset.value;
     return new MergedRecords(this.topic, partitions, { from: this.from.value, at, size });
   }
 
-  /** Runs until done, until the controls change, or until the view is left; says what went wrong. */
-  async #go(task) {
+  /** Run `task` until it finishes, the controls change or the view closes, and display any error. */
+  async #runTask(task) {
     const signal = AbortSignal.any([this.signal, this.run.signal]);
-    signal.addEventListener("trouble", ({ detail }) => detail && show(this.state, failure(detail, "Trying again")));
+    signal.addEventListener("retry", ({ detail }) => detail && show(this.state, errorNotice(detail, "Request failed; retrying")));
     try {
       await task(signal);
     } catch (error) {
-      if (!signal.aborted) show(this.state, failure(error));
+      if (!signal.aborted) show(this.state, errorNotice(error));
     }
   }
 
-  /** The next rows that hold what is looked for. Stops after so many records, however few were found. */
+  /** Append the next page of matching records, scanning at most `MAX_SCANNED` records. */
   async #read(signal) {
     this.more.hidden = true;
-    let [found, looked] = [0, 0];
-    while (found < ROWS && looked < MOST_LOOKED_AT) {
-      const message = await this.reading.next(signal);
+    let [found, scanned] = [0, 0];
+    while (found < ROWS && scanned < MAX_SCANNED) {
+      const message = await this.reader.next(signal);
       if (message === null) break;
-      looked += 1;
+      scanned += 1;
       if (!this.#matches(message)) continue;
       found += 1;
       this.list.append(row(message));
-      if (looked % ROWS === 0) show(this.state, `Looked at ${count(looked)} records …`);
+      if (scanned % ROWS === 0) show(this.state, `Scanned ${count(scanned)} records …`);
     }
     const shown = this.list.childElementCount;
-    const searched = this.search.value ? ` found, after looking at ${count(looked)}` : "";
+    const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
     const first = h("a", { href: `#/topics/${encodeURIComponent(this.topic)}/produce` }, "Produce one");
-    show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : ["No records here. ", first]);
+    show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : ["No records found. ", first]);
     this.save.hidden = !shown;
-    this.more.hidden = this.reading.ended;
+    this.more.hidden = this.reader.ended;
   }
 
-  /** What the controls ask for, from its begin, as a file with one record a line. */
+  /** Download the matching records, from the selected start position, as an NDJSON file. */
   async #download() {
     if (this.save.disabled) return;
     this.save.disabled = true;
     try {
-      await this.#go(async (signal) => {
-        const reading = this.#opened(await this.#chosen(signal), SAVED_AT_ONCE);
+      await this.#runTask(async (signal) => {
+        const reader = this.#createReader(await this.#selectedPartitions(signal), DOWNLOAD_PAGE);
         const lines = [];
-        for (let looked = 0; lines.length < MOST_SAVED; looked += 1) {
-          const message = await reading.next(signal);
+        for (let scanned = 0; lines.length < MAX_DOWNLOAD; scanned += 1) {
+          const message = await reader.next(signal);
           if (message === null) break;
           if (this.#matches(message)) lines.push(`${JSON.stringify(message)}\n`);
-          if (looked % 1000 === 0) this.save.textContent = `Download: ${count(lines.length)}`;
+          if (scanned % 1000 === 0) this.save.textContent = `Downloading: ${count(lines.length)}`;
         }
-        saved(`${this.topic}.ndjson`, lines);
-        say(`${plural(lines.length, "record")} saved${reading.ended ? "" : ": as many as one file takes"}.`);
+        saveFile(`${this.topic}.ndjson`, lines);
+        notify(`${plural(lines.length, "record")} downloaded${reader.ended ? "" : ", the limit for one file"}.`);
       });
     } finally {
       this.save.disabled = false;
@@ -187,10 +185,10 @@ class Records {
   }
 
   async #follow(tail, signal) {
-    await every(1000, signal, async () => {
+    await poll(1000, signal, async () => {
       const arrived = (await tail.arrived(signal)).filter((message) => this.#matches(message));
       this.list.prepend(...arrived.reverse().map((message) => row(message, "new")));
-      while (this.list.childElementCount > MOST_LIVE_ROWS) this.list.lastChild.remove();
+      while (this.list.childElementCount > MAX_LIVE_ROWS) this.list.lastChild.remove();
       show(this.state, `Live: ${plural(this.list.childElementCount, "record")} shown.`);
       this.more.hidden = true;
       this.save.hidden = !this.list.childElementCount;
@@ -208,8 +206,8 @@ class Records {
   }
 }
 
-/** Has the browser save a text as a file. */
-function saved(name, parts) {
+/** Make the browser download `parts` as one file. */
+function saveFile(name, parts) {
   const url = URL.createObjectURL(new Blob(parts, { type: "application/x-ndjson" }));
   h("a", { href: url, download: name }).click();
   setTimeout(() => URL.revokeObjectURL(url), 60_000);
@@ -221,10 +219,10 @@ const bodyOf = ({ value, value_b64: encoded }) =>
 function keyOf({ key, key_b64: encoded }) {
   if (encoded === undefined) return key;
   const content = fromBase64(encoded);
-  return textOf(content) ?? [...content].map((one) => one.toString(16).padStart(2, "0")).join(" ");
+  return textOf(content) ?? [...content].map((byte) => byte.toString(16).padStart(2, "0")).join(" ");
 }
 
-/** One record: a line that opens. What is inside is laid out when it is looked at. */
+/** Create an expandable row for a record. Its details are rendered when it is first expanded. */
 function row(message, kind = "") {
   const { text, content } = bodyOf(message);
   const preview = text === null ? h("em", {}, plural(content.length, "byte")) : text.slice(0, PREVIEW);
@@ -236,27 +234,27 @@ function row(message, kind = "") {
       { title: `partition ${message.partition}, offset ${message.offset}` },
       `${message.partition} : ${message.offset}`,
     ),
-    h("time", {}, moment(message.timestamp_ms)),
+    h("time", {}, dateTime(message.timestamp_ms)),
     h("span.key", { title: keyOf(message) }, keyOf(message)),
     h("span.preview", {}, preview),
   );
   const element = h("details.record", { class: kind }, line);
   element.addEventListener("toggle", () => {
-    if (element.open && !element.querySelector(".inside")) element.append(inside(message, text, content));
+    if (element.open && !element.querySelector(".inside")) element.append(recordDetails(message, text, content));
   });
   return element;
 }
 
-function inside(message, text, content) {
+function recordDetails(message, text, content) {
   const headers = Object.entries(message.headers ?? {});
   const copy = h("button.plain", { type: "button", onclick: () => navigator.clipboard?.writeText(text) }, "Copy value");
   return h(
     "div.inside",
     {},
-    facts([
+    properties([
       ["Partition", message.partition],
       ["Offset", count(message.offset)],
-      ["Time", moment(message.timestamp_ms)],
+      ["Time", dateTime(message.timestamp_ms)],
       keyOf(message) && ["Key", h("code", {}, keyOf(message))],
       ...headers.map(([name, value]) => [h("code", {}, name), h("code", {}, value)]),
     ]),

@@ -1,45 +1,45 @@
-// View of the schema registry: names, versions, a new version with a check before it.
+// Schema registry views: schemas, versions, compatibility checks and registration.
 
-import { call, every, get } from "./api.js";
+import { call, get, poll } from "./api.js";
 import { count, h, show } from "./dom.js";
-import { action, choice, confirmed, facts, field, filterField, form, say, Table } from "./parts.js";
+import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
 import { valueView } from "./values.js";
 
 const PAGE = 1000;
-const COMPATIBLE = ["backward", "forward", "full", "none"].map((one) => [one, one]);
+const COMPATIBLE = ["backward", "forward", "full", "none"].map((item) => [item, item]);
 
-export const schemasView = (place) => (place.path.length ? schemaView(place) : listView(place));
+export const schemasView = (route) => (route.path.length ? schemaView(route) : listView(route));
 
-const address = (name, version) => `#/schemas/${encodeURIComponent(name)}${version ? `/${version}` : ""}`;
+const schemaUrl = (name, version) => `#/schemas/${encodeURIComponent(name)}${version ? `/${version}` : ""}`;
 
 async function listView({ page, query, signal }) {
   const table = new Table(
     [
-      { title: "Schema", kind: "wide", of: ({ name }) => h("a", { href: address(name) }, name), by: ({ name }) => name },
-      { title: "Latest version", kind: "number", of: (one) => count(one.version), by: (one) => one.version },
-      { title: "Versions", kind: "number", of: (one) => count(one.versions), by: (one) => one.versions },
-      { title: "Id", kind: "number", of: (one) => one.id, by: (one) => one.id },
-      { title: "Compatibility", of: (one) => one.compatibility, by: (one) => one.compatibility },
+      { title: "Schema", kind: "wide", of: ({ name }) => h("a", { href: schemaUrl(name) }, name), by: ({ name }) => name },
+      { title: "Latest version", kind: "number", of: (item) => count(item.version), by: (item) => item.version },
+      { title: "Versions", kind: "number", of: (item) => count(item.versions), by: (item) => item.versions },
+      { title: "ID", kind: "number", of: (item) => item.id, by: (item) => item.id },
+      { title: "Compatibility", of: (item) => item.compatibility, by: (item) => item.compatibility },
     ],
-    { key: (one) => one.name, empty: "No schema. Topics can check their values with one." },
+    { key: (item) => item.name, empty: "No schemas found. Register one to validate a topic's values." },
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [schemas, wanted] = [[], ""];
-  const update = () => table.update(schemas.filter(({ name }) => name.toLowerCase().includes(wanted)));
+  let [schemas, filterText] = [[], ""];
+  const update = () => table.update(schemas.filter(({ name }) => name.toLowerCase().includes(filterText)));
   const filter = filterField("Filter schemas", (text) => {
-    wanted = text;
+    filterText = text;
     update();
   });
   const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
-  const made = h(
+  const newSchema = h(
     "details.sheet",
     {},
     h("summary.button", {}, "New schema"),
     registration(() => name.value, field("Name", name)),
   );
-  page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter), made), table.element, more);
-  await every(5000, signal, async () => {
+  page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter), newSchema), table.element, more);
+  await poll(5000, signal, async () => {
     const listed = await get(["schemas"], { query: { limit: PAGE, after }, signal });
     schemas = listed.schemas;
     update();
@@ -48,34 +48,36 @@ async function listView({ page, query, signal }) {
   });
 }
 
-/** Registers a schema, or says beforehand whether it could be. */
+/** Create the form that registers a schema version or checks its compatibility. */
 function registration(nameOf, nameField, { type = "avro", schema = "", compatibility = "" } = {}) {
-  const kind = choice(
+  const kind = dropdown(
     [
       ["avro", "Avro"],
       ["proto", "Protobuf"],
     ],
     type,
   );
-  const rule = choice([["", "as it is, else backward"], ...COMPATIBLE], compatibility);
+  const rule = dropdown([["", "unchanged (backward for a new schema)"], ...COMPATIBLE], compatibility);
   const text = h("textarea.code", { rows: 12, required: true, spellcheck: "false", "aria-label": "Schema" });
-  text.value = laidOut(schema);
+  text.value = formatJson(schema);
   const body = () => ({ type: kind.value, schema: text.value, ...(rule.value && { compatibility: rule.value }) });
   const parts = [h("div.fields", {}, nameField, field("Type", kind), field("Compatibility", rule)), field("Schema", text)];
   const element = form(parts, "Register", async () => {
     const done = await call("PUT", ["schemas", nameOf()], { body: body() });
-    say(done.created ? `${done.name} has version ${done.version}.` : `This is version ${done.version} already.`);
-    if (location.hash === address(done.name, done.version)) dispatchEvent(new Event("hashchange"));
-    else location.hash = address(done.name, done.version);
+    notify(done.created ? `Registered ${done.name} version ${done.version}.` : `Already registered as version ${done.version}.`);
+    if (location.hash === schemaUrl(done.name, done.version)) dispatchEvent(new Event("hashchange"));
+    else location.hash = schemaUrl(done.name, done.version);
   });
   const outcome = element.querySelector(".outcome");
   const check = action(
     "Check",
     async () => {
       if (!element.reportValidity()) return;
-      const said = await call("POST", ["schemas", nameOf(), "check"], { body: body() });
-      const [kind, verdict] = said.compatible ? ["done", "It can be registered."] : ["failed", "It is not compatible:"];
-      const reasons = (said.reasons ?? []).map((one) => h("li", {}, one));
+      const result = await call("POST", ["schemas", nameOf(), "check"], { body: body() });
+      const [kind, verdict] = result.compatible
+        ? ["done", "The schema is compatible."]
+        : ["failed", "The schema is incompatible:"];
+      const reasons = (result.reasons ?? []).map((item) => h("li", {}, item));
       outcome.replaceChildren(h(`div.notice.${kind}`, {}, verdict, reasons.length ? h("ul", {}, reasons) : null));
     },
     { where: outcome },
@@ -84,7 +86,7 @@ function registration(nameOf, nameField, { type = "avro", schema = "", compatibi
   return element;
 }
 
-function laidOut(text) {
+function formatJson(text) {
   try {
     return JSON.stringify(JSON.parse(text), null, 2);
   } catch {
@@ -96,34 +98,34 @@ async function schemaView({ page, path: [name, version], signal }) {
   const { versions, compatibility } = await get(["schemas", name, "versions"], { signal });
   const latest = versions.at(-1).version;
   const shown = await get(["schemas", name, "versions", version ?? String(latest)], { signal });
-  const tabs = versions.toReversed().map((one) => {
-    const current = one.version === shown.version ? "page" : null;
-    return h("a", { href: address(name, one.version), "aria-current": current }, `Version ${one.version}`);
+  const tabs = versions.toReversed().map((item) => {
+    const current = item.version === shown.version ? "page" : null;
+    return h("a", { href: schemaUrl(name, item.version), "aria-current": current }, `Version ${item.version}`);
   });
   const outcome = h("div.outcome");
   const remove = action(
     "Delete schema",
     async () => {
-      const lost = "All its versions are deleted. Values written with them can then be read only with a schema you supply.";
-      if (!(await confirmed(`Delete ${name}?`, lost, "Delete schema", name))) return;
+      const lost = "All versions will be deleted. To decode values written with them, you will have to supply the schema.";
+      if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", name))) return;
       await call("DELETE", ["schemas", name]);
-      say(`${name} is deleted.`);
+      notify(`${name} was deleted.`);
       location.hash = "#/schemas";
     },
     { kind: "danger", where: outcome },
   );
   const another = registration(() => name, null, { type: shown.type, schema: shown.schema });
   page.append(
-    h("p.trail", {}, h("a", { href: "#/schemas" }, "Schemas"), " /"),
+    h("p.breadcrumbs", {}, h("a", { href: "#/schemas" }, "Schemas"), " /"),
     h("div.title", {}, h("h1", {}, name), h("details.sheet", {}, h("summary.button", {}, "New version"), another)),
-    facts([
+    properties([
       ["Type", { avro: "Avro", proto: "Protobuf" }[shown.type]],
-      ["Id", shown.id],
+      ["ID", shown.id],
       ["Compatibility", compatibility],
       shown.message && ["Message", shown.message],
     ]),
     h("div.tabs", {}, tabs),
-    valueView(laidOut(shown.schema)),
+    valueView(formatJson(shown.schema)),
     h("section.danger", {}, h("h2", {}, "Delete"), remove, outcome),
   );
 }

@@ -1,59 +1,63 @@
-// View of the topics: the list, and one topic with its partitions, settings and records.
+// Topic views: the topic list, and one topic with its records, partitions, groups and settings.
 
-import { call, every, get } from "./api.js";
+import { call, get, poll } from "./api.js";
 import { bytes, count, duration, h, plural, short, show } from "./dom.js";
 import { groupsOfTopic } from "./groups.js";
-import { action, choice, confirmed, facts, failure, field, filterField, form, say, Table } from "./parts.js";
+import { action, askToConfirm, dropdown, errorNotice, field, filterField, form, notify, properties, Table } from "./parts.js";
 import { produceForm } from "./produce.js";
 import { recordsView } from "./records.js";
 import { topicSchema } from "./topic_schema.js";
 
 const PAGE = 1000;
 
-export function topicsView(place) {
-  const { path } = place;
-  return path.length ? topicView(place) : listView(place);
+export function topicsView(route) {
+  const { path } = route;
+  return path.length ? topicView(route) : listView(route);
 }
 
-const address = (topic, tab = "") => `#/topics/${encodeURIComponent(topic)}${tab && `/${tab}`}`;
-const kept = ({ ttl_ms: age, max_bytes: size }) =>
+const topicUrl = (topic, tab = "") => `#/topics/${encodeURIComponent(topic)}${tab && `/${tab}`}`;
+const retentionText = ({ ttl_ms: age, max_bytes: size }) =>
   [age ? duration(age) : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
-const perSecond = (rate) => (rate === null ? "–" : short(rate)); // known after the second reading
+const perSecond = (rate) => (rate === null ? "–" : short(rate)); // a rate needs two readings
 const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
 
-/** The few that lie in memory say so. */
+/** Link to a topic, with a badge if it is held only in memory. */
 const nameOf = ({ topic, storage }) => [
-  h("a", { href: address(topic) }, topic),
-  storage === "rocket" && [" ", h("span.badge.rocket", { title: "In the memory of one node, not on disk" }, "rocket")],
+  h("a", { href: topicUrl(topic) }, topic),
+  storage === "rocket" && [" ", h("span.badge.rocket", { title: "Held only in the leader's memory, not on disk" }, "rocket")],
 ];
 
-// -- all ---------------------------------------------------------------------------------------------------------------
-async function listView({ page, query, signal, gauge }) {
-  const rate = (topic, name) => gauge.reading?.rate(`ayder_topic_${name}_total`, { topic }) ?? null;
-  const number = (title, by, format = count) => ({ title, kind: "number", of: (one) => format(by(one)), by });
+// -- topic list --------------------------------------------------------------------------------------------------------
+async function listView({ page, query, signal, monitor }) {
+  const rate = (topic, name) => monitor.reading?.rate(`ayder_topic_${name}_total`, { topic }) ?? null;
+  const number = (title, by, format = count) => ({ title, kind: "number", of: (item) => format(by(item)), by });
   const table = new Table(
     [
       { title: "Topic", kind: "wide", of: nameOf, by: ({ topic }) => topic },
-      number("Partitions", (one) => one.partitions),
-      number("Records", (one) => one.records),
-      number("Size", (one) => one.bytes, bytes),
+      number("Partitions", (item) => item.partitions),
+      number("Records", (item) => item.records),
+      number("Size", (item) => item.bytes, bytes),
       number("In / s", ({ topic }) => rate(topic, "records_in"), perSecond),
       number("Out / s", ({ topic }) => rate(topic, "records_out"), perSecond),
-      { title: "Retention", of: (one) => kept(one.retention_applied), by: (one) => one.retention_applied.ttl_ms || Infinity },
+      {
+        title: "Retention",
+        of: (item) => retentionText(item.retention_applied),
+        by: (item) => item.retention_applied.ttl_ms || Infinity,
+      },
     ],
-    { key: (one) => one.topic, empty: "No topic. Producing to one creates it." },
+    { key: (item) => item.topic, empty: "No topics found. Choose New topic, or produce a record to create one." },
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [topics, wanted] = [[], ""];
-  const update = () => table.update(topics.filter(({ topic }) => topic.toLowerCase().includes(wanted)));
+  let [topics, filterText] = [[], ""];
+  const update = () => table.update(topics.filter(({ topic }) => topic.toLowerCase().includes(filterText)));
   const filter = filterField("Filter topics", (text) => {
-    wanted = text;
+    filterText = text;
     update();
   });
   page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter), newTopic()), table.element, more);
-  gauge.follow(signal, update);
-  await every(5000, signal, async () => {
+  monitor.follow(signal, update);
+  await poll(5000, signal, async () => {
     const listed = await get(["broker", "topics"], { query: { limit: PAGE, after, sizes: 1 }, signal });
     topics = listed.topics;
     update();
@@ -74,9 +78,9 @@ function newTopic() {
     title: "Letters, digits and . _ - :",
   });
   const partitions = h("input", { type: "number", min: 1, max: 1024, placeholder: "default" });
-  const storage = choice(
+  const storage = dropdown(
     [
-      ["sealed", "on disk"],
+      ["sealed", "sealed: on disk"],
       ["rocket", "rocket: in memory only"],
     ],
     "sealed",
@@ -96,22 +100,23 @@ function newTopic() {
     const done = await call("POST", ["broker", "topics"], {
       body: partitions.value ? { ...body, partitions: Number(partitions.value) } : body,
     });
-    say(done.created ? `${name.value} has ${plural(done.partitions, "partition")}.` : `${name.value} was there already.`);
-    location.hash = address(name.value);
+    const created = `Created ${name.value} with ${plural(done.partitions, "partition")}.`;
+    notify(done.created ? created : `${name.value} already exists.`);
+    location.hash = topicUrl(name.value);
   });
   return h("details.sheet", {}, h("summary.button", {}, "New topic"), sheet);
 }
 
-/** Two fields for retention, an age in hours and a size in MiB. 0 is no limit; the value of an empty one is undefined. */
+/** Create the retention fields: age in hours and size in MiB. 0 means no limit, and an empty field gives undefined. */
 function limits(empty, { ttl_ms: age = 0, max_bytes: size = 0 } = {}) {
-  const one = (label, unit, value) => {
+  const limit = (label, unit, value) => {
     const input = h("input", { type: "number", min: 0, step: "any", value: value ? value / unit : "", placeholder: empty });
     return { field: field(label, input), value: () => (input.value ? Math.round(Number(input.value) * unit) : undefined) };
   };
-  return [one("Retention hours", 3_600_000, age), one("Retention MiB per partition", 1 << 20, size)];
+  return [limit("Retention (hours)", 3_600_000, age), limit("Retention (MiB per partition)", 1 << 20, size)];
 }
 
-// -- one ---------------------------------------------------------------------------------------------------------------
+// -- one topic ---------------------------------------------------------------------------------------------------------
 const TABS = {
   records: ["Records", recordsView],
   partitions: ["Partitions", partitionsView],
@@ -120,48 +125,48 @@ const TABS = {
   settings: ["Settings", settingsView],
 };
 
-async function topicView(place) {
+async function topicView(route) {
   const {
     page,
     path: [topic, tab = "records"],
     signal,
-  } = place;
+  } = route;
   const head = h("div");
   const links = Object.entries(TABS).map(([name, [title]]) =>
-    h("a", { href: address(topic, name), "aria-current": name === tab ? "page" : null }, title),
+    h("a", { href: topicUrl(topic, name), "aria-current": name === tab ? "page" : null }, title),
   );
   const content = h("section");
-  const ask = h("a", { href: `#/query?topic=${encodeURIComponent(topic)}` }, "Query");
+  const queryLink = h("a", { href: `#/query?topic=${encodeURIComponent(topic)}` }, "Query");
   page.append(
-    h("p.trail", {}, h("a", { href: "#/topics" }, "Topics"), " /"),
+    h("p.breadcrumbs", {}, h("a", { href: "#/topics" }, "Topics"), " /"),
     h("h1", {}, topic),
     head,
-    h("div.tabs", {}, links, ask),
+    h("div.tabs", {}, links, queryLink),
     content,
   );
-  const known = await get(["broker", "topics", topic], { signal });
-  show(head, summary(known));
+  const info = await get(["broker", "topics", topic], { signal });
+  show(head, summary(info));
   const [, view] = TABS[tab] ?? TABS.records;
-  every(5000, signal, async () => show(head, summary(await get(["broker", "topics", topic], { signal })))).catch((error) => {
-    if (!signal.aborted) show(head, failure(error));
+  poll(5000, signal, async () => show(head, summary(await get(["broker", "topics", topic], { signal })))).catch((error) => {
+    if (!signal.aborted) show(head, errorNotice(error));
   });
-  await view({ ...place, page: content, topic, known });
+  await view({ ...route, page: content, topic, info });
 }
 
-function summary(known) {
-  return facts([
-    ["Partitions", count(known.partition_count)],
-    ["Records", count(sum(known.partitions, (one) => one.high_watermark - one.log_start_offset))],
-    ["Size", bytes(sum(known.partitions, (one) => one.bytes))],
-    ["Retention", kept(known.partitions[0].retention)],
-    ["Storage", known.storage === "rocket" ? h("span.badge.rocket", {}, "rocket: in memory") : "on disk"],
-    known.write_mode && ["Write mode", known.write_mode],
-    known.schema && [
+function summary(info) {
+  return properties([
+    ["Partitions", count(info.partition_count)],
+    ["Records", count(sum(info.partitions, (item) => item.high_watermark - item.log_start_offset))],
+    ["Size", bytes(sum(info.partitions, (item) => item.bytes))],
+    ["Retention", retentionText(info.partitions[0].retention)],
+    ["Storage", info.storage === "rocket" ? h("span.badge.rocket", {}, "rocket: in memory") : "on disk"],
+    info.write_mode && ["Write mode", info.write_mode],
+    info.schema && [
       "Schema",
-      h("a", { href: `#/schemas/${encodeURIComponent(known.schema.name)}` }, known.schema.name),
-      known.schema.version ? ` version ${known.schema.version}` : "",
+      h("a", { href: `#/schemas/${encodeURIComponent(info.schema.name)}` }, info.schema.name),
+      info.schema.version ? ` version ${info.schema.version}` : "",
     ],
-    known.epoch && ["Epoch", known.epoch],
+    info.epoch && ["Epoch", info.epoch],
   ]);
 }
 
@@ -171,42 +176,42 @@ async function partitionsView({ page, topic, signal }) {
       {
         title: "Partition",
         kind: "number",
-        of: ({ partition }) => h("a", { href: `${address(topic)}?partition=${partition}` }, partition),
+        of: ({ partition }) => h("a", { href: `${topicUrl(topic)}?partition=${partition}` }, partition),
       },
-      { title: "First offset", kind: "number", of: (one) => count(one.log_start_offset), by: (one) => one.log_start_offset },
-      { title: "Next offset", kind: "number", of: (one) => count(one.high_watermark), by: (one) => one.high_watermark },
-      { title: "Records", kind: "number", of: (one) => count(one.high_watermark - one.log_start_offset) },
-      { title: "Size", kind: "number", of: (one) => bytes(one.bytes), by: (one) => one.bytes },
-      { title: "Retention", of: (one) => kept(one.retention) },
+      { title: "First offset", kind: "number", of: (item) => count(item.log_start_offset), by: (item) => item.log_start_offset },
+      { title: "Next offset", kind: "number", of: (item) => count(item.high_watermark), by: (item) => item.high_watermark },
+      { title: "Records", kind: "number", of: (item) => count(item.high_watermark - item.log_start_offset) },
+      { title: "Size", kind: "number", of: (item) => bytes(item.bytes), by: (item) => item.bytes },
+      { title: "Retention", of: (item) => retentionText(item.retention) },
     ],
-    { key: (one) => one.partition },
+    { key: (item) => item.partition },
   );
   page.append(table.element);
-  await every(2000, signal, async () => table.update((await get(["broker", "topics", topic], { signal })).partitions));
+  await poll(2000, signal, async () => table.update((await get(["broker", "topics", topic], { signal })).partitions));
 }
 
-async function settingsView({ page, topic, known, signal }) {
-  const [age, size] = limits("no limit", known.partitions[0].retention);
+async function settingsView({ page, topic, info, signal }) {
+  const [age, size] = limits("no limit", info.partitions[0].retention);
   const retention = form([h("h2", {}, "Retention"), h("div.fields", {}, age.field, size.field)], "Set retention", async () => {
     await call("POST", ["broker", "retention"], { body: { topic, ttl_ms: age.value() ?? 0, max_bytes: size.value() ?? 0 } });
-    say("Retention is set.");
+    notify("Retention updated.");
   });
-  const least = known.partition_count;
-  const number = h("input", { type: "number", min: least, max: 1024, value: least, required: true });
-  const moves = h("p", {}, "A topic can get more, never fewer. Records with a key may then go to another partition than before.");
+  const minimum = info.partition_count;
+  const number = h("input", { type: "number", min: minimum, max: 1024, value: minimum, required: true });
+  const moves = h("p", {}, "Partitions can be added but not removed. Adding them can change which partition a key maps to.");
   const parts = [h("h2", {}, "Partitions"), moves, field("Number of partitions", number)];
   const partitions = form(parts, "Set partitions", async () => {
     const done = await call("PUT", ["broker", "topics", topic], { body: { partitions: Number(number.value) } });
-    say(`${topic} has ${plural(done.partitions, "partition")}${done.changed ? " now" : " already"}.`);
+    notify(`${topic} ${done.changed ? "now" : "already"} has ${plural(done.partitions, "partition")}.`);
   });
   const outcome = h("div.outcome");
   const remove = action(
     "Delete topic",
     async () => {
-      const lost = "Its records, the offsets that groups committed in it and its idempotency keys are deleted with it.";
-      if (!(await confirmed(`Delete ${topic}?`, lost, "Delete topic", topic))) return;
+      const lost = "The topic's records, committed offsets and idempotency keys will be deleted.";
+      if (!(await askToConfirm(`Delete ${topic}?`, lost, "Delete topic", topic))) return;
       await call("DELETE", ["broker", "topics", topic]);
-      say(`${topic} is deleted.`);
+      notify(`${topic} was deleted.`);
       location.hash = "#/topics";
     },
     { kind: "danger", where: outcome },
@@ -214,7 +219,7 @@ async function settingsView({ page, topic, known, signal }) {
   page.append(
     retention,
     partitions,
-    await topicSchema(topic, known.schema, signal).catch(failure),
-    h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "There is no way back but a backup."), remove, outcome),
+    await topicSchema(topic, info.schema, signal).catch(errorNotice),
+    h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "Deleting a topic cannot be undone."), remove, outcome),
   );
 }

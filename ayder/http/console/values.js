@@ -1,24 +1,22 @@
-// Formats the value of a record: indented JSON, text, or bytes in hexadecimal.
-//
-// Owns: detecting the kind of a value, and its presentation. Must not know: where it came from. All content becomes text nodes.
+// Displays a value as indented JSON, plain text or a hex dump. All content becomes text nodes.
 
 import { bytes, h } from "./dom.js";
 
-const MOST_COLOURED = 200_000;
-const MOST_SHOWN = 1_000_000;
-const MOST_DUMPED = 4096;
+const MAX_HIGHLIGHTED = 200_000;
+const MAX_SHOWN = 1_000_000;
+const MAX_DUMPED = 4096;
 const TOKEN = /"(?:[^"\\]+|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
 const strict = new TextDecoder("utf-8", { fatal: true });
 const exact = new TextDecoder("utf-8", { ignoreBOM: true });
 
-/** A number as it was written, where a script could not hold it exactly (2^63, 12.50). It reads and writes like the number. */
+/** The source text of a JSON number that JavaScript would alter, such as 2^63 or 12.50. It serialises unchanged. */
 class Digits extends String {
   toJSON() {
     return JSON.rawJSON(String(this));
   }
 }
 
-/** JSON without a loss in its numbers, where the browser tells how they were written. */
+/** Parse JSON without losing numeric precision, in browsers that expose each number's source text. */
 export const parse = (text) =>
   JSON.parse(text, (_key, value, context) =>
     typeof value === "number" && context?.source !== undefined && String(value) !== context.source
@@ -28,10 +26,10 @@ export const parse = (text) =>
 
 export const fromBase64 = (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
 
-/** The text of these bytes with its byte-order mark, if it has one. */
+/** Decode UTF-8 like `textOf`, but keep any byte-order mark. */
 export const exactTextOf = (content) => (textOf(content) === null ? null : exact.decode(content));
 
-/** The text of these bytes, or null when they are none. */
+/** Decode UTF-8, or return null if the bytes are not valid UTF-8. */
 export function textOf(content) {
   try {
     return strict.decode(content);
@@ -40,9 +38,9 @@ export function textOf(content) {
   }
 }
 
-/** Whether a text is a JSON object or array: a value worth laying out. */
+/** Return whether `text` is a JSON object or array that is small enough to format. */
 export function isJson(text) {
-  if (!/^\s*[{[]/.test(text) || text.length > MOST_SHOWN) return false;
+  if (!/^\s*[{[]/.test(text) || text.length > MAX_SHOWN) return false;
   try {
     JSON.parse(text);
     return true;
@@ -51,8 +49,8 @@ export function isJson(text) {
   }
 }
 
-/** A JSON text laid out, token by token: numbers and escapes stay as they were written. */
-export function laidOut(text) {
+/** Indent and highlight JSON token by token, so that numbers and escapes stay as written. */
+export function formatJson(text) {
   const parts = [];
   let depth = 0;
   const tokens = text.match(TOKEN) ?? [];
@@ -68,7 +66,7 @@ export function laidOut(text) {
       parts.push(tokens[at - 1] === "{" || tokens[at - 1] === "[" ? "" : line(), token);
     } else if (token === ",") parts.push(token, line());
     else if (token === ":") parts.push(": ");
-    else parts.push(text.length > MOST_COLOURED ? token : h(`span.${kindOf(token, next)}`, {}, token));
+    else parts.push(text.length > MAX_HIGHLIGHTED ? token : h(`span.${kindOf(token, next)}`, {}, token));
   });
   return parts;
 }
@@ -78,30 +76,30 @@ function kindOf(token, next) {
   return /^[-\d]/.test(token) ? "figure" : "word";
 }
 
-/** Sixteen bytes a line: position, hexadecimal, and what can be read of them. */
+/** Return a hex dump with 16 bytes per line: offset, hexadecimal and printable ASCII. */
 export function dump(content) {
   const lines = [];
-  for (let at = 0; at < Math.min(content.length, MOST_DUMPED); at += 16) {
+  for (let at = 0; at < Math.min(content.length, MAX_DUMPED); at += 16) {
     const part = [...content.subarray(at, at + 16)];
     const digits = part
-      .map((one) => one.toString(16).padStart(2, "0"))
+      .map((byte) => byte.toString(16).padStart(2, "0"))
       .join(" ")
       .padEnd(47);
-    const readable = part.map((one) => (one >= 32 && one < 127 ? String.fromCharCode(one) : ".")).join("");
+    const readable = part.map((byte) => (byte >= 32 && byte < 127 ? String.fromCharCode(byte) : ".")).join("");
     lines.push(`${at.toString(16).padStart(6, "0")}  ${digits}  ${readable}`);
   }
-  if (content.length > MOST_DUMPED) lines.push(`… ${bytes(content.length - MOST_DUMPED)} more`);
+  if (content.length > MAX_DUMPED) lines.push(`… ${bytes(content.length - MAX_DUMPED)} more`);
   return lines.join("\n");
 }
 
-/** A value for people. `text` or, where it is none, `content` in bytes. */
+/** Create the element that displays a value. If `text` is null, the bytes in `content` are shown as a hex dump. */
 export function valueView(text, content = null) {
   if (text === null) return h("pre.value.binary", {}, dump(content));
-  if (text === "") return h("p.quiet", {}, "An empty value.");
-  if (isJson(text)) return h("pre.value", {}, laidOut(text));
+  if (text === "") return h("p.quiet", {}, "The value is empty.");
+  if (isJson(text)) return h("pre.value", {}, formatJson(text));
   return h(
     "pre.value",
     {},
-    text.length > MOST_SHOWN ? `${text.slice(0, MOST_SHOWN)}\n… ${bytes(text.length - MOST_SHOWN)} more` : text,
+    text.length > MAX_SHOWN ? `${text.slice(0, MAX_SHOWN)}\n… ${bytes(text.length - MAX_SHOWN)} more` : text,
   );
 }

@@ -1,10 +1,7 @@
-"""A headless Chromium, driven over its debugging pipe: no driver program, no package.
+"""Drives a headless Chromium over its debugging pipe, without a driver program or package.
 
-Owns: the process, its messages (DevTools protocol: JSON, ended by a zero byte, on descriptors 3 and 4), and what a person does
-with a page: open, look, click, type. Must not know: what page it is.
-
-Invariants: the process and its profile end with the context; whatever is waited for has a deadline.
-Source: https://chromedevtools.github.io/devtools-protocol
+DevTools messages are NUL-terminated JSON on file descriptors 3 and 4 (https://chromedevtools.github.io/devtools-protocol).
+The browser process ends with the context manager, and every wait has a deadline.
 """
 
 from __future__ import annotations
@@ -24,23 +21,23 @@ from typing import Any, Final, Self
 __all__ = ["CHROMIUM", "Browser"]
 
 CHROMIUM: Final = next((path for name in ("chromium", "chromium-browser", "google-chrome") if (path := shutil.which(name))), None)
-"""``None``: there is none on the path."""
+"""Path of the Chromium executable, or ``None`` if it is not installed."""
 _FLAGS: Final = (
     "--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--disable-background-networking", "--disable-component-update",
     "--disable-sync", "--disable-extensions", "--no-first-run", "--hide-scrollbars", "--force-color-profile=srgb",
 )  # fmt: skip
-_PATIENCE_S: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 _KEYS: Final = {"Enter": (13, "\r"), "Escape": (27, ""), "Tab": (9, "")}
 
 
 class Browser:
-    """One page at a time, in a browser of its own."""
+    """A Chromium process that shows one page at a time."""
 
     def __init__(self, profile: Path, *, width: int = 1280, height: int = 900) -> None:
         assert CHROMIUM is not None
-        self.complaints: list[str] = []
-        """What the page wrote to its console as an error: exceptions, what its policy refused, calls that failed."""
-        self._answers: dict[int, dict[str, Any]] = {}
+        self.errors: list[str] = []
+        """Errors that the page logged: exceptions, Content Security Policy violations and failed requests."""
+        self._responses: dict[int, dict[str, Any]] = {}
         self._number = 0
         self._received = b""
         self._session = self._visitor = ""
@@ -48,7 +45,7 @@ class Browser:
         self._from, from_child = os.pipe()
 
         def place_pipes() -> None:
-            low, high = os.dup(to_child), os.dup(from_child)  # neither is 3 or 4 then, whatever they were
+            low, high = os.dup(to_child), os.dup(from_child)  # duplicate first, in case either is already 3 or 4
             os.dup2(low, 3)
             os.dup2(high, 4)
 
@@ -69,7 +66,7 @@ class Browser:
         return self
 
     def __exit__(self, *_: object) -> None:
-        os.close(self._to)  # it ends by itself when nobody is at the other end
+        os.close(self._to)  # Chromium exits when the pipe closes
         try:
             self._process.wait(10)
         except subprocess.TimeoutExpired:
@@ -79,11 +76,11 @@ class Browser:
 
     @contextlib.contextmanager
     def visitor(self) -> Iterator[Self]:
-        """A page for somebody who was never here: no cookie, nothing stored, nothing cached. It takes no new process of 2 s."""
+        """Open a page with no cookies, storage or cache, without the two-second cost of a new process."""
         self._visitor = self.send("Target.createBrowserContext")["browserContextId"]
         target = self.send("Target.createTarget", url="about:blank", browserContextId=self._visitor)["targetId"]
         self._session = self.send("Target.attachToTarget", targetId=target, flatten=True)["sessionId"]
-        self.complaints.clear()
+        self.errors.clear()
         for domain in ("Page", "Runtime", "Log"):
             self.send(f"{domain}.enable")
         try:
@@ -94,71 +91,71 @@ class Browser:
 
     # -- the protocol -----------------------------------------------------------------------------------------------
     def send(self, method: str, **parameters: object) -> dict[str, Any]:
-        """Call a method and return its result. Raises ``RuntimeError`` when the browser refuses it."""
+        """Call a DevTools method and return its result. Raise ``RuntimeError`` if the browser rejects it."""
         self._number += 1
         number = self._number
         session = {"sessionId": self._session} if self._session else {}
         message = json.dumps({"id": number, "method": method, "params": parameters, **session}).encode() + b"\0"
         while message:
             message = message[os.write(self._to, message) :]
-        deadline = time.monotonic() + _PATIENCE_S
-        while number not in self._answers:
+        deadline = time.monotonic() + _TIMEOUT_S
+        while number not in self._responses:
             self._receive(deadline)
-        answer = self._answers.pop(number)
-        if "error" in answer:
-            raise RuntimeError(f"{method}: {answer['error']}")
-        result: dict[str, Any] = answer["result"]
+        response = self._responses.pop(number)
+        if "error" in response:
+            raise RuntimeError(f"{method}: {response['error']}")
+        result: dict[str, Any] = response["result"]
         return result
 
     def _receive(self, deadline: float) -> None:
-        """Take in what has come, or wait for it."""
+        """Wait for messages from the browser and process them."""
         ready, _, _ = select.select([self._from], [], [], max(0.0, deadline - time.monotonic()))
-        assert ready, "the browser does not answer"
+        assert ready, "the browser did not respond"
         data = os.read(self._from, 1 << 20)
-        assert data, "the browser ended"
+        assert data, "the browser exited"
         *messages, self._received = (self._received + data).split(b"\0")
         for message in map(json.loads, messages):
             if "id" in message:
-                self._answers[message["id"]] = message
+                self._responses[message["id"]] = message
             elif message["method"] == "Runtime.exceptionThrown":
                 details = message["params"]["exceptionDetails"]
-                self.complaints.append(details.get("exception", {}).get("description") or details["text"])
+                self.errors.append(details.get("exception", {}).get("description") or details["text"])
             elif message["method"] == "Log.entryAdded" and message["params"]["entry"]["level"] == "error":
                 entry = message["params"]["entry"]
-                self.complaints.append(f"{entry['text']} {entry.get('url', '')}")
+                self.errors.append(f"{entry['text']} {entry.get('url', '')}")
 
-    # -- what a person does -----------------------------------------------------------------------------------------
+    # -- user actions -----------------------------------------------------------------------------------------------
     def open(self, url: str) -> None:
-        """Go to an address."""
+        """Navigate to a URL."""
         self.send("Page.navigate", url=url)
 
     def evaluate(self, expression: str) -> Any:
-        """The value of a JavaScript expression; a promise is awaited. Raises ``RuntimeError`` for what it throws."""
-        answer = self.send("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
-        if "exceptionDetails" in answer:
-            raise RuntimeError(answer["exceptionDetails"].get("exception", {}).get("description", "an exception"))
-        return answer["result"].get("value")
+        """Evaluate a JavaScript expression, awaiting it if it is a promise. Raise ``RuntimeError`` if it throws."""
+        response = self.send("Runtime.evaluate", expression=expression, awaitPromise=True, returnByValue=True)
+        if "exceptionDetails" in response:
+            raise RuntimeError(response["exceptionDetails"].get("exception", {}).get("description", "an exception"))
+        return response["result"].get("value")
 
     def until(self, expression: str) -> Any:
-        """Look again and again until the expression is true; returns its value."""
-        deadline = time.monotonic() + _PATIENCE_S
+        """Poll an expression until it is truthy, and return its value."""
+        deadline = time.monotonic() + _TIMEOUT_S
         while not (value := self.evaluate(expression)):
-            assert time.monotonic() < deadline, f"never came: {expression}\n{self.text()}\n{self.complaints}"
-            time.sleep(0.05)  # each look costs the browser a layout
+            assert time.monotonic() < deadline, f"timed out waiting for: {expression}\n{self.text()}\n{self.errors}"
+            time.sleep(0.05)  # each poll forces a layout
         return value
 
     def text(self) -> str:
-        """What can be read on the page."""
+        """Return the page's visible text."""
         return str(self.evaluate("document.body.innerText"))
 
     def see(self, text: str) -> None:
-        """Wait until a text can be read."""
+        """Wait until the text is visible."""
         self.until(f"document.body.innerText.includes({json.dumps(text)})")
 
     def click(self, selector: str, text: str = "") -> None:
-        """Click the first element that is seen, matches and holds the text, once nothing lies over its middle.
+        """Click the first visible matching element that contains the text, once nothing covers its centre.
 
-        Found and clicked in one go: the page may move what is on it at any moment, and a mouse would miss.
+        One script both finds and clicks the element, because the layout could shift before a mouse event arrived.
         """
         self.until(
             f"(() => {{ const one = [...document.querySelectorAll({json.dumps(selector)})]"
@@ -170,18 +167,18 @@ class Browser:
         )
 
     def type(self, text: str) -> None:
-        """Type where the focus is, instead of what is selected there."""
+        """Type into the focused element, replacing any selection."""
         self.send("Input.insertText", text=text)
 
     def press(self, key: str, *, control: bool = False) -> None:
-        """Press one key: a character, or a name out of ``_KEYS``."""
+        """Press one key, given as a character or as a name in ``_KEYS``."""
         code, text = _KEYS[key] if key in _KEYS else (ord(key.upper()), key)
-        facts = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 if control else 0}
-        self.send("Input.dispatchKeyEvent", type="keyDown", text="" if control else text, **facts)
-        self.send("Input.dispatchKeyEvent", type="keyUp", **facts)
+        event = {"key": key, "windowsVirtualKeyCode": code, "modifiers": 2 if control else 0}
+        self.send("Input.dispatchKeyEvent", type="keyDown", text="" if control else text, **event)
+        self.send("Input.dispatchKeyEvent", type="keyUp", **event)
 
     def fill(self, label: str, text: str) -> None:
-        """Write into the field that has this label."""
+        """Replace the contents of the field with this label."""
         find = (
             "[...document.querySelectorAll('label')]"
             f".find((one) => one.checkVisibility() && one.innerText.startsWith({json.dumps(label)}))"
@@ -191,9 +188,9 @@ class Browser:
         self.type(text)
 
     def save_to(self, folder: Path) -> None:
-        """Where what is downloaded goes."""
+        """Set the download directory."""
         self.send("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(folder), browserContextId=self._visitor)
 
     def screenshot(self, path: Path) -> None:
-        """What is seen, as a PNG."""
+        """Save the viewport as a PNG file."""
         path.write_bytes(base64.b64decode(self.send("Page.captureScreenshot")["data"]))

@@ -1,4 +1,4 @@
-"""A node and a browser for the tests of the console."""
+"""Node and browser fixtures for the console tests."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.system.console.visits import Node
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """One for all tests: each has a topic or a namespace of its own."""
+    """Start a node shared by the module's tests, each of which uses its own topic or namespace."""
     folder = tmp_path_factory.mktemp("node")
     settings = folder / "tokens.toml"
     settings.write_text(scoped_tokens(reader="consume:public"))
@@ -37,6 +37,6 @@ def chromium(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
 def browser(chromium: Browser) -> Iterator[Browser]:
     with chromium.visitor() as one:
         yield one
-        # 404: a view may ask once more for what was deleted a moment ago
-        unexpected = [said for said in one.complaints if not re.search(r"status of (401|403|404|409)", said)]
+        # 404 is expected: a view may poll once more for something that was just deleted.
+        unexpected = [said for said in one.errors if not re.search(r"status of (401|403|404|409)", said)]
         assert unexpected == []

@@ -1,4 +1,4 @@
-"""The console as clients see it: on both launches, for anyone, cached, locked in by its policy, and in the wheel."""
+"""Serving the console's static files: both HTTP servers, public access, caching, security headers and packaging."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ def address(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 
 
 def ask(address: str, path: str, method: str = "GET", **headers: str) -> tuple[int, dict[str, str], bytes]:
-    """Status, headers and body; the path goes out as it is written, and no token with it."""
+    """Send a request with the path unmodified and no token. Return the status, headers and body."""
     connection = http.client.HTTPConnection(address, timeout=30)
     try:
         connection.request(method, path, headers={name.replace("_", "-"): value for name, value in headers.items()})
@@ -47,7 +47,7 @@ def ask(address: str, path: str, method: str = "GET", **headers: str) -> tuple[i
         connection.close()
 
 
-def test_anyone_gets_every_file(address: str) -> None:
+def test_every_file_is_served_without_a_token(address: str) -> None:
     assert {"index.html", "console.js", "console.css", "icon.svg"} <= FILES.keys()
     for path in SERVED:
         status, headers, body = ask(address, f"/console/{path.name}")
@@ -59,14 +59,14 @@ def test_anyone_gets_every_file(address: str) -> None:
         assert policy["require-trusted-types-for"] == "'script'" and policy["trusted-types"] == "'none'"
 
 
-def test_the_page_has_an_address_that_links_work_from(address: str) -> None:
+def test_the_console_path_redirects_to_a_trailing_slash(address: str) -> None:
     status, headers, body = ask(address, "/console/")
     assert (status, body) == (200, (FOLDER / "index.html").read_bytes())
     status, headers, body = ask(address, "/console")
     assert (status, headers["location"], body) == (308, "console/", b"")
 
 
-def test_a_browser_at_the_root_is_sent_there_and_nobody_else(address: str) -> None:
+def test_the_root_redirects_only_browsers_to_the_console(address: str) -> None:
     status, headers, _ = ask(address, "/", **BROWSER)
     assert (status, headers["location"], headers["vary"]) == (302, "console/", "accept")
     for method, path, accept in (
@@ -83,7 +83,7 @@ def test_head_has_the_headers_and_no_body(address: str) -> None:
     assert (status, int(headers["content-length"]), body) == (200, (FOLDER / "console.js").stat().st_size, b"")
 
 
-def test_what_a_browser_holds_is_not_sent_again(address: str) -> None:
+def test_a_matching_etag_gets_304(address: str) -> None:
     _, headers, _ = ask(address, "/console/console.css")
     assert headers["cache-control"] == "no-cache"
     etag = headers["etag"]
@@ -97,16 +97,16 @@ def test_what_a_browser_holds_is_not_sent_again(address: str) -> None:
 @pytest.mark.parametrize(
     "path", ["nothing.js", "..", "%2e%2e%2fconfig.py", "..%2f..%2fpyproject.toml", "%00", "console.js%00", "%ff", "CONSOLE.JS"]
 )
-def test_no_path_reaches_the_disk(address: str, path: str) -> None:
+def test_unknown_and_traversal_paths_get_404(address: str, path: str) -> None:
     assert ask(address, f"/console/{path}")[0] == 404
 
 
-def test_only_reading_is_possible(address: str) -> None:
+def test_the_files_are_read_only(address: str) -> None:
     assert ask(address, "/console/console.js", "OPTIONS")[1]["allow"] == "GET, HEAD, OPTIONS"
     assert ask(address, "/console/console.js", "PUT")[0] == 401
 
 
-async def test_it_can_be_switched_off() -> None:
+async def test_the_console_can_be_disabled() -> None:
     async with running(http__console=False) as client:
         browser = {b"accept": BROWSER["Accept"].encode()}
         for path in ("/console", "/console/", "/console/console.js", "/"):
@@ -125,13 +125,13 @@ def test_the_wheel_has_every_file(tmp_path: Path) -> None:
 
 # -- the scripts themselves -----------------------------------------------------------------------------------------
 @pytest.mark.parametrize("path", SERVED, ids=lambda path: path.name)
-def test_a_file_is_short_and_asks_nobody_else(path: Path) -> None:
+def test_each_file_is_short_and_uses_no_external_resources(path: Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert path.name in FILES
     assert text.count("\n") <= 500
     assert set(re.findall(r"\w+://[^\s\"'`$]+", text)) <= {"http://www.w3.org/2000/svg"}
     if path.suffix == ".js":
-        assert text.startswith("// "), "a script opens with what it is for"
+        assert text.startswith("// "), "a script must start with a comment that describes it"
         assert max(map(len, text.splitlines())) <= 130
         assert not re.search(r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|\beval\b|new Function|localStorage", text)
         assert {f"{name}" for name in re.findall(r'from "\./([^"]+)"', text)} <= FILES.keys()

@@ -1,4 +1,4 @@
-"""The console in a real browser, for those who run a cluster: what is wrong, what was, and what can be done about it."""
+"""Browser tests of the console's operational features: health, charts and administrative actions."""
 
 from __future__ import annotations
 
@@ -21,61 +21,61 @@ COLOUR = "getComputedStyle(document.querySelector('header')).borderTopColor"
 
 
 def names(browser: Browser) -> list[str]:
-    """The first column of the table."""
+    """Return the text of the table's first column."""
     return browser.evaluate("[...document.querySelectorAll('tbody tr')].map((one) => one.cells[0].innerText)")  # type: ignore[no-any-return]
 
 
-def test_a_dead_node_is_seen_at_once_and_everywhere(browser: Browser, tmp_path: Path) -> None:
+def test_an_unreachable_node_is_reported_on_every_page(browser: Browser, tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
         cluster.wait_founded()
         witness, other = (name for name in cluster.names if name != leader)
         sign_in(browser, Node(f"http://127.0.0.1:{cluster.client_ports[witness]}"))
-        browser.see("All 3 nodes work")
+        browser.see("All 3 nodes are healthy")
         good = browser.evaluate(COLOUR)
         cluster.kill(other)
-        browser.see(f"{other} cannot be reached")
-        browser.see("2 of 3 voters are left: writes go on, and stop if one more is lost.")
+        browser.see(f"{other} is unreachable")
+        browser.see("2 of 3 voters are reachable. Writes continue, but will stop if another voter fails.")
         assert browser.evaluate(COLOUR) != good
         go(browser, "#/topics")
-        browser.until(f"document.querySelector('header').innerText.includes('{other} cannot be reached')")
+        browser.until(f"document.querySelector('header').innerText.includes('{other} is unreachable')")
         cluster.start(other)
         browser.until(f"document.body.dataset.health === 'good' && {COLOUR} === '{good}'")
 
         go(browser, "#/overview")
-        cluster.kill(leader)  # a follower's console asks the leader: it must not wait for a dead one
-        browser.see(f"{leader} cannot be reached")
+        cluster.kill(leader)  # a follower's console queries the leader, and must not hang when it is down
+        browser.see(f"{leader} is unreachable")
         browser.until(f"document.querySelector('.node.bad')?.innerText.startsWith('{leader}')")
         cluster.start(leader)
-        browser.see("All 3 nodes work")
-        browser.complaints.clear()  # calls that found no leader
+        browser.see("All 3 nodes are healthy")
+        browser.errors.clear()  # requests failed while there was no leader
 
 
-def test_charts_begin_with_what_the_node_remembers(browser: Browser, node: Node) -> None:
+def test_charts_start_with_the_nodes_history(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     kept = """(async () => {
-      const { pastHour } = await import("./api.js");
-      return (await pastHour(new AbortController().signal)).figures.time_ms.length;
+      const { fetchHistory } = await import("./api.js");
+      return (await fetchHistory(new AbortController().signal)).figures.time_ms.length;
     })()"""
     browser.until(f"{kept}.then((intervals) => intervals > 1)")
     browser.open(node.url + "/console/")
     browser.until("!!document.querySelector('nav')")
     points = browser.evaluate("""(async () => {
-      const { Gauge } = await import("./metrics.js");
-      const [gauge, leave] = [new Gauge(), new AbortController()];
-      const first = new Promise((resolve) => gauge.addEventListener("reading", () => gauge.history.length > 1 && resolve()));
-      gauge.run(leave.signal).catch(() => {});
+      const { Monitor } = await import("./metrics.js");
+      const [monitor, leave] = [new Monitor(), new AbortController()];
+      const first = new Promise((resolve) => monitor.addEventListener("reading", () => monitor.history.length > 1 && resolve()));
+      monitor.run(leave.signal).catch(() => {});
       await first;
       leave.abort();
-      return gauge.history.map((point) => Date.now() - point.time);
+      return monitor.history.map((point) => Date.now() - point.time);
     })()""")
     assert len(points) > 1 and points == sorted(points, reverse=True)
     assert 0 <= points[-1] < 30_000
     browser.until("document.querySelector('path.line-0')?.getAttribute('d').includes('L')")
 
 
-def test_a_group_is_found_at_its_topic_reset_and_deleted(browser: Browser, node: Node) -> None:
+def test_a_group_can_be_opened_from_its_topic_reset_and_deleted(browser: Browser, node: Node) -> None:
     node.call("POST", "/broker/topics", {"name": "parcels", "partitions": 2})
     node.produce("parcels", *({"value": f"{n}", "partition": n % 2, "timestamp_ms": 1_700_000_000_000} for n in range(20)))
     node.call("POST", "/broker/commit", {"topic": "parcels", "group": "vans", "partition": 0, "offset": 9})
@@ -107,7 +107,7 @@ def test_a_group_is_found_at_its_topic_reset_and_deleted(browser: Browser, node:
     browser.click("button", "Delete group")
     browser.type("vans")
     browser.press("Enter")
-    browser.see("vans is deleted.")
+    browser.see("vans was deleted.")
     with pytest.raises(urllib.error.HTTPError):
         offsets()
 
@@ -131,17 +131,17 @@ def test_topics_are_sorted_and_filtered(browser: Browser, node: Node) -> None:
         assert names(browser) == order
 
 
-def test_a_failed_query_leaves_no_old_answer_and_a_dialog_closes_with_its_page(browser: Browser, node: Node) -> None:
+def test_a_failed_query_clears_the_result_and_navigation_closes_dialogs(browser: Browser, node: Node) -> None:
     node.produce("asked", {"json": {"n": 77}, "partition": 0})
     sign_in(browser, node)
     go(browser, "#/query?topic=asked")
     browser.until("document.querySelector('textarea')?.value.includes('asked')")
     browser.press("Enter", control=True)
-    browser.see("1 row out of 1 record")
+    browser.see("1 row from 1 record")
     browser.fill("Query", '{"source": {"topic": "asked"')
     browser.press("Enter", control=True)
-    browser.see("This is not JSON")
-    assert "1 row out of 1 record" not in browser.text()
+    browser.see("The query is not JSON")
+    assert "1 row from 1 record" not in browser.text()
 
     go(browser, "#/topics/asked/settings")
     browser.click("button", "Delete topic")
@@ -151,14 +151,14 @@ def test_a_failed_query_leaves_no_old_answer_and_a_dialog_closes_with_its_page(b
     assert node.call("GET", "/broker/topics/asked")["ok"]
 
 
-def test_records_are_saved_to_a_file(browser: Browser, node: Node, tmp_path: Path) -> None:
+def test_records_can_be_downloaded(browser: Browser, node: Node, tmp_path: Path) -> None:
     node.produce("saved", *({"json": {"n": n}, "partition": 0, "key": "même"} for n in range(120)))
     browser.save_to(tmp_path)
     sign_in(browser, node)
     go(browser, "#/topics/saved?from=offset&offset=20")
     browser.see("50 records")
     browser.click("button", "Download")
-    browser.see("100 records saved.")
+    browser.see("100 records downloaded.")
     file = tmp_path / "saved.ndjson"
     for _ in range(500):
         if file.exists() and file.stat().st_size:
@@ -176,25 +176,25 @@ def test_a_schema_is_checked_and_registered(browser: Browser, node: Node) -> Non
     browser.fill("Name", "parcel")
     browser.fill("Schema", '{"type":"record","name":"Parcel","fields":[{"name":"id","type":"long"}]}')
     browser.click("button", "Register")
-    browser.see("parcel has version 1.")
+    browser.see("Registered parcel version 1.")
     browser.click("summary", "New version")
     browser.fill("Schema", '{"type":"record","name":"Parcel","fields":[{"name":"id","type":"string"}]}')
     browser.click("button", "Check")
-    browser.see("It is not compatible:")
+    browser.see("The schema is incompatible:")
     browser.fill("Schema", '{"type":"record","name":"Parcel","fields":[]}')
     browser.click("button", "Register")
-    browser.see("parcel has version 2.")
+    browser.see("Registered parcel version 2.")
     browser.click(".tabs a", "Version 1")
     browser.until("document.querySelector('main pre.value')?.textContent.includes('long')")
 
 
-def test_a_topic_checks_its_values_with_a_schema(browser: Browser, node: Node) -> None:
+def test_schema_validation_can_be_turned_on_and_off(browser: Browser, node: Node) -> None:
     schema = {"type": "record", "name": "Seat", "fields": [{"name": "row", "type": "long"}]}
     node.call("PUT", "/schemas/seat", {"type": "avro", "schema": json.dumps(schema)})
     node.produce("seats", {"json": {"row": 1}, "partition": 0})
     sign_in(browser, node)
     go(browser, "#/topics/seats/settings")
-    for name, said, status in (("seat", "Values are checked with seat.", 422), ("", "Any value is taken.", 200)):
+    for name, said, status in (("seat", "Values are now validated against seat.", 422), ("", "Schema validation is off.", 200)):
         browser.until("!!document.querySelector('main select')")
         choose = f"one.value = '{name}'; one.dispatchEvent(new Event('change'))"
         browser.evaluate(f"(() => {{ const one = document.querySelector('main select'); {choose}; }})()")
@@ -206,10 +206,10 @@ def test_a_topic_checks_its_values_with_a_schema(browser: Browser, node: Node) -
         except urllib.error.HTTPError as refused:
             found = refused.code
         assert found == status
-        browser.until(f"!!document.querySelector('.facts a[href$=seat]') === {json.dumps(bool(name))}")
+        browser.until(f"!!document.querySelector('.properties a[href$=seat]') === {json.dumps(bool(name))}")
 
 
-def test_dead_letters_of_a_queue_are_given_back(browser: Browser, node: Node) -> None:
+def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     queue = "/broker/queue/mails/mailer"
     node.produce("mails", *({"value": f"mail {n}", "partition": 0} for n in range(5)))
     node.call("PUT", queue, {"max_attempts": 1, "dead_letter": "mails.dead"})
@@ -219,36 +219,36 @@ def test_dead_letters_of_a_queue_are_given_back(browser: Browser, node: Node) ->
     browser.click("nav a", "Queues")
     browser.click("td a", "mailer")
     browser.see("In flight\n2")
-    browser.see("Dead letters so far\n1")
+    browser.see("Total dead letters\n1")
     browser.until("document.querySelectorAll('tbody tr').length === 3")
-    browser.fill("Reason begins with", "disk")
+    browser.fill("Reason prefix", "disk")
     browser.click("button", "Redrive")
-    browser.see("0 records given back to the queue.")
-    browser.fill("Reason begins with", "smtp")
+    browser.see("0 records sent back to the queue.")
+    browser.fill("Reason prefix", "smtp")
     browser.click("button", "Redrive")
-    browser.see("1 record given back to the queue.")
+    browser.see("1 record sent back to the queue.")
     browser.see("Ready\n3")
 
 
-def test_on_a_phone_no_column_is_cut(browser: Browser, node: Node) -> None:
+def test_no_column_is_clipped_on_a_phone(browser: Browser, node: Node) -> None:
     node.produce("phone", {"json": {"a-long-field-name": "x" * 300, "n": 1}, "partition": 0, "key": "k" * 80})
     node.call("POST", "/broker/commit", {"topic": "phone", "group": "readers", "partition": 0, "offset": 0})
     node.call("PUT", "/kv/phone/key", b"x" * 500)
     node.call("POST", "/broker/queue/phone/callers/receive")
     browser.send("Emulation.setDeviceMetricsOverride", width=390, height=844, deviceScaleFactor=1, mobile=True)
     sign_in(browser, node)
-    browser.see("Traffic of this node")
+    browser.see("Traffic on this node")
     for place, text in (
-        ("overview", "The node works"), ("topics", "phone"), ("topics/phone", "phone"),
+        ("overview", "The node is healthy"), ("topics", "phone"), ("topics/phone", "phone"),
         ("topics/phone/partitions", "First offset"),
         ("groups", "readers"), ("groups/readers", "Next offset"), ("queues", "callers"), ("queues/phone/callers", "Time left"),
-        ("keys", "phone"), ("keys/phone", "Version"), ("cluster", "This node is alone"),
+        ("keys", "phone"), ("keys/phone", "Version"), ("cluster", "This is a standalone node"),
         ("schemas", "Schemas"), ("query", "Query"),
     ):  # fmt: skip
         go(browser, f"#/{place}")
         browser.until(f"document.querySelector('main').innerText.includes({json.dumps(text)})")
         cut = browser.evaluate(
-            "[document.documentElement, ...document.querySelectorAll('.scrolls, main td, nav')]"
+            "[document.documentElement, ...document.querySelectorAll('.table-frame, main td, nav')]"
             ".filter((one) => one.scrollWidth > one.clientWidth + 1 && getComputedStyle(one).display !== 'inline')"
             ".map((one) => `${one.tagName} ${one.className} ${one.innerText.slice(0, 40)}`)"
         )

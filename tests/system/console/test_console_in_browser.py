@@ -1,4 +1,4 @@
-"""The console in a real browser, against a real node: what a person does with it."""
+"""Browser tests of everyday console use, against a real node."""
 
 from __future__ import annotations
 
@@ -23,11 +23,11 @@ pytestmark = [
 MARKUP = "<img src=x onerror=\"document.title='markup'\"><b>not bold</b>"
 
 
-def test_a_topic_from_its_first_record_to_its_end(browser: Browser, node: Node) -> None:
+def test_a_topic_can_be_created_produced_to_resized_and_deleted(browser: Browser, node: Node) -> None:
     browser.open(node.url + "/")
     browser.fill("Token", "wrong")
     browser.press("Enter")
-    browser.see("does not know this token")
+    browser.see("Invalid token")
     browser.fill("Token", "dev")
     browser.press("Enter")
     browser.see("Records per second")
@@ -38,7 +38,7 @@ def test_a_topic_from_its_first_record_to_its_end(browser: Browser, node: Node) 
     browser.fill("Name", "orders")
     browser.fill("Partitions", "2")
     browser.press("Enter")
-    browser.see("orders has 2 partitions.")
+    browser.see("Created orders with 2 partitions.")
 
     browser.click(".tabs a", "Produce")
     browser.fill("Value", MARKUP)
@@ -57,20 +57,20 @@ def test_a_topic_from_its_first_record_to_its_end(browser: Browser, node: Node) 
     browser.click(".tabs a", "Settings")
     browser.fill("Number of partitions", "3")
     browser.press("Enter")
-    browser.see("orders has 3 partitions now.")
+    browser.see("orders now has 3 partitions.")
     browser.click("button", "Delete topic")
     browser.until("document.querySelector('dialog button.danger').disabled")
     browser.type("orders")
     browser.press("Enter")
-    browser.see("orders is deleted.")
+    browser.see("orders was deleted.")
     browser.until("document.querySelector('h1').textContent === 'Topics'")
     assert "orders" not in [one["topic"] for one in node.call("GET", "/broker/topics")["topics"]]
     visited = browser.evaluate("[location.href, ...performance.getEntriesByType('resource').map((one) => one.name)].join(' ')")
     assert "/broker/topics" in visited
-    assert not re.search(r"\bdev\b", visited), "the token never stands in an address"
+    assert not re.search(r"\bdev\b", visited), "the token must never appear in a URL"
 
 
-def test_records_of_all_partitions_are_in_order_of_time_and_live(browser: Browser, node: Node) -> None:
+def test_records_are_merged_by_timestamp_and_tailed_live(browser: Browser, node: Node) -> None:
     node.call("POST", "/broker/topics", {"name": "merged", "partitions": 3})
     node.produce(
         "merged", *({"value": f"v{n}", "partition": n * n % 3, "timestamp_ms": 1_700_000_000_000 + n} for n in range(120))
@@ -80,9 +80,9 @@ def test_records_of_all_partitions_are_in_order_of_time_and_live(browser: Browse
     for address, order in (("#/topics/merged", range(119, -1, -1)), ("#/topics/merged?from=earliest", range(120))):
         go(browser, address)
         browser.until(f"{shown}.length === 50 && {shown}[0] === 'v{order[0]}'")
-        browser.click("button", "More")
+        browser.click("button", "Load more")
         browser.until(f"{shown}.length === 100")
-        browser.click("button", "More")
+        browser.click("button", "Load more")
         browser.until(f"{shown}.length === 120")
         assert browser.evaluate(shown) == [f"v{n}" for n in order]
 
@@ -101,15 +101,15 @@ def test_records_of_all_partitions_are_in_order_of_time_and_live(browser: Browse
     browser.see('{\n  "id": 9007199254740993,\n  "sum": 12.5,\n  "of": []\n}')
 
 
-def test_keys_are_changed_only_as_they_were_seen(browser: Browser, node: Node) -> None:
+def test_kv_edits_use_compare_and_set(browser: Browser, node: Node) -> None:
     node.call("PUT", "/kv/app/limits%2Fdaily", b"10")
     sign_in(browser, node)
-    browser.click("nav a", "Keys")
+    browser.click("nav a", "KV store")
     browser.click("td a", "app")
     browser.click("td a", "limits/daily")
     browser.fill("Value", "11")
     browser.click("button", "Save")
-    browser.see("limits/daily is changed.")
+    browser.see("limits/daily was saved.")
     browser.see("Version\n2")
     assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTE=", "cas": 2}
     node.call("PUT", "/kv/app/limits%2Fdaily", b"12")
@@ -117,17 +117,17 @@ def test_keys_are_changed_only_as_they_were_seen(browser: Browser, node: Node) -
     browser.click("button", "Save")
     browser.see("cas_mismatch")
     assert node.call("GET", "/kv/app/limits/daily") == {"value": "MTI=", "cas": 3}
-    browser.click("button", "Read again")
+    browser.click("button", "Reload")
     browser.until("document.querySelector('textarea').value === '12'")
     browser.click("button", "Delete key")
     browser.press("Escape")
     browser.click("button", "Delete key")
     browser.click("dialog button", "Delete key")
-    browser.see("No key here.")
+    browser.see("No keys found.")
 
 
-def test_the_editor_changes_no_byte_that_nobody_touched(browser: Browser, node: Node) -> None:
-    """A text field makes LF of every line end, and a decoder drops a byte-order mark."""
+def test_the_editor_preserves_unedited_bytes(browser: Browser, node: Node) -> None:
+    """A text area converts line endings to LF, and a decoder drops the byte-order mark by default."""
     saved = b"\xef\xbb\xbf[limits]\r\ndaily = 10\r\nweekly = 70\r\n"
     node.call("PUT", "/kv/app/settings", saved)
     sign_in(browser, node)
@@ -142,7 +142,7 @@ def test_the_editor_changes_no_byte_that_nobody_touched(browser: Browser, node: 
         assert base64.b64decode(node.call("GET", "/kv/app/settings")["value"]) == expected
 
 
-def test_a_query_is_asked_and_goes_on(browser: Browser, node: Node) -> None:
+def test_a_query_runs_once_and_continuously(browser: Browser, node: Node) -> None:
     node.produce("sales", *({"json": {"item": item, "n": n}, "partition": 0} for n, item in enumerate(("tea", "milk", "tea"))))
     node.call("POST", "/broker/commit", {"topic": "sales", "group": "billing", "partition": 0, "offset": 0})
     sign_in(browser, node)
@@ -152,15 +152,15 @@ def test_a_query_is_asked_and_goes_on(browser: Browser, node: Node) -> None:
     go(browser, "#/query?topic=sales")
     browser.until("document.querySelector('textarea').value.includes('sales')")
     browser.press("Enter", control=True)
-    browser.see("3 rows out of 3 records")
+    browser.see("3 rows from 3 records")
     aggregate = {"group_by": ["item"], "measures": [{"op": "sum", "field": "n", "as": "total"}]}
     browser.fill("Query", json.dumps({"source": {"topic": "sales", "partitions": "all"}, "aggregate": aggregate}))
     browser.click("summary", "Run continuously")
     browser.fill("Name", "by-item")
-    browser.fill("Into keys", "items")
+    browser.fill("Output KV namespace", "items")
     browser.click("label.switch", "Dry run")
     browser.press("Enter")
-    browser.see("by-item runs.")
+    browser.see("by-item was started.")
     browser.click("button", "Pause")
     browser.see("paused")
     assert node.call("GET", "/streams/by-item")["state"] == "paused"
@@ -168,13 +168,13 @@ def test_a_query_is_asked_and_goes_on(browser: Browser, node: Node) -> None:
     browser.see("running")
 
 
-def test_what_a_token_may_not_see_is_said_and_the_rest_works(browser: Browser, node: Node) -> None:
+def test_a_missing_scope_is_reported_and_other_views_still_work(browser: Browser, node: Node) -> None:
     node.produce("public", {"value": "for readers"})
     node.produce("secrets", {"value": "for others"})
     sign_in(browser, node, "reader")
-    for view, scope in (("Cluster", "admin"), ("Keys", "kv")):
+    for view, scope in (("Cluster", "admin"), ("KV store", "kv")):
         browser.click("nav a", view)
-        browser.see("Not with this token")
+        browser.see("Permission denied")
         browser.see(f"This token lacks the scope '{scope}'.")
     browser.click("nav a", "Topics")
     browser.click("td a", "public")
@@ -185,14 +185,14 @@ def test_what_a_token_may_not_see_is_said_and_the_rest_works(browser: Browser, n
     assert browser.evaluate("sessionStorage.length") == 0
 
 
-def test_the_call_that_is_shown_does_the_same_in_a_shell(browser: Browser, node: Node) -> None:
+def test_the_curl_command_repeats_the_request(browser: Browser, node: Node) -> None:
     node.call("POST", "/broker/topics", {"name": "shell", "partitions": 1})
     sign_in(browser, node)
     go(browser, "#/topics/shell/produce")
     browser.fill("Value", "it's $HOME\n\\n")
     browser.fill("Key", "ключ")
     browser.click("button", "Produce")
-    browser.click("summary", "As a call of curl")
+    browser.click("summary", "Show curl command")
     command = browser.evaluate("document.querySelector('.notice pre').textContent")
     subprocess.run(
         ["sh", "-c", f"{command} --fail"], env=os.environ | {"TOKEN": "dev"}, check=True, timeout=30, capture_output=True
@@ -202,7 +202,7 @@ def test_the_call_that_is_shown_does_the_same_in_a_shell(browser: Browser, node:
     assert first["key"] == second["key"] == "ключ"
 
 
-def test_a_follower_shows_and_changes_the_cluster_and_may_be_made_the_leader(browser: Browser, tmp_path: Path) -> None:
+def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser, tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = cluster.wait_leader()
@@ -215,27 +215,27 @@ def test_a_follower_shows_and_changes_the_cluster_and_may_be_made_the_leader(bro
         browser.click("summary", "New topic")
         browser.fill("Name", "orders")
         browser.press("Enter")
-        browser.see("orders has 8 partitions.")
+        browser.see("Created orders with 8 partitions.")
         browser.click(".tabs a", "Produce")
         browser.fill("Value", "through a follower")
         browser.click("button", "Produce")
         browser.click(".notice a", "offset 0")
         browser.see("through a follower")
         browser.click("nav a", "Cluster")
-        browser.see("Lag: entries of the log")
+        browser.see("Lag is the number of log entries")
         row = f"[...document.querySelectorAll('tbody tr')].find((one) => one.innerText.startsWith('{follower}'))"
         browser.until(f"{row}?.querySelector('button') && ({row}.id = 'mine')")
         browser.click("#mine button", "Transfer leadership")
         browser.click("dialog button", "Transfer")
-        browser.see(f"{follower} leads in term")
+        browser.see(f"{follower} is now the leader in term")
         browser.until(f"{row}.innerText.includes('leader')")
         browser.see(f"{follower} · leader")
         assert cluster.wait_leader() == follower
 
 
-def test_figures_are_reckoned_as_prometheus_does(browser: Browser, node: Node) -> None:
+def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
-    reckoned = browser.evaluate("""(async () => {
+    computed = browser.evaluate("""(async () => {
       const { Reading } = await import("./metrics.js");
       const text = (a, b, fast, slow) => `# HELP x y
     x_total{topic="a\\\\"}"} ${a}
@@ -251,36 +251,36 @@ def test_figures_are_reckoned_as_prometheus_does(browser: Browser, node: Node) -
       const rates = [now.rate("x_total"), now.rate("x_total", { topic }), before.rate("x_total")];
       return [now.value("x_total"), ...rates, now.quantile("d", 0.5)];
     })()""")
-    assert reckoned == [146, (40 + 6) / 2, 20, None, pytest.approx(0.15)]  # b began anew: it grew by 6
+    assert computed == [146, (40 + 6) / 2, 20, None, pytest.approx(0.15)]  # counter b was reset, so it grew by 6
 
 
-def test_trouble_that_passes_is_said_and_passes(browser: Browser, node: Node) -> None:
+def test_polling_reports_transient_errors_and_continues(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     told = browser.evaluate("""(async () => {
-      const { ApiError, every } = await import("./api.js");
+      const { ApiError, poll } = await import("./api.js");
       const [leave, told] = [new AbortController(), []];
-      leave.signal.addEventListener("trouble", ({ detail }) => told.push(detail && detail.status));
+      leave.signal.addEventListener("retry", ({ detail }) => told.push(detail && detail.status));
       const answers = [null, 503, 0, null, null, 404];
       const task = async () => {
         const status = answers.shift();
         if (status !== null) throw new ApiError(status, { message: "no" });
       };
-      await every(0, leave.signal, task).catch((error) => told.push(`ended by ${error.status}`));
+      await poll(0, leave.signal, task).catch((error) => told.push(`ended by ${error.status}`));
       return told;
     })()""")
     assert told == [503, 0, None, "ended by 404"]
 
 
-def test_nothing_is_asked_while_nobody_looks(browser: Browser, node: Node) -> None:
+def test_polling_pauses_while_the_tab_is_hidden(browser: Browser, node: Node) -> None:
     sign_in(browser, node)
     counted = browser.evaluate("""(async () => {
-      const { every } = await import("./api.js");
+      const { poll } = await import("./api.js");
       const turn = () => new Promise((resolve) => setTimeout(resolve));
       let hidden = true;
       Object.defineProperty(document, "hidden", { get: () => hidden });
       const leave = new AbortController();
       const counts = [0];
-      const running = every(0, leave.signal, async () => { counts[0] += 1; }).catch(() => "ended");
+      const running = poll(0, leave.signal, async () => { counts[0] += 1; }).catch(() => "ended");
       await turn(); await turn(); await turn();
       counts.push(counts[0]);
       hidden = false;

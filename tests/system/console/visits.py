@@ -1,4 +1,4 @@
-"""What the tests in the browser share: the node asked directly, signing in, going to a view."""
+"""Helpers for the browser tests: direct API requests, signing in and navigation."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ TYPED = "application/vnd.ayder.records+ndjson"
 
 
 class Node:
-    """The node behind the page, asked directly."""
+    """A client that calls the node's API directly, bypassing the console."""
 
     def __init__(self, url: str) -> None:
         self.url = url
