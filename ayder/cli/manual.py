@@ -77,14 +77,14 @@ def directory() -> Path:
 
 
 def files() -> dict[str, Path]:
-    """Return all files by name.
+    """Return all text files by name.
 
     A page is named by its path below ``docs`` without the suffix (``guides/kv-store``), a README by its directory, and any other
     file by its path (``deploy/nginx.conf``).
     """
     root = directory()
     paths = [path for folder in _FOLDERS for path in sorted((root / folder).rglob("*")) if path.is_file()]
-    names = {_name(path.relative_to(root)): path for path in paths if path.suffix != ".pyc"}
+    names = {_name(path.relative_to(root)): path for path in paths if path.suffix not in (".pyc", ".png")}
     return names | {"changelog": root / "CHANGELOG.md"}
 
 
