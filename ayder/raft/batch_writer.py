@@ -1,14 +1,13 @@
-"""Group commit: gives the log one batch after the other on a thread of its own, and maintains it when there is none.
+"""Group commit: writes one batch at a time on a dedicated thread, and runs log maintenance when there is none.
 
-Owns: the thread, the one batch in flight, when the next write begins, the pause on a full disk. Must not know: what is in a
-batch, what follows from its being written.
+Records that arrive during a write form the next batch, so no timer is needed. When a write finishes, the responses are sent,
+the sockets are polled once more, and only then does the next write start. Clients that just got a response can therefore join
+that write, instead of splitting into two groups that wait for each other's syncs (ADR 0003). A standalone node waits briefly
+for those clients. A cluster leader cannot respond until the previous block is replicated, so it waits for that if replication
+is fast.
 
-Records that come while a batch is written are the next one, so no timer is needed. When a write has ended, first the answers
-leave, then the sockets are read once more, and then the next write begins. So the clients that were answered are in it with their
-next records, instead of falling into two groups that wait for each other's syncs (ADR 0003). A node alone gives them a moment for
-that. The leader of a cluster waits for the copies of the block before, where they come soon: only then it can answer.
-
-Invariants: one write is in flight; after any failure but a full disk there is no further one: the exception ends the node.
+Invariants: at most one write is in flight. After any failure other than a full disk, nothing more is written and the
+exception stops the node.
 """
 
 from __future__ import annotations
@@ -34,41 +33,41 @@ __all__ = ["BatchSource", "BatchWriter"]
 
 _Result = TypeVar("_Result")
 
-_QUICK_S = 0.0005
-"""A write that ends sooner than this is worth waiting for, instead of a pass of Trio's loop."""
-_MOMENT_S = 0.0002
-"""How long the event loop waits for the next records of clients that were answered."""
+_FAST_WRITE_S = 0.0005
+"""If writes take less than this many seconds, blocking for one is cheaper than an iteration of Trio's event loop."""
+_CLIENT_WAIT_S = 0.0002
+"""Time, in seconds, that the event loop waits for the next records from clients that just got a response."""
 
 
 def _nothing() -> None:
-    """What a log store does between two appends that has nothing to do."""
+    """Do nothing. Used for log stores that have no work to do between appends."""
 
 
 class BatchSource(Protocol):
-    """Where batches come from, and who is told of them."""
+    """Supplies batches to the ``BatchWriter`` and is told the outcome of each write."""
 
     def next_batch(self) -> Ready | None:
-        """The next batch that needs a write."""
+        """Return the next batch that needs a write, or ``None``."""
         ...
 
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
-        """The call that writes a batch, for the writer thread."""
+        """Return a function that writes the batch, to be run on the writer thread."""
         ...
 
     def batch_written(self, batch: Ready, placements: list[Placement]) -> None:
-        """A batch is on disk: do what follows from it, and send the answers."""
+        """Handle a batch that is now on disk, and send the responses."""
         ...
 
     def missing_requests(self) -> int:
-        """How many of the requests answered last have no successor yet, if each client sends one after the other."""
+        """Return how many of the clients that just got a response have not yet sent another request."""
         ...
 
-    def awaits_copies(self) -> bool:
-        """Whether what was written last is about to be committed, and its clients to be answered."""
+    def awaits_replication(self) -> bool:
+        """Return whether the last write is about to be committed, so that its clients will soon get responses."""
         ...
 
     def batch_refused(self, full: StorageFull) -> float:
-        """The disk had no room for the batch. Returns for how many seconds no further write is to be tried."""
+        """Handle a write that failed on a full disk. Return the number of seconds to wait before the next write."""
         ...
 
 
@@ -77,45 +76,45 @@ class BatchWriter:
 
     def __init__(self, log: DriverLog, source: BatchSource, maintenance: MaintenanceTimer) -> None:
         self.poller = Poller()
-        self.poller.iteration_ended = self._turn_ended
+        self.poller.iteration_ended = self._iteration_ended
         self.may_wait = True
-        """Whether the event loop has nothing better to do than to wait a moment: no task waits for a peer's data."""
+        """Whether the event loop may block briefly, which requires that no task is waiting for data from a peer."""
         self.last_append_s = 0.0
-        """How long the last write and sync took."""
+        """Duration of the last write and sync, in seconds."""
         self._log = log
         self._source = source
         self._maintenance = maintenance
         self._writer: LogWriter | None = None
         self._is_busy = False
-        """Whether the thread runs a call."""
+        """Whether the writer thread is running a call."""
         self._in_flight: Ready | None = None
-        """The batch that is being written; ``None`` while the log is maintained."""
+        """The batch being written, or ``None`` during log maintenance."""
         self._began = 0.0
-        self.has_answers_left = False
-        """Whether clients were answered, and the sockets are read once more before the next write."""
-        self._patient_until = 0.0
-        """How long their next records are waited for; 0: no wait has begun."""
-        self._rests_until = 0.0
-        """No write is tried before this time of Trio's clock."""
+        self.has_sent_responses = False
+        """Whether responses were just sent, so that the sockets must be polled once more before the next write."""
+        self._client_deadline = 0.0
+        """Deadline for the next records from those clients, or 0 if no wait is in progress."""
+        self._paused_until = 0.0
+        """No write is attempted before this time on Trio's clock."""
         self._idle = trio.Event()
-        """Not set while somebody waits until there is nothing to write."""
+        """Unset while a task is waiting in ``wait_idle``."""
         self._idle.set()
         self._calls: deque[Callable[[], None]] = deque()
-        """Calls that wait for their turn between two writes."""
+        """Calls queued to run between two writes."""
 
     def start(self) -> None:
-        """Start the thread. The poller has to run, too."""
+        """Start the writer thread. The caller must also run the poller."""
         self._writer = LogWriter("ayder-log-writer", self._log.fill_ahead if fills_ahead(self._log) else _nothing)
         self.poller.watch(self._writer.descriptor, self._ended)
 
     async def stop(self) -> None:
-        """End the thread after the write in flight: nobody may take that for undone, so call it shielded."""
+        """Stop the thread once the write in flight finishes. Shield this call, because that write cannot be undone."""
         thread, self._writer = self._writer, None
         if thread is not None:
             await trio.to_thread.run_sync(thread.close)
 
     async def call(self, call: Callable[[], _Result]) -> _Result:
-        """Make a call on the thread, between two writes; raises what it raises. Not cancellable once it has begun."""
+        """Run ``call`` on the writer thread between two writes. It cannot be cancelled once it has started."""
         job, token = Job(call), trio.lowlevel.current_trio_token()
 
         def make() -> None:
@@ -126,55 +125,54 @@ class BatchWriter:
         return await job.wait(partial(self._withdraw, make))
 
     def _withdraw(self, call: Callable[[], None]) -> bool:
-        """Keep a call from being made; ``False``: it has begun."""
+        """Remove a queued call. Return ``False`` if it has already started."""
         if call not in self._calls:
             return False
         self._calls.remove(call)
         return True
 
     async def wait_idle(self) -> None:
-        """Return when everything that is there to be written is written. Until then no write waits for copies."""
+        """Wait until all pending data is written. In the meantime, writes do not wait for replication."""
         if self._idle.is_set():
             self._idle = trio.Event()
         self.poller.end_iteration()
         await self._idle.wait()
 
-    def answers_left(self) -> None:
-        """Clients were answered: look at the sockets once more before the next write."""
-        self.has_answers_left = True
+    def responses_sent(self) -> None:
+        """Note that responses were sent, so that the sockets are polled once more before the next write."""
+        self.has_sent_responses = True
         self.poller.end_iteration()
 
-    def _turn_ended(self) -> None:
-        if self.has_answers_left and self._waits_for_clients():
+    def _iteration_ended(self) -> None:
+        if self.has_sent_responses and self._waits_for_clients():
             self.poller.end_iteration()
             return
-        self.has_answers_left = False
+        self.has_sent_responses = False
         self.write_next()
 
     def _waits_for_clients(self) -> bool:
-        """Whether to look at the sockets once more, and to give the clients a moment for that."""
+        """Return whether to poll the sockets again, and if so, give the clients a moment to send their next records."""
         now = time.perf_counter()
-        if not self._patient_until:
-            self._patient_until = now + (_MOMENT_S if self.may_wait else 0.0)
-        elif now >= self._patient_until or self._source.missing_requests() <= 0:
-            self._patient_until = 0.0
+        if not self._client_deadline:
+            self._client_deadline = now + (_CLIENT_WAIT_S if self.may_wait else 0.0)
+        elif now >= self._client_deadline or self._source.missing_requests() <= 0:
+            self._client_deadline = 0.0
             self.poller.wait_for_more(0.0)
             return False
-        self.poller.wait_for_more(max(0.0, self._patient_until - now))
+        self.poller.wait_for_more(max(0.0, self._client_deadline - now))
         return True
 
     def write_next(self) -> None:
-        """Begin the next write, unless one is in flight, clients were just answered or soon will be, or there is nothing to
-        write."""
+        """Start the next write, if any, unless one is in flight or responses were just sent or are about to be."""
         thread = self._writer
-        if self._is_busy or self.has_answers_left or thread is None:
+        if self._is_busy or self.has_sent_responses or thread is None:
             return
-        if self._idle.is_set() and self._source.awaits_copies():
+        if self._idle.is_set() and self._source.awaits_replication():
             return
-        if self._rests_until:
-            if trio.current_time() < self._rests_until:
+        if self._paused_until:
+            if trio.current_time() < self._paused_until:
                 return
-            self._rests_until = 0.0
+            self._paused_until = 0.0
         if self._calls:
             self._begin(thread, self._calls.popleft(), None)
             return
@@ -189,11 +187,11 @@ class BatchWriter:
 
     def _begin(self, thread: LogWriter, call: Callable[[], object], batch: Ready | None) -> None:
         self._is_busy, self._in_flight, self._began = True, batch, time.perf_counter()
-        self.poller.wait_for_more(_QUICK_S if self.may_wait and self.last_append_s < _QUICK_S else 0.0)
+        self.poller.wait_for_more(_FAST_WRITE_S if self.may_wait and self.last_append_s < _FAST_WRITE_S else 0.0)
         thread.begin(call)
 
     def _ended(self) -> None:
-        """Callback of the poller: the thread is free again."""
+        """Handle the completion of a call on the writer thread. Called by the poller."""
         assert self._writer is not None
         self.poller.wait_for_more(0.0)
         try:
@@ -201,7 +199,7 @@ class BatchWriter:
         except StorageFull as full:
             self._is_busy = False
             pause_s = self._source.batch_refused(full)
-            self._rests_until = trio.current_time() + pause_s if pause_s else 0.0
+            self._paused_until = trio.current_time() + pause_s if pause_s else 0.0
         else:
             self._is_busy = False
             if self._in_flight is not None:

@@ -1,20 +1,22 @@
-"""The Raft rules as a state machine without I/O: elections, log replication, commitment, membership changes.
+"""The Raft rules as a state machine without I/O: elections, log replication, commitment and membership changes.
 
-Owns: what each message and each tick changes, and which write must be synced before which message leaves. Must not know: disks,
-sockets, clocks, randomness, Trio, what a payload means. Time is a count of ticks; the wall clock and the spread of timeouts are
-arguments; the driver reports a finished write with ``persisted``. Nothing here awaits, so each call is atomic for every task.
+This module decides what each message and tick changes, and which write must be synced before which message is sent. Time is a
+tick count, the wall clock and the timeout jitter are arguments, and the driver reports a finished write by calling
+``persisted``. Nothing here awaits, so every call is atomic with respect to other tasks.
 
-How it is driven: ``tick``, ``step``, ``propose``, ``read_index`` and the rest change the state at once. Then, in any order:
+``tick``, ``step``, ``propose``, ``read_index`` and the other inputs change the state immediately. The driver then collects
+the output, in any order:
 
-* ``take_messages``: messages that may leave now. They depend on nothing that is not on disk (heartbeats, pre-votes, refusals);
-* ``take_ready``: the next batch for the disk, with the messages that may leave only after it. One batch is in flight at a time
-  (ADR 0003): the driver writes it, calls ``persisted`` and sends its messages. A batch of messages only needs no write;
-* ``next_append(peer)``: what the stream to that follower should send next. A leader sends while it syncs its own copy, which
-  counts only when it was synced (thesis 10.2.1);
-* ``take_reads``: linearizable reads that may be served, or that failed.
+* ``take_messages`` returns messages that can be sent now because they depend on no unsynced state (heartbeats, pre-votes,
+  rejections).
+* ``take_ready`` returns the next batch to write, with the messages that must wait for it. One batch is in flight at a time
+  (ADR 0003): the driver writes it, calls ``persisted`` and sends its messages. A batch that has only messages needs no write.
+* ``next_append(peer)`` returns what to send to that follower next. A leader replicates entries while it syncs its own copy,
+  which counts only once it is synced (thesis 10.2.1).
+* ``take_reads`` returns the linearizable reads that can be served or have failed.
 
-Invariants (``check_invariants``): the guarantees R-1, R-2, R-4, R-6 ... R-14 and R-16 of docs/guarantees.md, as far as one node
-can see them. Source: Raft (extended version) figure 2; thesis 3.4 - 3.10, 4, 6.2, 6.4, 9.6, 10.2.1.
+``check_invariants`` checks guarantees R-1, R-2, R-4, R-6 to R-14 and R-16, as far as a single node can. References: figure 2
+of the extended Raft paper; thesis 3.4 - 3.10, 4, 6.2, 6.4, 9.6, 10.2.1.
 """
 
 from __future__ import annotations
@@ -23,7 +25,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Term
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.raft.founding import FoundingNode
+from ayder.raft.founding import BootstrapNode
 from ayder.raft.history import mark_of
 from ayder.raft.leader import Leader, ReadReady
 from ayder.raft.membership import MemberAddress, Membership
@@ -53,12 +55,12 @@ __all__ = ["Consensus", "LogView", "ReadReady", "Ready", "Role"]
 _FromLeader = AppendEntries | Heartbeat | InstallSnapshot
 
 
-class Consensus(FoundingNode):
-    """One node of a Raft group. The module header gives the order of calls, ``NodeState`` the constructor and the properties."""
+class Consensus(BootstrapNode):
+    """One node of a Raft group. See the module docstring for the call order, and ``NodeState`` for the constructor."""
 
     # -- time -----------------------------------------------------------------------------------------------------
     def tick(self) -> None:
-        """One tick passed. A node that heard no leader for an election timeout stands for election (thesis 3.4)."""
+        """Advance time by one tick. A node that has not heard from a leader for an election timeout campaigns (thesis 3.4)."""
         self._tick_reports()
         if self.leadership is not None:
             self.leadership.tick()
@@ -68,7 +70,7 @@ class Consensus(FoundingNode):
         self._silent_ticks += 1
         if self._silent_ticks % self._heartbeat_ticks == 0:
             self._ask_founders()
-        if self.in_flight is not None:  # a vote for itself would have to wait for the same disk
+        if self.in_flight is not None:  # its own vote would have to wait for the same disk
             return
         self._ticks_waited += 1
         if self._has_waited_enough():
@@ -76,22 +78,22 @@ class Consensus(FoundingNode):
 
     # -- elections ------------------------------------------------------------------------------------------------
     def campaign(self) -> None:
-        """Begin a pre-vote, if this node may stand for election (thesis 9.6). The only voter stands at once."""
+        """Start a pre-vote if this node is eligible (thesis 9.6). A sole voter starts the election directly."""
         assert self.role is not Role.LEADER, self
         self._draw_timeout()
-        if not self._memberships.may_stand(self.node_id, self.commit_index) or not self.may_vote or not self._may_win:
+        if not self._memberships.may_campaign(self.node_id, self.commit_index) or not self.may_vote or not self._may_win:
             return
         if self.awaited_founders:
             return
         if self.membership.all_voters == (self.node_id,):
-            self._stand(transfer=False)
+            self._start_election(transfer=False)
             return
         self.role, self.leader_id = Role.FOLLOWER, None
         self._poll = Poll(self.current_term + 1, pre_vote=True, transfer=False, granted={self.node_id})
         self._send_now += self._requests(self._poll)
 
-    def _stand(self, *, transfer: bool) -> None:
-        """Begin an election in a new term. The vote for itself counts, and the requests leave, when term and vote are synced."""
+    def _start_election(self, *, transfer: bool) -> None:
+        """Start an election in a new term. The node's own vote counts, and requests are sent, once term and vote are synced."""
         self._adopt_term(self.current_term + 1)
         self.role = Role.CANDIDATE
         self.voted_for = self.node_id
@@ -110,11 +112,14 @@ class Consensus(FoundingNode):
         return self.log.is_up_to_date(self.last_index, self.last_term)
 
     def _leader_is_alive(self) -> bool:
-        """Whether this node leads, or heard its leader within an election timeout: then it refuses elections (thesis 4.2.3)."""
+        """Return whether this node is the leader or heard from it within an election timeout.
+
+        Such a node refuses to take part in elections (thesis 4.2.3).
+        """
         return self.role is Role.LEADER or (self.leader_id is not None and self._silent_ticks < self._election_ticks)
 
     def _on_pre_vote(self, message: RequestVote) -> None:
-        """Answer whether this node would vote for the sender. Nothing changes here (guarantee R-11)."""
+        """Tell the sender whether this node would vote for it, without changing any state (guarantee R-11)."""
         granted = (
             message.term > self.current_term
             and self.log.is_up_to_date(message.last_index, message.last_term)
@@ -153,7 +158,7 @@ class Consensus(FoundingNode):
         if result is VoteResult.LOST:
             self.role, self._poll = Role.FOLLOWER, None
         elif result is VoteResult.WON and poll.pre_vote:
-            self._stand(transfer=False)
+            self._start_election(transfer=False)
         elif result is VoteResult.WON:
             self._become_leader()
 
@@ -167,7 +172,7 @@ class Consensus(FoundingNode):
         self._append_own(EntryKind.NOOP, b"", self._last_time_ms)
 
     def _adopt_term(self, term: Term) -> None:
-        """Enter a newer term as a follower without a leader. Answers of older terms that still wait for the disk are dropped."""
+        """Enter a newer term as a follower with no leader, dropping replies from older terms that still await a sync."""
         assert term > self.current_term, (term, self)
         self.current_term, self.voted_for = term, None
         self._hard_state_changed = True
@@ -176,7 +181,10 @@ class Consensus(FoundingNode):
         self._follow(None)
 
     def _follow(self, leader_id: NodeId | None) -> None:
-        """Become or stay a follower. Reads of a leader that steps down fail, its proposals end unknown (guarantee R-12)."""
+        """Become or remain a follower.
+
+        When a leader steps down, its pending reads fail and the outcome of its proposals is unknown (guarantee R-12).
+        """
         if self.leadership is not None:
             self.remember()
             self._released_reads += self.leadership.fail_reads()
@@ -188,13 +196,13 @@ class Consensus(FoundingNode):
 
     # -- messages -------------------------------------------------------------------------------------------------
     def step(self, message: Message) -> None:
-        """A message arrived. One of an older term changes nothing; its sender learns the newer term (guarantee R-10)."""
+        """Handle a message. A message from an older term changes nothing; its sender is told the newer term (guarantee R-10)."""
         assert message.sender != self.node_id, message
         if isinstance(message, PeerReport):
             if self._on_peer_report(message):
                 self._follow(None)
-            elif (beginning := self._begin_anew()) is not None and beginning.term > self.current_term:
-                self._adopt_term(beginning.term)  # else another member has begun before, and asked for a vote in that term
+            elif (agreement := self._resume_after_restore()) is not None and agreement.term > self.current_term:
+                self._adopt_term(agreement.term)  # otherwise another member resumed first and requested votes in that term
             return
         self.rollback.spoke(message.sender)
         if isinstance(message, RequestVote) and message.sender in self.rollback.unrelated:
@@ -218,10 +226,10 @@ class Consensus(FoundingNode):
         self._dispatch(message)
 
     def _dispatch(self, message: Message) -> None:
-        """Handle a message of the current term. The most frequent kinds come first."""
+        """Handle a message from the current term. The most frequent types are checked first."""
         check = self.rollback
         if (check.contradiction or message.sender in check.unrelated) and isinstance(message, _FromLeader):
-            self._follow(message.sender)  # without an answer: this node does not count
+            self._follow(message.sender)  # no reply is sent, so this node does not count towards a quorum
             if not check.contradiction:
                 check.led_by_other_history(message.sender)
                 self._keep_log()
@@ -244,24 +252,27 @@ class Consensus(FoundingNode):
             case TimeoutNow():
                 self._on_timeout_now(message)
             case _:
-                raise TypeError(f"{type(message).__name__} is not a message of consensus")
+                raise TypeError(f"{type(message).__name__} is not a consensus message")
 
     def objection(self, message: Message) -> str | None:
-        """Why no correct member can have sent this message, ``None`` if one can. The driver refuses and logs such a message."""
+        """Return why no correct member could have sent this message, or ``None`` if the message is plausible.
+
+        The driver logs and drops implausible messages.
+        """
         leads = self.leadership is not None
         if leads and message.term == self.current_term and isinstance(message, _FromLeader):
-            return f"it says that it leads term {message.term}, and so does this node"
+            return f"the sender claims to be the leader of term {message.term}, but this node is"
         if isinstance(message, AppendReply) and leads and message.accepted and message.index > self.last_index:
-            return f"it says that it holds entry {message.index}, this leader has {self.last_index}"
+            return f"the sender claims to have entry {message.index}, but this leader's log ends at {self.last_index}"
         if isinstance(message, AppendEntries):
             terms = [message.prev_term, *(entry.term for entry in message.entries), message.term]
-            return None if terms == sorted(terms) else f"the terms of its entries go back: {terms}"
+            return None if terms == sorted(terms) else f"the terms of its entries decrease: {terms}"
         if isinstance(message, InstallSnapshot) and not 0 < message.snapshot.meta.term <= message.term:
             return f"a snapshot of term {message.snapshot.meta.term} comes from a leader of term {message.term}"
         return None
 
     def wants_snapshot(self, message: InstallSnapshot) -> bool:
-        """Whether the data of this snapshot are needed; if not, ``step`` answers without them."""
+        """Return whether this snapshot's data is needed. If it is not, ``step`` can reply without the data."""
         meta = message.snapshot.meta
         fresh = message.term >= self.current_term and meta.index > self.commit_index
         keeps_log = self.rollback.contradiction or message.sender in self.rollback.unrelated
@@ -275,9 +286,9 @@ class Consensus(FoundingNode):
 
     def _on_timeout_now(self, _message: TimeoutNow) -> None:
         if self.membership.is_voter(self.node_id) and self.may_vote:
-            self._stand(transfer=True)
+            self._start_election(transfer=True)
 
-    # -- following ------------------------------------------------------------------------------------------------
+    # -- follower -------------------------------------------------------------------------------------------------
     def _on_append_entries(self, message: AppendEntries) -> None:
         assert self.role is not Role.LEADER, (message, self)
         self._follow(message.sender)
@@ -306,12 +317,18 @@ class Consensus(FoundingNode):
         self._verified(message.sender, last, message.commit_index)
 
     def _keep_log(self) -> None:
-        """Nothing will replace this log here, so all of it is to be read and saved, with what is being written just now."""
+        """Treat the whole log as committed, including the write in flight, so that it can be read and saved.
+
+        Called after a contradiction, when nothing will replace this node's log any more.
+        """
         self.log.commit_to(self.log.persisted_index)
         self.remember()
 
     def _verified(self, leader_id: NodeId, index: LogIndex, commit_index: LogIndex) -> None:
-        """This log equals the leader's up to ``index``: acknowledge that when it is synced (guarantee R-8), commit no further."""
+        """Record that this log matches the leader's up to ``index``.
+
+        The acknowledgement is sent after the sync (guarantee R-8), and nothing after ``index`` is committed.
+        """
         self._verified_index = max(self._verified_index, index)
         self._commit(min(commit_index, index))
         self._send_after_sync.append(Outbound(leader_id, self._append_reply(True, index)))
@@ -340,7 +357,7 @@ class Consensus(FoundingNode):
         meta = message.snapshot.meta
         if meta.index > self.commit_index:
             if self.log.matches(meta.index, meta.term):
-                self._commit(meta.index)  # the log holds all of it: keep what follows
+                self._commit(meta.index)  # the log already covers the snapshot, so keep the later entries
             else:
                 self.log.restore(meta)
                 self._settled_index = 0
@@ -360,19 +377,20 @@ class Consensus(FoundingNode):
         verified = min(self._verified_index, self.log.persisted_index)
         return HeartbeatReply(self.current_term, self.node_id, round, verified, self.repair.incarnation, self.repair.damaged)
 
-    # -- leading --------------------------------------------------------------------------------------------------
-    def _demand_leadership(self) -> Leader:
+    # -- leader ---------------------------------------------------------------------------------------------------
+    def _require_leadership(self) -> Leader:
         if self.leadership is None:
-            raise AyderError(ErrorCode.NOT_LEADER, "this node does not lead", leader_url=None)
+            raise AyderError(ErrorCode.NOT_LEADER, "this node is not the leader", leader_url=None)
         return self.leadership
 
     def propose(self, kind: EntryKind, payload: bytes, now_ms: int) -> LogEntry:
-        """Append one entry to the leader's log. Raises ``AyderError`` (not_leader) elsewhere: it surely did not happen.
+        """Append one entry to the leader's log.
 
-        ``now_ms`` is log time; an entry never has less of it than the one before.
+        ``now_ms`` is log time, which never decreases from one entry to the next. Raises ``AyderError`` (not_leader) if this
+        node cannot accept proposals, in which case nothing was appended.
         """
-        if self._demand_leadership().holds_back:
-            raise AyderError(ErrorCode.NOT_LEADER, "this node is handing over its leadership", leader_url=None)
+        if self._require_leadership().rejects_proposals:
+            raise AyderError(ErrorCode.NOT_LEADER, "this node is transferring leadership to another node", leader_url=None)
         return self._append_own(kind, payload, now_ms)
 
     def _append_own(self, kind: EntryKind, payload: bytes, now_ms: int) -> LogEntry:
@@ -383,47 +401,53 @@ class Consensus(FoundingNode):
         return entry
 
     def read_index(self, token: Hashable) -> None:
-        """Begin a linearizable read: ``take_reads`` returns ``token`` with the index to wait for. Raises as ``propose`` does."""
-        self._demand_leadership().read_index(token)
+        """Start a linearizable read; ``take_reads`` later returns ``token`` with its read index.
+
+        Raises ``AyderError`` (not_leader) if this node is not the leader.
+        """
+        self._require_leadership().read_index(token)
 
     def transfer_leadership(self, target: NodeId | None = None) -> NodeId:
-        """Hand over to a voter (by default the one with the longest log). It catches up first; then proposals are refused until
-        it took over or failed.
+        """Transfer leadership to a voter, by default the one with the longest log.
 
-        Raises ``AyderError``: not_leader, or no_quorum when there is no other voter.
+        The target catches up first. Proposals are then rejected until it takes over or the transfer fails. Raises
+        ``AyderError``: not_leader, or no_quorum if there is no other voter.
         """
-        lead = self._demand_leadership()
+        lead = self._require_leadership()
         target = lead.best_successor() if target is None else target
         if target is None or target == self.node_id or target not in self.voters:
-            raise AyderError(ErrorCode.NO_QUORUM, "there is no other voter to hand over to")
+            raise AyderError(ErrorCode.NO_QUORUM, "there is no other voter to transfer leadership to")
         lead.transfer(target)
         return target
 
     def add_learner(self, node_id: NodeId, now_ms: int, addresses: Collection[MemberAddress] = ()) -> LogEntry:
-        """Add a member without a vote; ``addresses`` say where it is, when no configuration file does.
+        """Add a non-voting member. Pass ``addresses`` if no configuration file lists the member.
 
-        Raises ``AyderError``: not_leader, change_in_progress, invalid_request.
+        Raises ``AyderError``: not_leader, change_in_progress or invalid_request.
         """
         return self._change(lambda: self.membership.with_learner(node_id, addresses), now_ms)
 
     def promote(self, node_ids: NodeId | Collection[NodeId], now_ms: int) -> LogEntry:
-        """Make learners that are caught up voters, all in one joint configuration. Raises as ``add_learner`` does."""
+        """Promote caught-up learners to voters in a single joint configuration. Raises the same errors as ``add_learner``."""
         names = _names(node_ids)
         return self._change(lambda: self.membership.promoting(*names), now_ms, caught_up=names)
 
     def remove(self, node_ids: NodeId | Collection[NodeId], now_ms: int) -> LogEntry:
-        """Remove members, this leader too: it steps down when that is committed. Raises as ``add_learner`` does."""
+        """Remove members. A leader that removes itself steps down once the change is committed.
+
+        Raises the same errors as ``add_learner``.
+        """
         return self._change(lambda: self.membership.removing(*_names(node_ids)), now_ms)
 
     def _change(self, change: Callable[[], Membership], now_ms: int, caught_up: Collection[NodeId] = ()) -> LogEntry:
-        """Propose a configuration: one change at a time, and none before an entry of this term is committed.
+        """Propose a configuration. Only one change may be pending, and none until an entry of this term is committed.
 
-        Without the second condition two leaders could each commit a change (the bug of single-server changes found in 2015).
+        Without the second condition, two leaders could each commit a change (the single-server change bug found in 2015).
         """
-        lead = self._demand_leadership()
+        lead = self._require_leadership()
         pending = self.membership.is_joint or self.membership_index > self.commit_index
         if pending or self.commit_index < self.term_start_index:
-            raise AyderError(ErrorCode.CHANGE_IN_PROGRESS, "a change of the membership is not committed yet")
+            raise AyderError(ErrorCode.CHANGE_IN_PROGRESS, "another membership change is not committed yet")
         try:
             membership = change()
         except ValueError as error:
@@ -431,31 +455,33 @@ class Consensus(FoundingNode):
         for name in caught_up:
             if not lead.is_caught_up(name):
                 raise AyderError(ErrorCode.CHANGE_IN_PROGRESS, f"{name} has not caught up yet")
-        if not membership.has_quorum(lead.whole(membership.all_voters)):
-            raise AyderError(ErrorCode.CHANGE_IN_PROGRESS, "too many of its voters would be damaged; they are repaired first")
+        if not membership.has_quorum(lead.undamaged(membership.all_voters)):
+            raise AyderError(
+                ErrorCode.CHANGE_IN_PROGRESS, "too many voters in the new configuration are damaged; retry once they are repaired"
+            )
         return self.propose(EntryKind.MEMBERSHIP, membership.encode(), now_ms)
 
     def next_append(self, peer: NodeId) -> AppendEntries | ReadRange | SendSnapshot | None:
-        """See ``Leader.next_append``; ``None`` also when this node does not lead."""
+        """Delegate to ``Leader.next_append``, or return ``None`` if this node is not the leader."""
         return self.leadership.next_append(peer) if self.leadership else None
 
     def append_read(self, asked: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
-        """See ``Leader.append_read``; ``None`` also when this node does not lead."""
+        """Delegate to ``Leader.append_read``, or return ``None`` if this node is not the leader."""
         return self.leadership.append_read(asked, entries) if self.leadership else None
 
     def snapshot_message(self, asked: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
-        """See ``Leader.snapshot_message``; ``None`` also when this node does not lead."""
+        """Delegate to ``Leader.snapshot_message``, or return ``None`` if this node is not the leader."""
         return self.leadership.snapshot_message(asked, snapshot) if self.leadership else None
 
     def snapshot_progress(self, peer: NodeId) -> None:
-        """See ``Leader.snapshot_progress``."""
+        """Note that a follower is still receiving its snapshot."""
         if self.leadership:
             self.leadership.snapshot_progress(peer)
 
     def peer_reset(self, peer: NodeId) -> None:
-        """See ``Leader.peer_reset``."""
+        """Note that the connection to a peer broke, so appends in flight may be lost."""
         if self.leadership:
-            self.remember()  # the peer may be gone, and come back with less than it has confirmed
+            self.remember()  # the peer may come back with less data than it has acknowledged
             self.leadership.peer_reset(peer)
 
     def _on_append_reply(self, message: AppendReply) -> None:
@@ -470,7 +496,7 @@ class Consensus(FoundingNode):
             self._propose_barrier(self.leadership)
 
     def _propose_barrier(self, lead: Leader) -> None:
-        """For a follower that lost synced bytes: the entry up to which it must be repaired (ADR 0019)."""
+        """Propose the entry up to which a follower that lost synced data must be repaired, if one is needed (ADR 0019)."""
         if lead.barrier_wanted():
             self._append_own(EntryKind.NOOP, b"", self._last_time_ms)
 
@@ -479,10 +505,10 @@ class Consensus(FoundingNode):
         if lead is None:
             return
         candidate = lead.majority_index(self.log.persisted_index)
-        if candidate >= self.term_start_index:  # counting copies commits entries of the current term only (thesis 3.6.2)
+        if candidate >= self.term_start_index:  # only current-term entries are committed by counting replicas (thesis 3.6.2)
             self._commit(candidate)
         if self.leadership is not None:  # a leader that removed itself has just stepped down
-            self.leadership.hand_over_if_ready()
+            self.leadership.transfer_if_ready()
 
     def _commit(self, index: LogIndex) -> None:
         if index <= self.commit_index:
@@ -496,7 +522,7 @@ class Consensus(FoundingNode):
             self._membership_committed(lead)
 
     def _membership_committed(self, lead: Leader) -> None:
-        """After a joint configuration comes C(new). A leader that is not in it steps down (thesis 4.2.2)."""
+        """Follow a committed joint configuration with C(new). A leader that is not in C(new) steps down (thesis 4.2.2)."""
         if self.membership.is_joint:
             self._append_own(EntryKind.MEMBERSHIP, self.membership.settled().encode(), self._last_time_ms)
         elif not self.membership.is_voter(self.node_id):
@@ -505,9 +531,9 @@ class Consensus(FoundingNode):
             self._follow(None)
 
     def persisted(self) -> None:
-        """The batch in flight is synced: this node's copy and vote count now, and the messages of the batch may leave."""
+        """Record that the batch in flight is synced. This node's entries and vote now count, and its messages may be sent."""
         ready = self.in_flight
-        assert ready is not None, "nothing was handed out"
+        assert ready is not None, "no batch is in flight"
         self.in_flight = None
         self.log.written()
         if ready.snapshot is not None:
@@ -523,11 +549,11 @@ class Consensus(FoundingNode):
         self._advance_commit()
 
     def refused(self) -> tuple[LogEntry, ...]:
-        """The disk had no room: nothing of the batch in flight was written, and none of its messages left this node.
+        """Record that the batch in flight failed on a full disk: nothing was written and none of its messages were sent.
 
-        Where the group had no other member since this node started, no other disk can hold the entries: they are forgotten, and
-        returned. Else they may be on their way to members, removed ones too: they stay, and the next ``take_ready`` has them
-        again.
+        If the group has had no other member since this node started, no other disk can hold the entries, so they are dropped
+        and returned. Otherwise they may be on their way to other members, including removed ones, so they are kept and the
+        next ``take_ready`` returns them again.
         """
         ready = self.in_flight
         assert ready is not None, self
@@ -541,7 +567,7 @@ class Consensus(FoundingNode):
             self._snapshot_to_install = self._snapshot_to_install or ready.snapshot
             self._send_after_sync[:0] = [sent for sent in ready.messages if sent.message.term == self.current_term]
             return ()
-        assert not self.log.unwritten, "entries were proposed behind ones that were refused"
+        assert not self.log.unwritten, "entries were proposed after entries that the disk refused"
         if ready.entries:
             self.log.forget_unwritten(ready.entries[0].index)
             self._truncated(ready.entries[0].index)

@@ -1,14 +1,13 @@
-"""The driver's calls to the log store: batches are written on the writer thread, entries are read back on worker threads.
+"""The driver's calls to the log store: batch writes on the writer thread, and reads on worker threads.
 
-Owns: the order of snapshot, entries and records of damage and repair within a batch, the second attempt with the reserve on a
-full disk, and what it means that an entry is gone. Must not know: Trio, when a call is made. The log moves on while worker
-threads read.
+This module fixes the order of the writes within a batch, and retries with the disk reserve when the disk is full. The log can
+change while a worker thread reads it.
 
-In a cluster a leader cannot withdraw an entry that found no room, because followers may have it, and what frees disk space is
-committed only behind it. So such entries may take some of the reserve at the second attempt.
+In a cluster, a leader cannot withdraw an entry that did not fit on its disk, because followers may have it, and commands that
+free disk space can only be committed after it. Such entries may therefore use part of the reserve when they are retried.
 
-Invariants: the damaged flag is cleared only after the entries and the vote that repair the node are on disk; a snapshot that was
-installed is not installed again when the append after it found no room.
+Invariants: the damaged flag is cleared only after the entries and the vote that repair the node are on disk. A snapshot is
+not installed a second time if the append that followed it failed on a full disk.
 """
 
 from __future__ import annotations
@@ -37,27 +36,29 @@ _Result = TypeVar("_Result")
 
 
 class WriteCalls:
-    """Writes the batches that consensus hands out. Writer thread."""
+    """Writes the batches that consensus produces. Runs on the writer thread."""
 
     def __init__(self, log: DriverLog, starts: StartFile | None = None) -> None:
         self._log = log
         self.starts = starts
-        """Where this node remembers its peers; ``None`` for a node alone."""
+        """The file that records what this node has seen of its peers, or ``None`` on a standalone node."""
         self._installed: Snapshot | None = None
-        """The snapshot that replaced the log last."""
+        """The most recently installed snapshot."""
         self._taken_bytes = 0
-        """What entries of clients took of the reserve."""
-        self.short_of_room = False
-        """Whether the last entries of clients, or any after them, found room in the reserve only."""
+        """Bytes of the reserve that client entries have used."""
+        self.using_reserve = False
+        """Whether the latest client entries, or any later entries, fitted only by using the reserve."""
 
     def append(
         self, ready: Ready, snapshots: SnapshotStreams | None, may_use_reserve: bool, *, cannot_wait: bool = False
     ) -> list[Placement]:  # fmt: skip
-        """Write one batch and sync it. Raises ``StorageFull`` (call again later, with all of it), ``StoragePoisoned``.
-        ``LostBytes``: this node must end, because its log is an older copy and the store cannot be marked.
+        """Write and sync one batch.
 
-        ``may_use_reserve``: on a full disk the room that was set aside may be used. ``cannot_wait``: some of it, for entries that
-        found no room and cannot be withdrawn.
+        ``may_use_reserve`` allows the disk reserve to be used if the disk is full. ``cannot_wait`` allows part of it to be
+        used, for entries that did not fit before and cannot be withdrawn.
+
+        Raises ``StorageFull`` (retry later with the whole batch), ``StoragePoisoned``, or ``LostBytes`` if the node must stop
+        because its data directory is stale and the store cannot be marked as damaged.
         """
         if ready.remembered is not None and self.starts is not None:
             self.starts.remember(ready.remembered)
@@ -65,16 +66,16 @@ class WriteCalls:
             self._mark_damaged(ready.damaged_incarnation)
         if ready.snapshot is not None and ready.snapshot is not self._installed:
             assert snapshots is not None
-            # This needs little room and gives back that of the old log.
+            # Installing needs little space and frees the space of the old log.
             self._use_reserve_if_full(snapshots.install, ready.snapshot)
             self._installed = ready.snapshot
         size = sum(len(entry.payload) for entry in ready.entries)
         if may_use_reserve or (cannot_wait and self._fits_reserve(size)):
             placements = self._use_reserve_if_full(self._log.append, ready.entries, ready.hard_state)
-            self._taken_bytes += size if self.short_of_room else 0
+            self._taken_bytes += size if self.using_reserve else 0
         else:
             placements = self._log.append(ready.entries, ready.hard_state)
-            self.found_room()
+            self.space_recovered()
         if ready.repaired:
             self._log.mark_repaired()
         return placements
@@ -91,28 +92,28 @@ class WriteCalls:
             return
         reason = "the directory of this node is an older copy"
         self._log.start_over_next(reason)
-        raise LostBytes(f"{reason}. Start this node again: it begins with an empty log and is repaired from the other nodes")
+        raise LostBytes(f"{reason}. Start this node again: it will begin with an empty log and be repaired from the other nodes")
 
     def _use_reserve_if_full(
         self, write: Callable[_Arguments, _Result], *given: _Arguments.args, **named: _Arguments.kwargs
     ) -> _Result:
-        """Call ``write``; when it finds no room, give back the reserve and call it once more."""
+        """Call ``write``. If the disk is full, release the reserve and call it once more."""
         try:
             return write(*given, **named)
         except StorageFull:
             if not self._log.release_reserve():
                 raise
             written = write(*given, **named)
-            self.short_of_room = True
+            self.using_reserve = True
             return written
 
-    def found_room(self) -> None:
-        """The disk has room again."""
-        self._taken_bytes, self.short_of_room = 0, False
+    def space_recovered(self) -> None:
+        """Record that the disk has free space again."""
+        self._taken_bytes, self.using_reserve = 0, False
 
 
 def read_for(log: DriverLog, plan: ReadRange) -> list[LogEntry]:
-    """Entries for a follower; none when another leader or the log cleaner removed them since they were asked for."""
+    """Read entries for a follower. Return an empty list if another leader or the log cleaner has since removed them."""
     try:
         return log.read_entries(plan.first, plan.last, plan.max_bytes)
     except LookupError:
@@ -120,7 +121,10 @@ def read_for(log: DriverLog, plan: ReadRange) -> list[LogEntry]:
 
 
 def placement(log: DriverLog, index: LogIndex) -> Placement:
-    """Where an entry that was read back lies; in a sealed segment only the segment counts, its footer has the positions."""
+    """Return the position of an entry that was read from disk.
+
+    For a sealed segment only the segment ID matters, because its footer holds the positions.
+    """
     try:
         return log.placement(index)
     except LookupError:

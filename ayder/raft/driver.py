@@ -1,14 +1,18 @@
-"""Runs the consensus module: gives it time, writes its log to disk, sends its messages and applies committed entries.
+"""Runs the consensus module: ticks it, writes its log to disk, sends its messages and applies committed entries.
 
-Three tasks share it: the poller calls back when a write has ended and at the end of its turns, the ticker counts time, the apply
-loop reads back and applies committed entries that memory does not hold; the streams to the peers call ``receive`` and
-``next_append``. Owns no Raft rule, no byte format, no command. Everything between two awaits is one atomic step, and after each
-step ``advance`` does what follows from it.
+Three tasks share the driver. The poller calls back when a write finishes and at the end of each iteration, the ticker counts
+time, and the apply loop reads and applies committed entries that are no longer in memory. The peer streams call ``receive``
+and ``next_append``. Everything between two awaits is one atomic step, and ``advance`` handles the effects of each step.
 
-Invariants: one append is in flight (ADR 0003); nothing is applied, and so nothing is acknowledged, before its append returned;
-the applied entries are exactly those up to ``min(commit_index, persisted_index)``, in order; a message that depends on a write
-leaves after that append returned; an exception in a task here ends the node. Source: thesis 3.8, 6.4, 10.2.1; guarantees R-6,
-D-1.
+Invariants:
+
+* At most one append is in flight (ADR 0003).
+* Nothing is applied, and therefore nothing is acknowledged, before its append has returned.
+* The applied entries are exactly those up to ``min(commit_index, persisted_index)``, in order.
+* A message that depends on a write is sent only after that append has returned.
+* An exception in any of these tasks stops the node.
+
+References: thesis 3.8, 6.4, 10.2.1; guarantees R-6, D-1.
 """
 
 from __future__ import annotations
@@ -33,7 +37,7 @@ from ayder.raft.poller import Poller
 from ayder.raft.progress import ReadRange, SendSnapshot
 from ayder.raft.reads import PendingReads
 from ayder.raft.snapshot_stream import SnapshotStreams
-from ayder.raft.wakeups import CopyTimer, MaintenanceTimer, Ticks, peers_to_wake
+from ayder.raft.wakeups import MaintenanceTimer, ReplicationTimer, Ticks, peers_to_wake
 from ayder.storage.interface import StorageFull
 from ayder.storage.start_record import StartFile
 
@@ -42,23 +46,23 @@ __all__ = ["Applier", "BlockSource", "Driver", "DriverLog", "Network"]
 logger = logging.getLogger("ayder.raft.driver")
 
 _REPLAY_CHUNK_BYTES = 4 << 20
-"""Payload bytes that the apply loop reads back at once."""
+"""Maximum payload bytes that the apply loop reads at a time."""
 _FULL_RETRY_S = 1.0
-"""On a full disk the next write is tried after this time."""
-_UNTIL_ROOM_NS = 1 << 62
-"""Blocks of clients are refused until ``found_room`` is called."""
-_FULL_HAND_OVER_S = 10.0
-"""A leader with a full disk hands over at most this often: the disk of its successor may be full too."""
+"""Seconds to wait before retrying a write on a full disk."""
+_UNTIL_SPACE_NS = 1 << 62
+"""A value of ``refuse_until_ns`` that rejects client blocks until ``space_recovered`` is called."""
+_FULL_TRANSFER_INTERVAL_S = 10.0
+"""Minimum seconds between leadership transfers caused by a full disk. The successor's disk may be full too."""
 _LAST_WRITE_S = 60.0
-"""For the write in flight when the node stops. A disk that hangs holds up the end for longer: no thread can be abandoned."""
+"""Seconds allowed for the write in flight at shutdown. A hung disk takes longer, because a thread cannot be abandoned."""
 _MAX_UNAPPLIED_BYTES = 32 << 20
-"""Payload bytes kept in memory until they are committed; beyond that, the apply loop reads them back."""
+"""Maximum payload bytes kept in memory until they are committed. Beyond this, the apply loop reads them from disk."""
 _MAX_UNWRITTEN_BYTES = 32 << 20
-"""Payload bytes received from a leader and not written yet; beyond that, its connection is not read."""
+"""Maximum payload bytes received from a leader but not yet written. Beyond this, its connection is not read."""
 
 
 class _Broadcast:
-    """Wakes every task that waits at the moment; tasks that wait later are woken by the next ``notify``."""
+    """Wakes all tasks that are currently waiting. Tasks that wait later are woken by the next ``notify``."""
 
     __slots__ = ("_event",)
 
@@ -77,35 +81,35 @@ class _Broadcast:
 
 
 class Driver:
-    """Connects one consensus module with the clock, the log store, the broker and the peers.
+    """Connects one consensus module to the clock, the log store, the broker and the peers.
 
-    ``clock_ms`` gives log time. For ``election_ticks`` see ``Ticks``. ``observe_append`` is called
-    with the seconds and the payload bytes of each append (metrics). A new driver is that of a group of one voter; see
-    ``connect``.
+    ``clock_ms`` returns log time, and ``election_ticks`` is described in ``Ticks``. ``observe_append`` is called with the
+    duration in seconds and the payload bytes of each append, for metrics. A new driver is standalone until ``connect`` is
+    called.
     """
 
     network: Network | None
-    """``None`` while this node runs alone. A member whose last peer was removed keeps it."""
+    """The peer network, or ``None`` on a standalone node. A member keeps it after its last peer is removed."""
     snapshots: SnapshotStreams | None
-    """``None`` where no segment is ever removed, so that no follower needs a snapshot."""
-    standing_listeners: list[Callable[[], None]]
-    """Called when term, role or leader changed."""
+    """Snapshot transfers, or ``None`` if segments are never removed, so that no follower can need a snapshot."""
+    role_listeners: list[Callable[[], None]]
+    """Called when the term, role or leader changes."""
     answerable_listeners: list[Callable[[], None]]
-    """Called when this node became ready to lead, or learned without its log where clients find the others."""
+    """Called when this node becomes ready to lead, or learns the other nodes' client URLs from outside its log."""
     membership_listeners: list[Callable[[], None]]
-    """Called when another configuration came into force."""
+    """Called when a new configuration takes effect."""
     poller: Poller
-    """Runs while the driver does; a turn that brings records ends with the start of the next write."""
+    """Runs as long as the driver does. An iteration that receives records ends by starting the next write."""
     entry_received: Callable[[int], None] | None
-    """Told the log time of the newest entry that another leader sent."""
+    """Called with the log time of the newest entry received from a leader."""
     applying: trio.Lock
-    """Held while entries are read back and applied, and while the log is replaced."""
+    """Held while entries are read from disk and applied, and while a snapshot replaces the log."""
     clock_ms: Callable[[], int]
-    """Gives log time."""
+    """Returns the current log time."""
     ready: bool
-    """Whether this node leads and has applied everything that was committed when it began to."""
+    """Whether this node is the leader and has applied everything that was committed when it was elected."""
     refuse_until_ns: int
-    """The monotonic time before which new blocks are refused, because the last one found no room; 0: there is room."""
+    """Monotonic time until which new blocks are rejected because the disk was full, or 0 if there is space."""
 
     def __init__(
         self,
@@ -124,7 +128,7 @@ class Driver:
         self.consensus = consensus
         self.network = None
         self.snapshots = None
-        self.standing_listeners = []
+        self.role_listeners = []
         self.answerable_listeners = []
         self.membership_listeners = []
         self.entry_received = None
@@ -139,38 +143,38 @@ class Driver:
         self.clock_ms = clock_ms
         self._observe_append = observe_append
         self._known_time_ms = consensus.last_time_ms
-        """The log time that ``entry_received`` was told last."""
+        """The log time last passed to ``entry_received``."""
         self._ticks = Ticks(consensus, tick_s, election_ticks, heartbeat_ticks)
         self._tick_sleep = trio.CancelScope()
         self._maintenance = MaintenanceTimer()
-        self._copies = CopyTimer()
+        self._replication = ReplicationTimer()
         self._writer = BatchWriter(log, self, self._maintenance)
         self.poller = self._writer.poller
-        self._probing_for_room = False
-        """Whether the batch taken last is there to find out if the disk has room again."""
-        self._next_hand_over_ns = 0
-        """The monotonic time before which a full disk is no reason to hand over again."""
+        self._probing_for_space = False
+        """Whether the latest batch exists only to test if the disk has free space again."""
+        self._next_transfer_ns = 0
+        """Monotonic time before which a full disk does not trigger another leadership transfer."""
         self._unwritten_bytes = 0
         self._written = _Broadcast()
         self._unapplied: deque[tuple[LogEntry, Placement]] = deque()
-        """Entries that were written since the start and are not applied yet, newest last."""
+        """Entries written since startup and not yet applied, oldest first."""
         self._unapplied_bytes = 0
         self._backlog = trio.Event()
-        """Wakes the apply loop: committed entries must be read back."""
+        """Wakes the apply loop when committed entries must be read from disk."""
         self._caught_up = trio.Event()
         self._changed = _Broadcast()
-        self._standing: tuple[Term, Role, NodeId | None] = (0, Role.FOLLOWER, None)
-        """The term, role and leader that the listeners know."""
+        self._role_state: tuple[Term, Role, NodeId | None] = (0, Role.FOLLOWER, None)
+        """The term, role and leader last reported to the listeners."""
         self._membership = consensus.membership
         self._reported_peers: set[NodeId] = set()
-        """Peers whose refused messages were logged."""
+        """Peers for which a rejected message has already been logged."""
 
-    # -- wiring, before ``run`` or when a node alone becomes a member -----------------------------------------------
+    # -- setup, before ``run`` or when a standalone node joins a cluster ------------------------------------------
     def connect(self, network: Network, *, has_polled_peers: bool = False, starts: StartFile | None = None) -> None:
-        """Make this node one of a cluster: ``network`` carries its messages and calls ``receive`` and ``next_append``.
+        """Make this node a cluster member. ``network`` carries its messages and calls ``receive`` and ``next_append``.
 
-        ``has_polled_peers``: the poller reads all that peers send, so the event loop may wait for it. ``starts``: where the node
-        remembers its peers from now on, if the constructor was given none.
+        ``has_polled_peers`` means that the poller reads all peer connections, so the event loop may block in it. ``starts``
+        is the file in which to record the peers, if none was passed to the constructor.
         """
         self.network = network
         self._writer.may_wait = has_polled_peers
@@ -178,53 +182,51 @@ class Driver:
             self._write_calls.starts = starts
 
     async def between_writes(self, call: Callable[[], None]) -> None:
-        """Make a call of the log store that belongs to the writer thread; raises what it raises. Not cancellable once it has
-        begun."""
+        """Run a log store call on the writer thread. It cannot be cancelled once it has started."""
         await self._writer.call(call)
 
     def exchange_snapshots(self, streams: SnapshotStreams) -> None:
-        """Offer snapshots to followers, and install those of a leader."""
+        """Enable sending snapshots to followers and installing snapshots from a leader."""
         self.snapshots = streams
 
     # -- for the broker -------------------------------------------------------------------------------------------
     def poke(self) -> None:
-        """There may be something to write: begin at the end of the poller's turn, so that all records of a turn go into one
-        block."""
+        """Schedule a write for the end of the poller's iteration, so that all of the iteration's records share one block."""
         self.poller.end_iteration()
 
-    def tend_log(self) -> None:
-        """Call ``LogStore.idle`` soon: the log has work that no append brings about (``LogStore.end_segment``)."""
+    def request_maintenance(self) -> None:
+        """Call ``LogStore.idle`` soon, for work that no append would trigger (``LogStore.end_segment``)."""
         self._maintenance.hurry()
         self.poke()
 
-    def found_room(self) -> None:
-        """The disk has room again: admit blocks of clients."""
-        if self.refuse_until_ns == _UNTIL_ROOM_NS:
-            self._write_calls.found_room()
+    def space_recovered(self) -> None:
+        """Accept client blocks again, because the disk has free space."""
+        if self.refuse_until_ns == _UNTIL_SPACE_NS:
+            self._write_calls.space_recovered()
             self.refuse_until_ns = 0
 
     async def wait_ready(self) -> None:
-        """Wait until this node leads and has applied the log it was started with."""
+        """Wait until this node is the leader and has applied the log that it started with."""
         await self._caught_up.wait()
 
     async def wait_moved(self) -> None:
-        """Wait for the next change of consensus. The caller checks whether it is the one it needs, and bounds the time."""
+        """Wait for the next change of consensus state. The caller must recheck its condition and set a timeout."""
         await self._changed.wait()
 
     @property
     def last_append_s(self) -> float:
-        """How long the last write and sync took."""
+        """Duration of the last write and sync, in seconds."""
         return self._writer.last_append_s
 
     @property
     def alone(self) -> bool:
-        """Whether this node runs alone: then reads need no round of heartbeats."""
+        """Whether this node is standalone, in which case reads need no heartbeat round."""
         return self.network is None
 
     async def read_barrier(self) -> None:
-        """Wait until a read sees everything that was acknowledged before this call (ReadIndex, thesis 6.4).
+        """Wait until a read would see everything acknowledged before this call (ReadIndex, thesis 6.4).
 
-        Raises ``AyderError`` (not_leader) when this node does not lead, or ceased to before a majority confirmed it.
+        Raises ``AyderError`` (not_leader) if this node is not the leader, or loses leadership before a quorum confirms it.
         """
         read = self._reads.begin()
         self.advance()
@@ -232,19 +234,25 @@ class Driver:
 
     # -- for the peers' streams -----------------------------------------------------------------------------------
     def receive(self, peer: NodeId, message: Message) -> Callable[[], Awaitable[None]] | None:
-        """A message arrived. While more is received than the disk takes, gives a function to await before the next one: that is
-        the backpressure on the sender."""
+        """Handle a message from a peer.
+
+        If data is arriving faster than the disk can write it, return a function that the caller must await before passing the
+        next message. This applies backpressure to the sender.
+        """
         if (objection := self.consensus.objection(message)) is not None:
             if peer not in self._reported_peers:
                 self._reported_peers.add(peer)
-                logger.error("a message was refused", extra={"peer": peer, "kind": type(message).__name__, "reason": objection})
+                logger.error(
+                    "rejected an invalid message from a peer",
+                    extra={"peer": peer, "kind": type(message).__name__, "reason": objection},
+                )
             return None
         if not self._is_for_consensus(peer, message):
             return None
         if isinstance(message, AppendEntries):
             self._unwritten_bytes += sum(len(entry.payload) for entry in message.entries)
         self.step(message)
-        self._wake_streams(peer)  # an answer may open the window for more appends, or ask for other ones
+        self._wake_streams(peer)  # a reply may open the window for more appends, or ask for different ones
         return self._wait_for_disk if self._is_disk_behind() else None
 
     async def _wait_for_disk(self) -> None:
@@ -252,7 +260,7 @@ class Driver:
             await self._written.wait()
 
     def step(self, message: Message) -> None:
-        """Give a message to consensus, and do what follows from it."""
+        """Pass a message to consensus and handle its effects."""
         self._ticks.catch_up(trio.current_time())
         self.consensus.step(message)
         if isinstance(message, AppendEntries | InstallSnapshot):
@@ -280,13 +288,13 @@ class Driver:
         return not isinstance(message, InstallSnapshot | SnapshotChunk | SnapshotRequest)  # this node cannot install snapshots
 
     def _is_disk_behind(self) -> bool:
-        """Whether too much was received that is not written. Entries received twice count twice, until all is written."""
+        """Return whether too much received data is unwritten. Duplicate entries count twice until everything is written."""
         if self.consensus.persisted_index == self.consensus.last_index:
             self._unwritten_bytes = 0
         return self._unwritten_bytes > _MAX_UNWRITTEN_BYTES
 
     def peer_lost(self, peer: NodeId) -> None:
-        """The connection to a peer ended: messages in flight to it may be lost."""
+        """Handle a closed connection to a peer. Messages in flight to that peer may be lost."""
         self.consensus.peer_reset(peer)
         if self.snapshots is not None:
             self.snapshots.sender.peer_lost(peer)
@@ -294,8 +302,10 @@ class Driver:
             self.network.wake(peer)
 
     def next_append(self, peer: NodeId) -> Message | Callable[[], Awaitable[Message | None]] | None:
-        """The next message for the stream to this follower, or a function that reads it from the disk; ``None``: ask again after
-        ``Network.wake``."""
+        """Return the next message for this follower, or an async function that reads it from disk.
+
+        ``None`` means that there is nothing to send until ``Network.wake`` is called.
+        """
         if self.snapshots is None or not self.snapshots.sender.has_requests(peer):
             plan = self.consensus.next_append(peer)
             if not isinstance(plan, ReadRange | SendSnapshot):
@@ -319,7 +329,7 @@ class Driver:
 
     # -- tasks ----------------------------------------------------------------------------------------------------
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the tasks until cancelled. ``task_status`` reports that they run, not that the node is ready."""
+        """Run the driver's tasks until cancelled. ``task_status`` reports that they have started, not that the node is ready."""
         self._writer.start()
         try:
             async with trio.open_nursery() as nursery:
@@ -329,7 +339,7 @@ class Driver:
                 if self.snapshots is not None:
                     nursery.start_soon(self.snapshots.run, name="snapshots")
                 if self.consensus.membership.all_voters == (self.consensus.node_id,):
-                    self.consensus.campaign()  # nobody else can lead
+                    self.consensus.campaign()  # no other node can be the leader
                 self.poke()
                 task_status.started()
         finally:
@@ -337,7 +347,7 @@ class Driver:
                 await self._writer.stop()
 
     async def quiesce(self) -> None:
-        """Wait until everything that was submitted is written and answered. The caller bounds the time."""
+        """Wait until everything submitted has been written and responded to. The caller must set a timeout."""
         self.consensus.remember()
         await self._writer.wait_idle()
 
@@ -353,7 +363,7 @@ class Driver:
             self.tick_lateness_s = max(0.0, now - due)
             ticks.woken(now)
             if self.refuse_until_ns:
-                self._let_another_lead()  # also where no write comes that could be refused
+                self._transfer_on_full_disk()  # even if no write arrives that could fail
             self.advance()
             self._wake_streams()
             self._source.expire(time.monotonic_ns())
@@ -362,33 +372,33 @@ class Driver:
 
     # -- writing: see ``batch_writer.BatchSource`` ---------------------------------------------------------------------
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
-        """The call that writes a batch."""
-        cannot_wait = not self.alone and self.refuse_until_ns > 0 and not self._probing_for_room
+        """Return a function that writes the batch."""
+        cannot_wait = not self.alone and self.refuse_until_ns > 0 and not self._probing_for_space
         return partial(self._write_calls.append, batch, self.snapshots, self._may_use_reserve(batch), cannot_wait=cannot_wait)
 
     def missing_requests(self) -> int:
-        """How many of the requests answered last have no successor yet."""
+        """Return how many of the clients that just got a response have not yet sent another request."""
         return self._source.missing_requests()
 
-    def awaits_copies(self) -> bool:
-        """Whether this node leads, and followers are about to have what it wrote last."""
+    def awaits_replication(self) -> bool:
+        """Return whether this node is the leader and its last write is about to be replicated."""
         consensus = self.consensus
         if self.alone or consensus.role is not Role.LEADER or consensus.commit_index >= consensus.persisted_index:
             return False
-        return self._copies.is_near(trio.current_time())
+        return self._replication.is_near(trio.current_time())
 
     def batch_written(self, batch: Ready, placements: list[Placement]) -> None:
-        """A batch is on disk: it counts, what is committed is applied, and the answers leave."""
+        """Report a synced batch to consensus, apply what is committed, and send the responses."""
         size = sum([len(entry.payload) for entry in batch.entries])
         if self._observe_append is not None:
             self._observe_append(self._writer.last_append_s, size)
         alone = self.network is None
-        self.refuse_until_ns = 0 if alone or not self._write_calls.short_of_room else _UNTIL_ROOM_NS
+        self.refuse_until_ns = 0 if alone or not self._write_calls.using_reserve else _UNTIL_SPACE_NS
         if batch.snapshot is not None:
             self._snapshot_installed()
         self.consensus.persisted()
         if not alone:
-            self._copies.written(self.consensus.persisted_index, trio.current_time())
+            self._replication.written(self.consensus.persisted_index, trio.current_time())
         self._keep_written(batch.entries, placements, size)
         if batch.messages:
             self._send(batch.messages)
@@ -397,17 +407,17 @@ class Driver:
         self.advance()
 
     def _may_use_reserve(self, ready: Ready) -> bool:
-        """Whether a batch may use the room that was set aside: it has no block of clients, or only such as free disk space."""
+        """Return whether a batch may use the disk reserve: it has no client blocks, or only blocks that free disk space."""
         if ready.snapshot is not None:
             return True
-        if self._probing_for_room:
+        if self._probing_for_space:
             return False
         return all(entry.kind is not EntryKind.BLOCK or self._source.makes_room(entry.index) for entry in ready.entries)
 
     def _keep_written(self, entries: tuple[LogEntry, ...], placements: list[Placement], size: int) -> None:
-        """Keep entries that were written until they are committed. They replace those of the same index and later ones.
+        """Keep written entries in memory until they are committed, replacing any with the same or a later index.
 
-        ``size``: that of all their payloads.
+        ``size`` is their total payload size in bytes.
         """
         unapplied = self._unapplied
         while entries and unapplied and unapplied[-1][0].index >= entries[0].index:
@@ -421,29 +431,30 @@ class Driver:
         self._written.notify()
 
     def _snapshot_installed(self) -> None:
-        """The log was replaced: entries that were written before are no part of it."""
+        """Discard the unapplied entries, because a snapshot has replaced the log that they belonged to."""
         assert self.snapshots is not None
         self._unapplied.clear()
         self._unapplied_bytes = 0
         self.snapshots.installed()
 
     def next_batch(self) -> Ready | None:
-        """The next batch that needs a write. The messages of batches without one are sent on the way."""
+        """Return the next batch that needs a write. The messages of batches that need none are sent immediately."""
         consensus = self.consensus
         while True:
-            self._probing_for_room = consensus.may_propose and self._propose_next()
+            self._probing_for_space = consensus.may_propose and self._propose_next()
             ready = consensus.take_ready()
             if ready is None:
-                self._wake_streams()  # what was committed is told with the next block, or now that there is none
+                self._wake_streams()  # no next block will carry the commit index, so send it now
             if ready is None or ready.needs_write:
                 return ready
             consensus.persisted()
             self._send(ready.messages)
 
     def _propose_next(self) -> bool:
-        """Propose what the broker has. Returns whether an entry was proposed only to find out if the disk has room again.
+        """Propose the broker's next block. Return whether a no-op was proposed instead, to test for free disk space.
 
-        Blocks are refused until then, and one that was refused may be gone: then nothing else would tell.
+        The no-op is needed because new blocks are rejected while the disk is full, and the block that failed may have been
+        dropped, so no other write would reveal that there is space again.
         """
         consensus = self.consensus
         payload = self._source.take_block()
@@ -457,36 +468,40 @@ class Driver:
         return True
 
     def batch_refused(self, full: StorageFull) -> float:
-        """Nothing of the batch in flight was written. Returns how long the disk is left alone."""
+        """Handle a batch that was not written because the disk is full. Return the seconds to wait before the next write."""
         if not self.refuse_until_ns:
-            logger.error("no room on the disk: writes are refused until there is some", extra={"reason": str(full)})
+            logger.error("the disk is full; writes are rejected until space is freed", extra={"reason": str(full)})
         self.refuse_until_ns = time.monotonic_ns() + int(_FULL_RETRY_S * 1e9)
         forgotten = self.consensus.refused()
-        if any(entry.kind is EntryKind.BLOCK for entry in forgotten):  # else other nodes may have the block: its outcome is open
+        # a block that was kept may be on other nodes: outcome unknown
+        if any(entry.kind is EntryKind.BLOCK for entry in forgotten):
             self._source.refused(AyderError(ErrorCode.STORAGE_FULL, "the disk is full; nothing was written"))
-        self._let_another_lead()
+        self._transfer_on_full_disk()
         if not self.alone or self.consensus.role is not Role.LEADER:
             self.ready = self.ready and self.consensus.role is Role.LEADER
             return _FULL_RETRY_S
         return 0.0
 
-    def _let_another_lead(self) -> None:
-        """Hand over to a node that may have room (guarantee S-9). Pending writes end as unknown, new ones are redirected."""
-        if self.alone or self.consensus.role is not Role.LEADER or time.monotonic_ns() < self._next_hand_over_ns:
+    def _transfer_on_full_disk(self) -> None:
+        """Transfer leadership to a node that may have free disk space (guarantee S-9).
+
+        Pending writes end with an unknown outcome, and new writes are redirected.
+        """
+        if self.alone or self.consensus.role is not Role.LEADER or time.monotonic_ns() < self._next_transfer_ns:
             return
-        self._next_hand_over_ns = time.monotonic_ns() + int(_FULL_HAND_OVER_S * 1e9)
+        self._next_transfer_ns = time.monotonic_ns() + int(_FULL_TRANSFER_INTERVAL_S * 1e9)
         try:
             target = self.consensus.transfer_leadership()
         except AyderError:
-            return  # no other voter can be reached
-        logger.warning("hands over: its disk is full", extra={"to": target})
+            return  # no other voter is reachable
+        logger.warning("transferring leadership because the disk is full", extra={"to": target})
         self.advance()
 
-    # -- what follows from a step ---------------------------------------------------------------------------------
+    # -- effects of a step ----------------------------------------------------------------------------------------
     def advance(self) -> None:
-        """After a change of consensus: report a new leader, send messages, release reads, apply committed entries."""
+        """Handle a change of consensus state: notify listeners, send messages, release reads and apply committed entries."""
         consensus = self.consensus
-        self._notice_standing()
+        self._notify_role_change()
         if consensus.membership is not self._membership:
             self._membership = consensus.membership
             for listener in self.membership_listeners:
@@ -504,29 +519,29 @@ class Driver:
             self.network.send(to, message)
 
     def _wake_streams(self, *among: NodeId) -> None:
-        """Wake the streams to these followers (none: to all) for which there may be an append."""
+        """Wake the streams to the given followers (by default, all) that may have an append to send."""
         if self.network is not None:
-            for name in peers_to_wake(self.consensus, among, commits=not self._writer.has_answers_left):
+            for name in peers_to_wake(self.consensus, among, commits=not self._writer.has_sent_responses):
                 self.network.wake(name)
 
-    def _notice_standing(self) -> None:
+    def _notify_role_change(self) -> None:
         consensus = self.consensus
-        standing = (consensus.current_term, consensus.role, consensus.leader_id)
-        before, self._standing = self._standing, standing
-        if standing == before:
+        state = (consensus.current_term, consensus.role, consensus.leader_id)
+        before, self._role_state = self._role_state, state
+        if state == before:
             return
         self._tick_sleep.deadline = trio.current_time()  # ticks that were to be skipped may matter now
         if not self.alone:
-            logger.info("standing", extra={"term": standing[0], "role": standing[1].value, "leader": standing[2]})
-        for listener in self.standing_listeners:
+            logger.info("the term, role or leader changed", extra={"term": state[0], "role": state[1].value, "leader": state[2]})
+        for listener in self.role_listeners:
             listener()
         self._wake_streams()
-        if before[1] is Role.LEADER and (standing[0] != before[0] or standing[1] is not Role.LEADER):
+        if before[1] is Role.LEADER and (state[0] != before[0] or state[1] is not Role.LEADER):
             self.ready = False
             self._source.leadership_lost()
 
     def apply_committed(self) -> None:
-        """Apply the committed entries that memory holds; wake the apply loop for the others."""
+        """Apply the committed entries that are in memory, and wake the apply loop for the rest."""
         consensus, unapplied, applier = self.consensus, self._unapplied, self._applier
         before = applier.applied_index
         limit = min(consensus.commit_index, consensus.persisted_index)
@@ -540,13 +555,13 @@ class Driver:
             self._unapplied_bytes -= len(entry.payload)
             try:
                 applier.apply(entry, placement)
-            except BaseException as failure:  # the caller may catch it: then the next tick ends the node
+            except BaseException as failure:  # if the caller catches this, the next tick stops the node
                 self._applier = HalfApplied(failure)
                 raise
         if self.ready and applier.applied_index != before:
             if self.network is not None:
-                self._copies.committed(consensus.commit_index, trio.current_time())
-            self._writer.answers_left()
+                self._replication.committed(consensus.commit_index, trio.current_time())
+            self._writer.responses_sent()
         if self._reads.unapplied:
             self._reads.applied(applier.applied_index)
         if not self.ready and consensus.may_serve_reads and applier.applied_index == consensus.commit_index:
@@ -555,13 +570,15 @@ class Driver:
             self.became_answerable()
 
     def became_answerable(self) -> None:
-        """Requests that nobody could answer so far may be answered now, here or elsewhere."""
+        """Notify the listeners that waiting requests can now be handled here or redirected."""
         for listener in self.answerable_listeners:
             listener()
 
     async def _apply_loop(self) -> None:
-        """Read back and apply committed entries that memory does not hold, a chunk at a time: those from before the start, and
-        those of a follower that is far behind."""
+        """Read and apply, in chunks, committed entries that are not in memory.
+
+        This happens after a restart, and on a follower that lags far behind.
+        """
         while True:
             await self._backlog.wait()
             self._backlog = trio.Event()
@@ -573,7 +590,7 @@ class Driver:
             self.apply_committed()
 
     async def _apply_backlog(self, consensus: Consensus) -> bool:
-        """Apply one chunk; ``False`` when memory holds all that is left."""
+        """Apply one chunk. Return ``False`` if all remaining entries are in memory."""
         first, last = self._applier.applied_index + 1, min(consensus.commit_index, consensus.persisted_index)
         if first > last or (self._unapplied and self._unapplied[0][0].index <= first):
             return False

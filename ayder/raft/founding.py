@@ -1,8 +1,9 @@
-"""The founding of a cluster: nodes with empty disks find out whether the others are empty too.
+"""Cluster bootstrap: nodes with empty disks find out whether the other initial members (founders) are empty too.
 
-A founder counts as damaged until every other founder has told it that it is blank (``repair.py``), and the first election ends
-that state for good. So the first election waits until all founders have been told. Otherwise a slow founder would stay damaged
-although it lost nothing, and one failure among the others would stop the cluster. Source: ADR 0019.
+A founder counts as damaged until every other founder has told it that it is blank (``repair.py``), and after the first
+election no node is blank any more. The first election therefore waits until all founders have had that confirmation.
+Otherwise a slow founder would stay damaged although it lost nothing, and one failure among the others would stop the cluster.
+See ADR 0019.
 """
 
 from __future__ import annotations
@@ -13,34 +14,34 @@ from ayder.model.entries import NodeId
 from ayder.raft.messages import FoundingQuery, FoundingReply, Outbound
 from ayder.raft.peer_reports import ReportingNode
 
-__all__ = ["FoundingNode"]
+__all__ = ["BootstrapNode"]
 
 
-class FoundingNode(ReportingNode):
-    """The part of the rules that is about the founding. ``Consensus`` adds the others."""
+class BootstrapNode(ReportingNode):
+    """The bootstrap rules. ``Consensus`` extends this class with the rest of Raft."""
 
     @property
     def is_blank(self) -> bool:
-        """Whether this node has no term, no vote and no entry, and its disk never held a log."""
+        """Whether this node has no term, vote or entry, and its disk has never held a log."""
         return (self.current_term, self.voted_for, self.log.last_index, self._had_log) == (0, None, 0, False)
 
     @property
     def awaited_founders(self) -> list[NodeId]:
-        """The founders for which the first election waits: they have not reported to this process, or report damage.
+        """The founders that the first election waits for: those that have not reported to this process, or report damage.
 
-        Empty once this node has a term, because the node that started that term has waited already. A peer whose release sends no
-        reports is not waited for once it has been heard.
+        The list is empty once this node has a term, because the node that started that term has already waited. A peer whose
+        release sends no reports is not waited for once any message from it has arrived.
         """
-        has_founded = self.repair.incarnation > 0 and not self.damaged  # in incarnation 0 a node was never damaged
+        has_founded = self.repair.incarnation > 0 and not self.damaged  # a node in incarnation 0 was never damaged
         if not (has_founded and self.is_blank and self.rollback.run_id):
             return []
         unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
         return [name for name in self._other_voters if (reports[name].damaged if name in reports else name in unheard)]
 
     def _ask_founders(self) -> None:
-        """Ask the other founders whether they are blank too: then this empty disk is new, not a replaced one (ADR 0019).
+        """Ask the other founders whether they are blank too, which shows that this empty disk is new, not a replacement.
 
-        After that, ask them whether they have found out the same.
+        After that, ask them whether they have reached the same conclusion (ADR 0019).
         """
         if self.is_blank:
             query = FoundingQuery(0, self.node_id, self.repair.incarnation)

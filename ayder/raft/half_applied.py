@@ -1,7 +1,7 @@
-"""Takes the place of the applier when an entry was applied only in part: the state is wrong then, and the node must end.
+"""Replaces the applier after an entry was only partly applied. The state is then invalid and the node must stop.
 
-Some callers of the driver catch what is raised: a request, the receiver of a snapshot. So the error is raised again for each that
-asks for the state; the driver's own task is the next one. Must not know: what went wrong.
+Some callers of the driver, such as request handlers and the snapshot receiver, catch exceptions. The error is therefore
+raised again on every later access to the state, which soon happens in one of the driver's own tasks.
 """
 
 from __future__ import annotations
@@ -12,16 +12,14 @@ __all__ = ["HalfApplied"]
 
 
 class HalfApplied:
-    """An ``Applier`` that does nothing but raise ``failure``."""
+    """An ``Applier`` whose every operation raises ``failure``."""
 
     def __init__(self, failure: BaseException) -> None:
         self._failure = failure
 
     @property
     def applied_index(self) -> LogIndex:
-        """See ``Applier.applied_index``."""
         raise self._failure
 
     def apply(self, _entry: LogEntry, _placement: Placement) -> None:
-        """See ``Applier.apply``."""
         raise self._failure

@@ -21,16 +21,16 @@ MAX_MARKS = 8
 
 
 def mark_of(entry: LogEntry) -> EntryMark:
-    """The position and log time of an entry."""
+    """Return the position and log time of an entry."""
     return EntryMark(entry.index, entry.term, entry.log_time_ms)
 
 
 class HistoryMarks:
-    """A few entries of this node's log, to compare with those of its peers: the oldest one, and the first of recent terms."""
+    """A few entries of this node's log to compare with its peers' logs: the oldest, and the first of each recent term."""
 
     def __init__(self) -> None:
         self.marks: tuple[EntryMark, ...] = ()
-        """In log order."""
+        """The marked entries, in log order."""
         self._marked_term: Term = 0
 
     def add(self, entry: LogEntry) -> None:
@@ -44,7 +44,7 @@ class HistoryMarks:
             self.add(entry)
 
     def truncated(self, first_gone: LogIndex) -> None:
-        """Forget the entries from ``first_gone`` on."""
+        """Drop the marks at and after ``first_gone``."""
         self._keep(mark for mark in self.marks if mark.index < first_gone)
 
     def _keep(self, marks: Iterable[EntryMark]) -> None:
@@ -52,7 +52,7 @@ class HistoryMarks:
         self._marked_term = self.marks[-1].term if self.marks else 0
 
     def excludes(self, others: Collection[EntryMark]) -> bool:
-        """Whether one of these entries cannot be in the same history as this log."""
+        """Return whether any of these entries cannot belong to the same history as this log."""
         return any(_are_incompatible(own, other) for own in self.marks for other in others)
 
 

@@ -16,34 +16,34 @@ __all__ = ["Applier", "BlockSource", "DriverLog", "Network"]
 
 
 class BlockSource(Protocol):
-    """Gives the driver blocks of commands to propose, and learns what became of them. ``broker/proposals.py`` implements it."""
+    """Supplies the driver with blocks of commands to propose, and is told their outcome (see ``broker/proposals.py``)."""
 
     def take_block(self) -> bytes | None:
-        """The payload of the next block; ``None``: there is nothing to propose. ``proposed`` follows at once."""
+        """Return the payload of the next block, or ``None`` if there is none. ``proposed`` is called immediately afterwards."""
         ...
 
     def proposed(self, entry: LogEntry) -> None:
-        """The block that was just taken became this entry."""
+        """Record the log entry created for the block that was just taken."""
         ...
 
     def missing_requests(self) -> int:
-        """How many more requests the block applied last had than there are now: their clients may be about to send the next."""
+        """Return how many fewer requests are pending than the last applied block had. Their clients may soon send more."""
         ...
 
     def makes_room(self, index: LogIndex) -> bool:
-        """Whether the block in flight at ``index`` has only commands that free disk space."""
+        """Return whether the block in flight at ``index`` contains only commands that free disk space."""
         ...
 
     def leadership_lost(self) -> None:
-        """This node no longer leads. Blocks in flight may still be committed by another leader; those not taken will not be."""
+        """Handle the loss of leadership. Another leader may still commit the blocks in flight, but not those never taken."""
         ...
 
     def progressed(self) -> None:
-        """More entries are on the disk of this node or of a follower."""
+        """Note that more entries have been synced on this node or on a follower."""
         ...
 
     def refused(self, error: AyderError) -> None:
-        """The block that was proposed last was not written and never will be."""
+        """Fail the most recently proposed block, which was not written and never will be."""
         ...
 
     def expire(self, now_ns: int) -> None:
@@ -60,53 +60,53 @@ class Applier(Protocol):
         ...
 
     def apply(self, entry: LogEntry, placement: Placement) -> None:
-        """Apply the next entry and answer the requests that wait for it."""
+        """Apply the next entry and complete the requests that are waiting for it."""
         ...
 
 
 class Network(Protocol):
-    """Carries messages to the other members. Neither call waits."""
+    """Carries messages to the other members. Neither method blocks."""
 
     def send(self, to: NodeId, message: Message) -> None:
-        """Queue a message; it may be lost."""
+        """Queue a message. Delivery is not guaranteed."""
         ...
 
     def wake(self, to: NodeId) -> None:
-        """Have the stream to this peer call ``next_append``: there may be something to send."""
+        """Make the stream to this peer call ``next_append``, because there may be something to send."""
         ...
 
 
 class DriverLog(Protocol):
-    """The part of ``LogStore`` that the driver calls. Its methods are described there."""
+    """The subset of ``LogStore`` that the driver uses."""
 
     def append(self, entries: tuple[LogEntry, ...], hard_state: HardState | None) -> list[Placement]:
-        """Writer thread."""
+        """Write and sync entries and hard state. Called on the writer thread."""
         ...
 
     def mark_repaired(self) -> None:
-        """Writer thread."""
+        """Clear the damaged flag. Called on the writer thread."""
         ...
 
     def start_over_next(self, reason: str) -> bool:
-        """Writer thread."""
+        """Make the next start begin with an empty log. Called on the writer thread."""
         ...
 
     def release_reserve(self) -> bool:
-        """Writer thread."""
+        """Release the disk reserve. Called on the writer thread."""
         ...
 
     def idle(self) -> None:
-        """Writer thread."""
+        """Perform maintenance between appends. Called on the writer thread."""
         ...
 
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
-        """Worker thread."""
+        """Read entries from disk. Called on a worker thread."""
         ...
 
     def placement(self, index: LogIndex) -> Placement:
-        """From memory."""
+        """Return the position of an entry, without I/O."""
         ...
 
     def segments(self) -> list[SegmentInfo]:
-        """From memory."""
+        """Return the segments of the log, without I/O."""
         ...

@@ -1,16 +1,16 @@
-"""Cluster membership: configurations of voters and learners, the changes between them, and which one is in force.
+"""Cluster membership: configurations of voters and learners, changes between them, and which one is in effect.
 
-Owns: the payload of a MEMBERSHIP entry, the validity of a change, and the history that rolls back with a truncated log. Must not
-know: messages, terms, roles.
+A change of voters goes through a joint configuration C(old,new), in which every decision needs both majorities, followed by
+C(new). Adding or removing a learner changes no majority and needs only one entry. A configuration takes effect as soon as it
+is *appended*, and is rolled back if the log is truncated.
 
-A change of voters goes through a joint configuration: C(old,new) where every decision needs both majorities, then C(new). Adding
-or removing a learner changes no majority and needs one entry. A configuration is in force from the moment it is *appended*.
+A MEMBERSHIP payload is a u8 version (1, or 2 with addresses) followed by three lists: voters, outgoing voters and learners.
+Each list is a u8 count and, for each name, a u8 length and UTF-8 text. Version 2 continues with the members that no
+configuration file lists: a u8 count and, for each member, its name as above, its peer address and its client URL (each a u16
+length and UTF-8 text), and a u16 priority.
 
-Bytes: u8 version (1, or 2 with addresses), then three lists (voters, outgoing voters, learners), each u8 count and per name u8
-length and UTF-8. Version 2 goes on with the members that no configuration file names: u8 count, and for each its name as above,
-the address for the other nodes and the URL for clients (each u16 length and UTF-8), u16 priority. Invariants (guarantee R-14):
-names in a list are sorted and unique; no learner votes; the newest configuration at or below the end of the log is the one in
-force. Source: thesis 4.1 - 4.3; paper section 6.
+Invariants (guarantee R-14): the names in a list are sorted and unique; a learner never votes; the newest configuration at or
+before the end of the log is the one in effect. References: thesis 4.1 - 4.3; paper section 6.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _names(names: Iterable[NodeId]) -> tuple[NodeId, ...]:
 
 @attrs.frozen(slots=True, order=True)
 class MemberAddress:
-    """The addresses of a member that was added while the cluster ran."""
+    """The addresses of a member that was added at run time."""
 
     node_id: NodeId
     advertise_addr: str
@@ -59,7 +59,7 @@ class Membership:
     outgoing: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
     learners: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
     addresses: tuple[MemberAddress, ...] = attrs.field(converter=_addresses, default=())
-    """Of the members that no configuration file names."""
+    """The addresses of the members that no configuration file lists."""
 
     def __attrs_post_init__(self) -> None:
         assert not set(self.learners) & {*self.voters, *self.outgoing}, self
@@ -74,37 +74,37 @@ class Membership:
 
     @property
     def all_voters(self) -> tuple[NodeId, ...]:
-        """The members whose vote and copy count in either half."""
+        """The members that vote in either half of the configuration."""
         return _names((*self.voters, *self.outgoing)) if self.outgoing else self.voters
 
     @property
     def members(self) -> tuple[NodeId, ...]:
-        """All voters and learners: the nodes that have the log, the leader included."""
+        """All voters and learners, including the leader."""
         return _names((*self.voters, *self.outgoing, *self.learners))
 
     def is_voter(self, node_id: NodeId) -> bool:
-        """Whether this node's vote counts in either half."""
+        """Return whether the node votes in either half of the configuration."""
         return node_id in self.voters or node_id in self.outgoing
 
     def committed_index(self, match_index: Mapping[NodeId, LogIndex]) -> LogIndex:
-        """The highest index that a majority of each half has synced."""
+        """Return the highest index that a majority of each half has synced."""
         return joint_committed_index(self.voters, self.outgoing, match_index)
 
     def vote(self, granted: Collection[NodeId], refused: Collection[NodeId] = ()) -> VoteResult:
-        """The state of an election with these votes."""
+        """Return the result of an election with these votes."""
         return joint_vote(self.voters, self.outgoing, granted, refused)
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Whether these nodes hold a majority of each half."""
+        """Return whether these nodes include a majority of each half."""
         return self.vote(nodes) is VoteResult.WON
 
     # -- changes --------------------------------------------------------------------------------------------------
     def with_learner(self, node_id: NodeId, addresses: Collection[MemberAddress] = ()) -> Membership:
-        """The configuration with one more learner. ``addresses``: its own, and newer ones of members.
+        """Return this configuration with one more learner, or raise ``ValueError`` if the learner cannot be added.
 
-        Raises ``ValueError`` when it cannot be added.
+        ``addresses`` holds the learner's address and any updated addresses of existing members.
         """
-        self._demand_settled()
+        self._require_not_joint()
         if node_id in self.members:
             raise ValueError(f"{node_id} is a member already")
         if len(self.members) >= MAX_MEMBERS:
@@ -113,8 +113,8 @@ class Membership:
         return attrs.evolve(self, learners=(*self.learners, node_id), addresses=(*kept, *addresses))
 
     def promoting(self, *node_ids: NodeId) -> Membership:
-        """The joint configuration in which learners become voters together. Raises ``ValueError`` when one is no learner."""
-        self._demand_settled()
+        """Return the joint configuration that promotes these learners. Raise ``ValueError`` if any is not a learner."""
+        self._require_not_joint()
         for name in node_ids:
             if name not in self.learners:
                 raise ValueError(f"{name} is not a learner")
@@ -122,8 +122,11 @@ class Membership:
         return attrs.evolve(self, voters=(*self.voters, *node_ids), outgoing=self.voters, learners=learners)
 
     def removing(self, *node_ids: NodeId) -> Membership:
-        """The configuration without these members, joint if one is a voter. Raises ``ValueError`` when they cannot be removed."""
-        self._demand_settled()
+        """Return the configuration without these members, which is joint if any of them is a voter.
+
+        Raises ``ValueError`` if they cannot be removed.
+        """
+        self._require_not_joint()
         for name in node_ids:
             if name not in self.members:
                 raise ValueError(f"{name} is not a member")
@@ -136,7 +139,7 @@ class Membership:
         return Membership(voters, outgoing, learners, self._addresses_without(*gone))
 
     def settled(self) -> Membership:
-        """C(new): the configuration that follows a joint one."""
+        """Return C(new), the configuration that follows this joint one."""
         assert self.is_joint, self
         gone = [name for name in self.outgoing if name not in self.voters]
         return attrs.evolve(self, outgoing=(), addresses=self._addresses_without(*gone))
@@ -144,13 +147,13 @@ class Membership:
     def _addresses_without(self, *gone: NodeId) -> tuple[MemberAddress, ...]:
         return tuple(one for one in self.addresses if one.node_id not in gone)
 
-    def _demand_settled(self) -> None:
+    def _require_not_joint(self) -> None:
         if self.is_joint:
-            raise ValueError("a change of the voters is not finished yet")
+            raise ValueError("a change of voters is still in progress")
 
-    # -- bytes ----------------------------------------------------------------------------------------------------
+    # -- encoding -------------------------------------------------------------------------------------------------
     def encode(self) -> bytes:
-        """The payload of a MEMBERSHIP entry."""
+        """Return the payload of a MEMBERSHIP entry."""
         parts = [bytes([_VERSION_WITH_ADDRESSES if self.addresses else _VERSION])]
         for names in (self.voters, self.outgoing, self.learners):
             parts.append(bytes([len(names)]))
@@ -164,7 +167,7 @@ class Membership:
 
     @classmethod
     def decode(cls, payload: bytes) -> Membership:
-        """The inverse of ``encode``. Raises ``CorruptLog`` for anything that is no valid configuration."""
+        """Decode a MEMBERSHIP payload. Raise ``CorruptLog`` if it is not a valid configuration."""
         try:
             if payload[0] not in (_VERSION, _VERSION_WITH_ADDRESSES):
                 raise CorruptLog(f"a membership entry has version {payload[0]}: a newer release of ayder wrote it")
@@ -176,11 +179,11 @@ class Membership:
             if payload[0] == _VERSION_WITH_ADDRESSES:
                 addresses, position = _decode_addresses(payload, position)
             if position != len(payload):
-                raise CorruptLog("a membership entry has bytes behind its end")
+                raise CorruptLog("a membership entry has trailing bytes")
             voters, outgoing, learners = lists
             return cls(voters, outgoing, learners, addresses)
         except (IndexError, UnicodeDecodeError, AssertionError, struct.error) as error:
-            raise CorruptLog(f"a membership entry does not decode: {error!r}") from error
+            raise CorruptLog(f"a membership entry cannot be decoded: {error!r}") from error
 
 
 def _decode_names(payload: bytes, position: int) -> tuple[tuple[NodeId, ...], int]:
@@ -230,12 +233,12 @@ def _decode_text(payload: bytes, position: int, length: int) -> tuple[str, int]:
 
 
 class MembershipHistory:
-    """The configurations in the log, oldest first; the last one is in force. The first comes from a snapshot or the founders."""
+    """The configurations in the log, oldest first. The last is in effect; the first comes from a snapshot or bootstrap."""
 
     current: Membership
-    """The configuration in force."""
+    """The configuration in effect."""
     index: LogIndex
-    """The index of the entry or snapshot that brought it."""
+    """The index of the entry or snapshot that introduced the current configuration."""
 
     def __init__(self, base: Membership, base_index: LogIndex, entries: Sequence[tuple[LogIndex, Membership]] = ()) -> None:
         self.restored(base_index, base)
@@ -243,41 +246,42 @@ class MembershipHistory:
             if index > base_index:
                 self.appended(index, membership)
 
-    def may_stand(self, node_id: NodeId, commit_index: LogIndex) -> bool:
-        """Whether a node may stand for election: it votes in the configuration in force, or in one that may still come back.
+    def may_campaign(self, node_id: NodeId, commit_index: LogIndex) -> bool:
+        """Return whether a node may campaign: it is a voter in the current configuration or in one that may be restored.
 
-        A node that was removed by an entry not known to be committed may be the only one whose log is long enough (thesis 4.2.2).
+        A node removed by an entry that is not known to be committed may be the only one whose log is long enough (thesis
+        4.2.2).
         """
         return any(membership.is_voter(node_id) for membership in self.possible(commit_index))
 
     def possible(self, commit_index: LogIndex) -> list[Membership]:
-        """The configuration that is committed and those behind it, which may still be truncated; the last one is in force."""
+        """Return the committed configuration and all later ones, which may still be truncated. The last is in effect."""
         before = [membership for index, membership in self._history if index <= commit_index][-1:]
         return before + [membership for index, membership in self._history if index > commit_index]
 
     def appended(self, index: LogIndex, membership: Membership) -> None:
-        """A configuration was appended to the log: it is in force now."""
+        """Record a configuration that was appended to the log. It takes effect immediately."""
         assert index > self.index, (index, self._history)
         self._history.append((index, membership))
         self.index, self.current = index, membership
 
     def truncated(self, first_gone: LogIndex) -> None:
-        """The log was truncated from ``first_gone`` on: the configuration before that is in force again."""
+        """Revert to the configuration before ``first_gone``, because the log was truncated from that index."""
         while self._history[-1][0] >= first_gone:
             assert len(self._history) > 1, (first_gone, self._history)
             self._history.pop()
         self.index, self.current = self._history[-1]
 
     def restored(self, index: LogIndex, membership: Membership) -> None:
-        """A snapshot replaced the whole log."""
+        """Reset the history, because a snapshot has replaced the whole log."""
         self._history = [(index, membership)]
         self.index, self.current = index, membership
 
     def at(self, index: LogIndex) -> Membership:
-        """The configuration in force at this entry (for a snapshot taken there)."""
+        """Return the configuration in effect at this entry, for a snapshot taken there."""
         return next(membership for at, membership in reversed(self._history) if at <= index or at == self._history[0][0])
 
     def compact(self, index: LogIndex) -> None:
-        """Drop configurations that were replaced at or before ``index``: entries up to there are never truncated."""
+        """Drop configurations superseded at or before ``index``. Entries up to that index are never truncated."""
         while len(self._history) > 1 and self._history[1][0] <= index:
             self._history.pop(0)

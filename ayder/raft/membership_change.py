@@ -1,10 +1,8 @@
-"""Waits until a change of the membership is committed, through its joint configuration.
+"""Waits until a membership change is committed, including the exit from its joint configuration.
 
-Owns: when a change counts as done, and when its outcome is unknown. Must not know: which changes there are (``consensus.py``),
-HTTP.
-
-Invariants: success is reported only for an entry that is committed, in the term it was proposed in, when no joint configuration
-is left; an error raised by the proposal itself means that nothing was changed. Source: thesis 4.3; guarantee R-14.
+Invariants: success is reported only when the entry is committed in the term in which it was proposed and no joint
+configuration remains. An error raised by the proposal itself means that nothing changed. References: thesis 4.3; guarantee
+R-14.
 """
 
 from __future__ import annotations
@@ -20,9 +18,9 @@ __all__ = ["confirm", "settle"]
 
 
 async def confirm(driver: Driver) -> None:
-    """Wait until the configuration in force is committed and a majority, if there are others, confirms that this node leads.
+    """Wait until the current configuration is committed and, in a cluster, a quorum confirms this node's leadership.
 
-    The caller bounds the time. Raises ``AyderError``: commit_timeout as ``settle`` does, not_leader.
+    The caller must set a timeout. Raises ``AyderError``: commit_timeout (as in ``settle``) or not_leader.
     """
     consensus = driver.consensus
     term = consensus.current_term
@@ -33,9 +31,10 @@ async def confirm(driver: Driver) -> None:
 
 
 async def settle(driver: Driver, propose: Callable[[], LogEntry]) -> None:
-    """Propose a change and wait until it is committed, through its joint configuration if it has one. The caller bounds the time.
+    """Propose a change and wait until it is committed and any joint configuration has been left.
 
-    Raises what ``propose`` does, then ``AyderError`` (commit_timeout) when leadership was lost first.
+    The caller must set a timeout. Errors from ``propose`` propagate. Raises ``AyderError`` (commit_timeout) if leadership is
+    lost before the change is committed.
     """
     consensus = driver.consensus
     entry = propose()
@@ -47,7 +46,9 @@ async def settle(driver: Driver, propose: Callable[[], LogEntry]) -> None:
 
 async def _next_change(driver: Driver, term: Term) -> None:
     if driver.consensus.role is not Role.LEADER or driver.consensus.current_term != term:
-        raise AyderError(ErrorCode.COMMIT_TIMEOUT, "leadership was lost before the change was committed; it may still be")
+        raise AyderError(
+            ErrorCode.COMMIT_TIMEOUT, "leadership was lost before the change was committed; it may still be committed"
+        )
     await driver.wait_moved()
 
 

@@ -1,11 +1,9 @@
-"""The messages between Raft nodes: one frozen class for each request and each answer.
+"""The messages between Raft nodes, with one frozen class per request and reply. ``peers/wire.py`` encodes them.
 
-Owns: the fields and their meaning. Must not know: their encoding (``peers/wire.py``), or when they are sent.
-
-Every message carries its sender and a term. That is the sender's current term, so a receiver recognises an outdated message by
-one comparison; ``RequestVote`` and ``VoteReply`` say how pre-votes differ. Answers of a follower carry the ``incarnation`` of its
-disk and whether it is ``damaged`` (guarantee R-16). Source: paper figures 2 and 13; thesis 3.10 (TimeoutNow), 6.4 (rounds of
-heartbeats), 9.6 (pre-vote).
+Every message carries its sender and the sender's current term, so a receiver recognises a stale message with one comparison.
+Pre-votes differ, as described in ``RequestVote`` and ``VoteReply``. A follower's replies carry the ``incarnation`` of its
+disk and whether it is ``damaged`` (guarantee R-16). References: paper figures 2 and 13; thesis 3.10 (TimeoutNow), 6.4
+(heartbeat rounds), 9.6 (pre-vote).
 """
 
 from __future__ import annotations
@@ -27,7 +25,10 @@ __all__ = [
 
 @attrs.frozen(slots=True)
 class RequestVote:
-    """A candidate asks for a vote in ``term``. With ``pre_vote`` it asks whether it would get one; its own term is one less."""
+    """A candidate's request for a vote in ``term``.
+
+    With ``pre_vote``, the sender only asks whether it would get the vote, and its own term is ``term - 1``.
+    """
 
     term: Term
     sender: NodeId
@@ -35,25 +36,27 @@ class RequestVote:
     last_term: Term
     pre_vote: bool = False
     transfer: bool = False
-    """The leader asked for this election: followers vote although they hear the leader."""
+    """Whether the leader requested this election, in which case followers vote even though they still hear from it."""
 
 
 @attrs.frozen(slots=True)
 class VoteReply:
-    """The answer to ``RequestVote``. A granted pre-vote carries the term of the asker, a refused one that of the refusing node
-    (guarantee R-11)."""
+    """The reply to ``RequestVote``.
+
+    A granted pre-vote carries the requester's term, and a rejected one carries the rejecting node's term (guarantee R-11).
+    """
 
     term: Term
     sender: NodeId
     poll_term: Term
-    """The term of the request this answers."""
+    """The term of the request being answered."""
     granted: bool
     pre_vote: bool = False
 
 
 @attrs.frozen(slots=True)
 class Barrier:
-    """The entry up to which a damaged node must be verified and synced, in the term of the message, before it votes again."""
+    """The entry up to which a damaged node's log must be verified and synced, in the message's term, before it can vote."""
 
     incarnation: int
     index: LogIndex
@@ -61,7 +64,7 @@ class Barrier:
 
 @attrs.frozen(slots=True)
 class AppendEntries:
-    """Entries that follow (``prev_index``, ``prev_term``); without entries it probes the log or tells the commit index."""
+    """Entries that follow (``prev_index``, ``prev_term``). An empty append probes the log or conveys the commit index."""
 
     term: Term
     sender: NodeId
@@ -74,10 +77,11 @@ class AppendEntries:
 
 @attrs.frozen(slots=True)
 class AppendReply:
-    """The answer to ``AppendEntries`` and ``InstallSnapshot``.
+    """The reply to ``AppendEntries`` and ``InstallSnapshot``.
 
-    Accepted: the sender's log equals the leader's up to ``index`` and is synced up to there. Refused: ``index`` is the
-    ``prev_index`` that did not match, the hint is the entry to go back to (one round for each term that differs, thesis 3.5).
+    If accepted, the sender's log matches the leader's and is synced up to ``index``. If rejected, ``index`` is the
+    ``prev_index`` that did not match and the hint is the entry to retry from, which takes one round trip per conflicting term
+    (thesis 3.5).
     """
 
     term: Term
@@ -92,7 +96,7 @@ class AppendReply:
 
 @attrs.frozen(slots=True)
 class Heartbeat:
-    """The leader is alive. Followers echo ``round``: a majority of echoes proves that it still led when the round began."""
+    """A leader's heartbeat. Followers echo ``round``; a quorum of echoes proves that it was leader when the round began."""
 
     term: Term
     sender: NodeId
@@ -102,7 +106,7 @@ class Heartbeat:
 
 @attrs.frozen(slots=True)
 class HeartbeatReply:
-    """The answer to ``Heartbeat``. ``verified_index``: up to there the sender's log is synced and equals the leader's."""
+    """The reply to ``Heartbeat``. The sender's log is synced and matches the leader's up to ``verified_index``."""
 
     term: Term
     sender: NodeId
@@ -114,7 +118,7 @@ class HeartbeatReply:
 
 @attrs.frozen(slots=True)
 class SnapshotMeta:
-    """The position of a snapshot: the state with all entries up to ``index`` applied, and the configuration in force there."""
+    """The position of a snapshot, which covers all entries up to ``index``, and the configuration in effect there."""
 
     index: LogIndex
     term: Term
@@ -132,7 +136,7 @@ class Snapshot:
 
 @attrs.frozen(slots=True)
 class InstallSnapshot:
-    """A snapshot for a follower that needs entries which are gone. Answered by an ``AppendReply``."""
+    """A snapshot for a follower that needs compacted entries. The reply is an ``AppendReply``."""
 
     term: Term
     sender: NodeId
@@ -141,7 +145,7 @@ class InstallSnapshot:
 
 @attrs.frozen(slots=True)
 class TimeoutNow:
-    """The leader hands over to the receiver, which stands for election at once."""
+    """Tells the target of a leadership transfer to start an election immediately."""
 
     term: Term
     sender: NodeId
@@ -149,7 +153,7 @@ class TimeoutNow:
 
 @attrs.frozen(slots=True)
 class FoundingQuery:
-    """A founder with an empty disk asks another one whether the cluster has begun. It changes nothing at the receiver."""
+    """Sent during bootstrap by a node with an empty disk, to ask if the cluster has started. It changes no state."""
 
     term: Term
     sender: NodeId
@@ -158,9 +162,9 @@ class FoundingQuery:
 
 @attrs.frozen(slots=True)
 class FoundingReply:
-    """The answer to ``FoundingQuery``, valid for that ``incarnation`` of the asker only.
+    """The reply to ``FoundingQuery``, valid only for the given ``incarnation`` of the requester.
 
-    ``blank``: the sender has no term, no vote and no entry.
+    ``blank`` means that the sender has no term, vote or entry.
     """
 
     term: Term
@@ -171,7 +175,7 @@ class FoundingReply:
 
 @attrs.frozen(slots=True)
 class MembersQuery:
-    """A node that hears no leader asks for the current members. Handled outside consensus (``node/member_directory.py``)."""
+    """A request for the current members, from a node with no leader. Handled in ``node/member_directory.py``."""
 
     term: Term
     sender: NodeId
@@ -179,18 +183,18 @@ class MembersQuery:
 
 @attrs.frozen(slots=True)
 class MembersReply:
-    """The answer to ``MembersQuery``: the newest configuration that the sender applied, with the addresses of all members."""
+    """The reply to ``MembersQuery``: the newest configuration that the sender has applied, with all members' addresses."""
 
     term: Term
     sender: NodeId
     index: LogIndex
-    """The entry that brought the configuration; 0 for the founders."""
+    """The index of the entry that introduced the configuration, or 0 for the initial members."""
     membership: Membership
 
 
 @attrs.frozen(slots=True)
 class EntryMark:
-    """The position and log time of an entry, by which histories are told apart (``history.py``)."""
+    """The position and log time of an entry, used to tell histories apart (``history.py``)."""
 
     index: LogIndex
     term: Term
@@ -199,58 +203,61 @@ class EntryMark:
 
 @attrs.frozen(slots=True)
 class PeerReport:
-    """What a node is, and what it remembers of the receiver (``rollback.py``). The first message of each connection, then sent
-    now and then. The term is the one on the sender's disk; it changes nothing at the receiver."""
+    """The sender's own state and what it remembers about the receiver (``rollback.py``).
+
+    This is the first message on each connection and is repeated periodically. ``term`` is the term on the sender's disk, and
+    does not affect the receiver's term.
+    """
 
     term: Term
     sender: NodeId
     incarnation: int
     starts: int
-    """How often the sender was started on its data directory; 0: not known."""
+    """How many times the sender has been started on its data directory, or 0 if unknown."""
     run_id: int
-    """A random number of the sender's process."""
+    """A random number that identifies the sender's process."""
     confirmed_index: LogIndex
     """The last entry that the sender has synced and knows to be committed."""
     last_index: LogIndex
-    """The last entry of its log."""
+    """The index of the last entry in the sender's log."""
     last_term: Term
     receiver_run_id: int
-    """The process of the receiver that the sender knows; 0: none yet."""
+    """The receiver's run ID as known to the sender, or 0 if it knows none yet."""
     remembered: HighWater
-    """What the sender saw of the receiver *before* that process."""
+    """What the sender saw of the receiver *before* that run."""
     asks: bool = False
-    """Whether the sender wants to be told what the receiver remembers of it."""
+    """Whether the sender wants a report in return."""
     damaged: bool = False
     copied: bool = False
-    """Whether it is damaged only because it was started on an older copy of its disk."""
+    """Whether the sender is damaged only because it was started on a stale data directory."""
     wall_clock_ms: int = 0
-    """The sender's wall clock when the message left, in milliseconds since 1970."""
+    """The sender's wall clock when the message was sent, in milliseconds since the Unix epoch."""
     log_time_ms: int = 0
-    """The sender's log time at that moment. A follower sets its own by that of its leader."""
+    """The sender's log time when the message was sent. A follower sets its own log time from its leader's."""
     erased_index: LogIndex = 0
-    """The newest erasure of which the sender's files have nothing left."""
+    """The index of the newest erasure whose data has been completely removed from the sender's files."""
     marks: tuple[EntryMark, ...] = ()
     """A few entries of the sender's log. Empty before protocol version 4."""
 
 
 @attrs.frozen(slots=True)
 class SnapshotRequest:
-    """A follower requests bytes of the snapshot it was offered. Handled outside consensus (``snapshot_stream.py``)."""
+    """A follower's request for a chunk of the snapshot it was offered. Handled in ``snapshot_stream.py``."""
 
     term: Term
     sender: NodeId
     index: LogIndex
-    """The entry at which the snapshot was taken; it identifies the snapshot."""
+    """The index at which the snapshot was taken, which identifies the snapshot."""
     part: int
     """The number of the part in the manifest."""
     offset: int
     length: int
-    """Bytes wanted, at least 1."""
+    """The number of bytes requested, at least 1."""
 
 
 @attrs.frozen(slots=True)
 class SnapshotChunk:
-    """The answer to ``SnapshotRequest``: the bytes, none when the sender does not hold that snapshot."""
+    """The reply to ``SnapshotRequest``. ``data`` is empty if the sender does not have that snapshot."""
 
     term: Term
     sender: NodeId
@@ -267,7 +274,7 @@ Message = (
 
 
 class Outbound(NamedTuple):
-    """A message with its receiver."""
+    """A message and its recipient."""
 
     to: NodeId
     message: Message

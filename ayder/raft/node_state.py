@@ -1,10 +1,9 @@
-"""The Raft state of one node: term, vote, log, configuration, role, and the writes and messages that wait for the driver.
+"""The Raft state of one node: term, vote, log, configuration, role, and the writes and messages awaiting the driver.
 
-Owns: the state, its read-only properties, and the hand-over of work (``Ready`` and messages). Must not know: the rules that
-change the state; those are in ``consensus.py``.
+The rules that change this state are in ``consensus.py``.
 
-Invariants: what ``take_ready`` handed out stays in flight until the driver reports its outcome; a message that depends on a write
-leaves after that write was synced (guarantee R-6). Source: paper figure 2; thesis 3.8.
+Invariants: a batch returned by ``take_ready`` stays in flight until the driver reports its outcome. A message that depends on
+a write is sent only after that write is synced (guarantee R-6). References: paper figure 2; thesis 3.8.
 """
 
 from __future__ import annotations
@@ -38,10 +37,10 @@ class Role(enum.Enum):
 
 @attrs.frozen(slots=True)
 class Ready:
-    """One batch of work for the disk: written in one append, and synced before ``messages`` leave or anything in it counts.
+    """A batch that is written in one append, and synced before ``messages`` are sent or anything in the batch counts.
 
-    Order: ``remembered``, ``damaged_incarnation`` (the damaged flag is set), the snapshot (it replaces the whole log), entries
-    (they replace any suffix from their first index on), term and vote, ``repaired`` (the damaged flag is cleared).
+    The write order is: ``remembered``, ``damaged_incarnation`` (sets the damaged flag), the snapshot (replaces the whole
+    log), the entries (replace any suffix from their first index), term and vote, and ``repaired`` (clears the damaged flag).
     """
 
     entries: tuple[LogEntry, ...] = ()
@@ -50,9 +49,9 @@ class Ready:
     repaired: bool = False
     messages: tuple[Outbound, ...] = ()
     damaged_incarnation: int = 0
-    """The incarnation of the log from now on, because it turned out to be an older copy; 0: nothing turned out."""
+    """The log's new incarnation if the data directory was found to be stale, otherwise 0."""
     remembered: StartRecord | None = None
-    """What this node remembers of itself and its peers."""
+    """This node's record of itself and its peers, if it must be written."""
 
     @property
     def needs_write(self) -> bool:
@@ -62,13 +61,13 @@ class Ready:
 
     @property
     def has_promise(self) -> bool:
-        """Whether it has what every answer depends on: the term, or the incarnation."""
+        """Whether the batch writes state that every reply depends on: the term or the incarnation."""
         return self.hard_state is not None or self.damaged_incarnation > 0
 
 
 @attrs.define(slots=True, eq=False)
 class Poll:
-    """The votes for this node in one election or pre-vote. Sets, so that a repeated vote counts once (guarantee R-9)."""
+    """The votes received in one election or pre-vote. They are sets, so a duplicate vote counts once (guarantee R-9)."""
 
     term: Term
     pre_vote: bool
@@ -83,13 +82,14 @@ def _no_spread(ticks: int) -> int:
 
 
 class NodeState:
-    """The Raft state of one node; ``Consensus`` adds the rules. ``consensus.py`` gives the order of calls.
+    """The Raft state of one node. ``Consensus`` adds the rules, and ``consensus.py`` describes the call order.
 
-    ``voters`` are the founders, used until the log or a snapshot names a configuration. ``spread(n)`` draws a random number from
-    0 to n - 1; every group of more than one node needs it. ``snapshot`` is the newest one on disk, ``memberships`` are the
-    MEMBERSHIP entries of the log after it. ``incarnation`` and ``damaged`` are what the log store has recorded (guarantee R-16).
-    ``had_log``: the disk held another log before, which was put aside as unusable; such a node is empty, and cannot found a
-    cluster. ``start``: this start and what was remembered before it; ``None`` for a node alone.
+    * ``voters`` are the initial members, used until the log or a snapshot provides a configuration.
+    * ``spread(n)`` returns a random number from 0 to n - 1. Every group with more than one node needs it.
+    * ``snapshot`` is the newest snapshot on disk, and ``memberships`` are the MEMBERSHIP entries after it.
+    * ``incarnation`` and ``damaged`` are the values recorded by the log store (guarantee R-16).
+    * ``had_log`` means that an earlier log was set aside as unusable. Such a node is empty but cannot bootstrap a cluster.
+    * ``start`` describes this start and what was recorded before it. It is ``None`` on a standalone node.
     """
 
     def __init__(
@@ -120,36 +120,38 @@ class NodeState:
         self.voted_for: NodeId | None = log.hard_state.voted_for
         self.leader_id: NodeId | None = None
         self.term_start_index: LogIndex = 0
-        """The index of this term's first entry while this node leads."""
+        """The index of this term's first entry, while this node is the leader."""
         self._had_log = had_log
         founds = node_id in voters and not had_log
         self.repair = Repair(incarnation, damaged, [name for name in voters if name != node_id] if founds else ())
         self._election_ticks, self._heartbeat_ticks = election_ticks, heartbeat_ticks
         self._spread = spread
         self._ticks_waited = self._silent_ticks = 0
-        """Ticks since the election timeout began anew, and since the last message of a leader."""
+        """Ticks since the election timer was reset, and ticks since the last message from a leader."""
         self._last_time_ms = snapshot.log_time_ms if snapshot else 0
         self._hard_state_changed = self.log.last_term > self.current_term
-        if self._hard_state_changed:  # entries survived a power cut and the term written with them did not
+        if self._hard_state_changed:  # entries survived a power failure, but the term written with them did not
             self.current_term, self.voted_for = self.log.last_term, None
         self.memory = PeerMemory(start, election_ticks)
         self.rollback = RollbackCheck(start, node_id, self.current_term, self.log.last_index, election_ticks // 2)
         self._snapshot_to_install: Snapshot | None = None
         self.in_flight: Ready | None = None
-        """The batch that ``take_ready`` handed out last, until ``persisted`` or ``refused`` reports its outcome."""
+        """The last batch returned by ``take_ready``, until ``persisted`` or ``refused`` reports its outcome."""
         self._send_now: list[Outbound] = []
         self._send_after_sync: list[Outbound] = []
         self._released_reads: list[ReadReady] = []
         self._poll: Poll | None = None
         self.leadership: Leader | None = None
-        """The followers and reads of this node while it leads, ``None`` otherwise. Only the rules of consensus change it."""
+        """The leader state, or ``None`` if this node is not the leader. Only the consensus rules may change it."""
         self._verified_index: LogIndex = 0
-        """The last entry that an append of this term's leader has compared with this log."""
+        """The last index at which an append from this term's leader has been checked against this log."""
         self._had_other_members = False
-        """Whether the group had another member since this node started: it may hold entries that this disk refused."""
+        """Whether the group has had another member since startup. That member may hold entries that this disk refused."""
         self._settled_index: LogIndex = 0
-        """Where the leader's log was committed, or compared with this one, at its first append; 0: since the start, or since a
-        snapshot, there was none."""
+        """The greater of the leader's commit index and ``prev_index`` in its first append.
+
+        It is 0 if no append has arrived since startup or since the last snapshot.
+        """
         self._configure()
         self._draw_timeout()
 
@@ -158,42 +160,43 @@ class NodeState:
         self._timeout_ticks = self._election_ticks + self._spread(self._election_ticks)
 
     def _has_waited_enough(self) -> bool:
-        """Whether the election timeout is over. It is half an election timeout shorter for the second attempt in a row.
+        """Return whether the election timer has expired. The second attempt in a row waits half an election timeout less.
 
-        After one failed attempt the leader is known to be gone. After more than one, disks or the network may need the full time.
+        After one failed attempt, the leader is known to be gone. After several, the disks or the network may need the full
+        time.
         """
         tried = self._election_ticks <= self._silent_ticks - self._ticks_waited < 2 * self._election_ticks
         return self._ticks_waited >= self._timeout_ticks - (self._election_ticks // 2 if tried else 0)
 
     def _goes_first(self, other: RequestVote) -> bool:
-        """Whether this node refuses a pre-vote because its own pre-vote is under way: two equal candidates would split the votes.
+        """Return whether to reject a pre-vote because this node's own is in progress and the two would split the vote.
 
-        Of two nodes with equal logs, the one with the later name goes first, for a quarter of an election timeout: if it cannot
-        win, it must not block the other one for longer.
+        Of two nodes with equal logs, the one whose name sorts later has priority. This lasts only a quarter of an election
+        timeout, so that a node that cannot win does not block the other for long.
         """
         recently = self._poll is not None and self._ticks_waited < self._election_ticks // 4
         tied = (other.last_term, other.last_index) == (self.last_term, self.last_index)
         return recently and tied and self.node_id > other.sender
 
-    # -- facts ----------------------------------------------------------------------------------------------------
+    # -- properties -----------------------------------------------------------------------------------------------
     @property
     def membership(self) -> Membership:
-        """The configuration in force: the newest in the log, committed or not (guarantee R-14)."""
+        """The configuration in effect: the newest in the log, whether or not it is committed (guarantee R-14)."""
         return self._memberships.current
 
     @property
     def membership_index(self) -> LogIndex:
-        """The index of the entry or snapshot that brought the configuration in force; 0 for the founders."""
+        """The index of the entry or snapshot that introduced the current configuration, or 0 for the initial members."""
         return self._memberships.index
 
     @property
     def possible_memberships(self) -> list[Membership]:
-        """See ``MembershipHistory.possible``."""
+        """The committed configuration and all later ones, which may still be truncated."""
         return self._memberships.possible(self.commit_index)
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
-        """The voters of the configuration in force."""
+        """The voters of the current configuration."""
         return self.membership.voters
 
     @property
@@ -218,21 +221,22 @@ class NodeState:
 
     @property
     def everywhere_index(self) -> LogIndex:
-        """The index up to which every voter has synced the log (write mode ``sync-all``); 0 while this node does not lead."""
+        """The index up to which every voter has synced the log (write mode ``sync-all``), or 0 if not the leader."""
         return self.leadership.everywhere_index(self.log.persisted_index) if self.leadership else 0
 
     @property
     def hears_leader(self) -> bool:
-        """Whether this node leads, or heard a leader within two election timeouts.
+        """Whether this node is the leader or has heard from one within two election timeouts.
 
-        ``leader_id`` alone does not tell: a node without a vote never stands for election, and so never gives up its leader.
+        ``leader_id`` alone is not enough: a node that cannot vote never campaigns, and so never clears it.
         """
         return self.leadership is not None or (self.leader_id is not None and self._silent_ticks < 2 * self._election_ticks)
 
     def copies(self, index: LogIndex) -> int:
-        """How many voters are known to have synced this entry (guarantee D-1).
+        """Return how many voters are known to have synced this entry (guarantee D-1).
 
-        A leader knows of each, also that one lost it since. Other nodes know of a committed entry that a majority has it.
+        A leader tracks each voter, including any that has since lost the entry. Other nodes know only that a majority has a
+        committed entry.
         """
         lead = self.leadership
         if lead is not None and (index > self.commit_index or self.commit_index >= self.term_start_index):
@@ -241,58 +245,58 @@ class NodeState:
 
     @property
     def may_serve_reads(self) -> bool:
-        """Whether this node leads and has committed an entry of its term: then its commit index is current (guarantee R-13)."""
+        """Whether this node is the leader and has committed an entry in its term, so its commit index is current (R-13)."""
         return self.leadership is not None and self.commit_index >= self.term_start_index
 
     def may_lack_records(self, applied_index: LogIndex) -> bool:
-        """Whether the state at ``applied_index`` may name records that were removed from the log: their trim is applied later.
+        """Return whether the state at ``applied_index`` may refer to removed records whose trim is not yet applied.
 
-        This is so after the state was loaded from a checkpoint or snapshot, until the log is applied up to what was committed
-        when segments were last removed.
+        This is the case after the state is loaded from a checkpoint or snapshot, until the log has been applied up to the
+        index that was committed when segments were last removed.
         """
         settled = self.term_start_index if self.leadership is not None else self._settled_index
         return not settled or applied_index < settled
 
     @property
     def damaged(self) -> bool:
-        """Whether synced bytes were lost and not yet repaired from the quorum: no vote, no candidacy (guarantee R-16)."""
+        """Whether this node lost synced data and is not yet repaired. If so, it cannot vote or campaign (guarantee R-16)."""
         return self.repair.damaged
 
     @property
     def may_vote(self) -> bool:
-        """Whether this node may vote and stand for election: it lost nothing that it had promised, as far as its peers know."""
+        """Whether this node may vote and campaign: as far as its peers know, it has lost nothing that it acknowledged."""
         return not self.repair.damaged and self.rollback.may_vote(self.membership)
 
     @property
     def transfer_to(self) -> NodeId | None:
-        """The voter that this leader hands its leadership over to, if it does."""
+        """The target of the leadership transfer in progress, if any."""
         return self.leadership.transfer_to if self.leadership else None
 
     @property
     def may_propose(self) -> bool:
-        """Whether this node leads and takes proposals: not while its successor gets ready to lead."""
-        return self.leadership is not None and not self.leadership.holds_back
+        """Whether this node is the leader and accepts proposals. It does not in the last phase of a leadership transfer."""
+        return self.leadership is not None and not self.leadership.rejects_proposals
 
     @property
     def last_time_ms(self) -> int:
-        """The log time of the newest entry; 0: there is none."""
+        """The log time of the newest entry, or 0 if there is none."""
         return self._last_time_ms
 
     def membership_at(self, index: LogIndex) -> Membership:
-        """The configuration in force at an applied entry, to be stored with a snapshot taken there."""
+        """Return the configuration in effect at an applied entry, to be stored with a snapshot taken there."""
         return self._memberships.at(index)
 
     def observe_log_time(self, log_time_ms: int) -> None:
-        """Take note of the log time of an entry: later entries never get an earlier one."""
+        """Record the log time of an entry, so that later entries never get an earlier one."""
         self._last_time_ms = max(self._last_time_ms, log_time_ms)
 
     def log_compacted(self, index: LogIndex) -> None:
-        """Forget configurations that were replaced before ``index``: a snapshot at that entry is on disk."""
+        """Drop the configurations superseded before ``index``, once a snapshot at that index is on disk."""
         self._memberships.compact(index)
 
-    # -- the log's end --------------------------------------------------------------------------------------------
+    # -- appends and truncation -----------------------------------------------------------------------------------
     def _appended(self, entries: Sequence[LogEntry]) -> None:
-        """Take over configurations among entries that were appended: they are in force at once."""
+        """Adopt any configurations among newly appended entries. They take effect immediately."""
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 self._memberships.appended(entry.index, Membership.decode(entry.payload))
@@ -301,35 +305,35 @@ class NodeState:
             self.observe_log_time(entries[-1].log_time_ms)
 
     def _truncated(self, first_gone: LogIndex) -> None:
-        """Return to the configuration before entries that were truncated."""
+        """Revert to the configuration that preceded the truncated entries."""
         self._memberships.truncated(first_gone)
         self._configure()
 
     def _configure(self) -> None:
-        """Another configuration is in force: recent entries are cached only where there are followers to send them to."""
+        """Adapt to a new configuration. Recent entries are cached only if there are followers to send them to."""
         alone = self.membership.members == (self.node_id,)
         self._had_other_members |= not alone
         self.log.cache_bytes = 0 if alone else self.limits.cache_bytes
         if self.leadership is not None:
             self.leadership.configure(self.membership)
 
-    # -- what the driver takes ------------------------------------------------------------------------------------
+    # -- output for the driver ------------------------------------------------------------------------------------
     def take_messages(self) -> list[Outbound]:
-        """Take the messages that may leave now."""
+        """Return and clear the messages that can be sent now."""
         messages, self._send_now = self._send_now, []
         if self.leadership is not None:
             messages += self.leadership.take_outbox()
         return messages
 
     def take_reads(self) -> list[ReadReady]:
-        """Take the reads that were released, or failed, since the last call."""
+        """Return and clear the reads that were released or failed since the last call."""
         reads, self._released_reads = self._released_reads, []
         if self.leadership is not None:
             reads += self.leadership.take_reads()
         return reads
 
     def take_ready(self) -> Ready | None:
-        """Take the next batch for the disk, or ``None``. The caller reports ``persisted`` or ``refused`` before the next."""
+        """Return the next batch to write, or ``None``. Call ``persisted`` or ``refused`` before taking another."""
         assert self.in_flight is None, "one append is in flight at a time"
         repaired = self.repair.is_due(self.current_term, min(self._verified_index, self.log.persisted_index))
         changed = self._hard_state_changed or self.repair.unsaved or self.memory.is_due
@@ -350,7 +354,7 @@ class NodeState:
         return self.in_flight
 
     def _answer(self, to: NodeId, message: Message) -> None:
-        """Send an answer that depends on no write but that of its term: it waits only while the current term is not synced."""
+        """Send a reply that depends on no write except its term. It is delayed only while the current term is unsynced."""
         dirty = self._hard_state_changed or self.repair.unsaved or (self.in_flight is not None and self.in_flight.has_promise)
         (self._send_after_sync if dirty else self._send_now).append(Outbound(to, message))
 
@@ -359,7 +363,7 @@ class NodeState:
         return self.memory.take(self.membership.members, self.repair.incarnation, confirmed, self.log.term_at(confirmed) or 0)
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` when the state is one that no run may reach."""
+        """Raise ``AssertionError`` if an invariant is violated."""
         self.log.check_invariants()
         self.repair.check_invariants()
         leads = self.role is Role.LEADER

@@ -1,10 +1,10 @@
-"""What this node remembers of its peers: the highest start, term and confirmed index of each, by process.
+"""Records the highest start count, term and confirmed index that this node has seen from each peer.
 
-Owns: when a value is taken over, and when the record is due to be written. Must not know: what follows for the peer, which finds
-that out itself (``rollback.py``); disks. Values of the process that a peer runs now are kept apart from those before it, because
-the peer compares the older ones with the log it was started on.
+A peer uses these values to detect that it was started on a stale data directory (``rollback.py``). Values from a peer's
+current process are kept separate from earlier ones, because the peer compares the earlier ones with the log that it started
+on.
 
-Invariant: what is remembered of a peer never falls within one of its incarnations. Source: guarantee R-16; ADR 0030.
+Invariant: the values recorded for a peer never decrease within one of its incarnations. See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -22,48 +22,48 @@ __all__ = ["PeerMemory"]
 
 
 class PeerMemory:
-    """The record of the peers, as it grows.
+    """The in-memory record of the peers, which also decides when it must be written to disk.
 
-    ``start`` is what the disk said, ``None`` where nothing is remembered. ``interval_ticks``: so often changes are written.
+    ``start`` is the record read from disk, or ``None`` if none is kept. Changes are written every ``interval_ticks``.
     """
 
     def __init__(self, start: StartRecord | None, interval_ticks: int) -> None:
         self._start = start
         self.reports: dict[NodeId, PeerReport] = {}
-        """The last report of each peer, since this node gave up its vote if it did."""
+        """The latest report from each peer. Cleared when this node gives up its vote."""
         self._peers: dict[NodeId, PeerRecord] = dict(start.peers) if start is not None else {}
         self._written = start
         self.copied_incarnation = start.copied_incarnation if start is not None else 0
-        """See ``StartRecord``."""
+        """The incarnation that began when the data directory was found to be stale (see ``StartRecord``)."""
         self._interval_ticks = interval_ticks
         self._ticks_left = interval_ticks
         self._told_index: LogIndex = 0
-        """What this node as a leader has told its followers to be confirmed."""
+        """The confirmed index that this node, as leader, last reported to its followers."""
         self.is_due = False
-        """Whether the record is to be written with the next batch. A peer that was started anew is not answered before."""
+        """Whether the record must be written with the next batch. A restarted peer gets no reply until it is."""
 
     def tick(self) -> bool:
-        """One tick passed; whether the interval is over."""
+        """Advance time by one tick, and return whether the write interval has elapsed."""
         self._ticks_left -= 1
         return self._ticks_left <= 0 and self._start is not None
 
     def tells(self, confirmed_index: LogIndex) -> bool:
-        """Whether followers are to be told that a leader has confirmed this entry; they are told now."""
+        """Return whether followers must be sent this confirmed index, and record it as sent."""
         changed, self._told_index = confirmed_index > self._told_index, confirmed_index
         return changed and self._start is not None
 
     def hurry(self) -> None:
-        """Have the record written with the next batch."""
+        """Schedule the record to be written with the next batch."""
         self.is_due = self._start is not None
         self._ticks_left = self._interval_ticks
 
     def refused(self) -> None:
-        """The record that was taken last found no room on the disk: the next batch has it again."""
+        """Schedule the record again, because the last attempt to write it failed on a full disk."""
         self._written = None
         self.hurry()
 
     def reported(self, report: PeerReport) -> None:
-        """A peer said what it is."""
+        """Update the record from a peer's report."""
         self.reports[report.sender] = report
         known = self._peers.get(report.sender, PeerRecord())
         now = HighWater(report.incarnation, report.starts, report.term, report.confirmed_index)
@@ -76,7 +76,7 @@ class PeerMemory:
             self._peers[report.sender] = PeerRecord(report.run_id, known.seen.raised(now), before=known.seen)
 
     def replicated(self, followers: Iterable[Progress], term: Term, commit_index: LogIndex) -> None:
-        """This node leads or led ``term``: its followers have synced, and so confirmed, what they matched."""
+        """Record what the followers synced, and so confirmed, while this node was the leader of ``term``."""
         for follower in followers:
             confirmed = min(follower.match_index, commit_index)
             known = self._peers.get(follower.peer, PeerRecord())
@@ -85,15 +85,15 @@ class PeerMemory:
                 self._peers[follower.peer] = attrs.evolve(known, seen=seen)
 
     def of(self, peer: NodeId) -> PeerRecord:
-        """What is remembered of a peer."""
+        """Return the record of one peer."""
         return self._peers.get(peer, PeerRecord())
 
     def take(
         self, members: Collection[NodeId], incarnation: int, committed_index: LogIndex, committed_term: Term
     ) -> StartRecord | None:
-        """The record to be written now, with what this node itself has committed; ``None`` when the last one still holds.
+        """Return the record to write, including this node's own commit position, or ``None`` if it is unchanged.
 
-        When it is full, nodes that are not among ``members`` any more are forgotten.
+        If the record is full, nodes that are no longer in ``members`` are dropped.
         """
         if self._start is None:
             return None

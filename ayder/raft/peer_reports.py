@@ -1,7 +1,7 @@
-"""The exchange of ``PeerReport``: peers say how they were started, and what they remember of each other.
+"""The exchange of ``PeerReport`` messages, in which peers describe their start and what they remember of each other.
 
-Owns: when a report is sent, what is written before it leaves, and how a node whose log turns out to be an older copy gives up its
-vote. Must not know: what tells an older copy (``rollback.py``), connections. Source: guarantee R-16; ADR 0030.
+This module decides when a report is sent, what must be written first, and how a node gives up its vote when its data
+directory turns out to be stale. The detection itself is in ``rollback.py``. See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from ayder.raft.messages import Outbound, PeerReport
 from ayder.raft.node_state import NodeState
 from ayder.raft.peer_memory import PeerMemory
 from ayder.raft.repair import Repair
-from ayder.raft.restored_cluster import NewBeginning, new_beginning
+from ayder.raft.restored_cluster import RestoreAgreement, restore_agreement
 from ayder.raft.rollback import RollbackCheck
 from ayder.storage.start_record import StartRecord
 
@@ -21,32 +21,35 @@ __all__ = ["ReportingNode"]
 
 
 class ReportingNode(NodeState):
-    """The part of the rules that handles reports. ``Consensus`` adds the others."""
+    """The rules for peer reports. ``Consensus`` extends this class with the rest of Raft."""
 
     def begin_reports(self, start: StartRecord) -> None:
-        """This node ran alone until now. From now on its peers know its starts, and it remembers them."""
+        """Start exchanging and recording reports, when a standalone node becomes a cluster member."""
         self.memory = PeerMemory(start, self._election_ticks)
         last = self.node_id, self.current_term, self.last_index
         self.rollback = RollbackCheck(start, *last, patience_ticks=self._election_ticks // 2)
-        assert self.may_vote, self  # there is nobody to ask yet
+        assert self.may_vote, self  # there are no peers to ask yet
 
     def report_to(self, peer: NodeId) -> PeerReport:
-        """What this node says of itself to a peer. What the peer will remember, term and confirmed index, is on disk."""
+        """Build this node's report for a peer. The term and confirmed index, which the peer records, are already on disk."""
         known, check = self.memory.of(peer), self.rollback
         return PeerReport(
             self.log.durable_term, self.node_id, self.repair.incarnation, check.starts, check.run_id,
             min(self.log.commit_index, self.log.persisted_index), self.last_index, self.last_term,
-            known.run_id, known.before, asks=check.wants_answer(peer), damaged=self.damaged, copied=self.is_copy,
+            known.run_id, known.before, asks=check.wants_answer(peer), damaged=self.damaged, copied=self.is_stale,
             marks=self.log.history.marks,
         )  # fmt: skip
 
     def reports_to_voters(self) -> list[Outbound]:
-        """Tell the other voters that this node lost or regained its vote: the first election and ``/ready`` depend on that."""
+        """Return reports that tell the other voters that this node lost or regained its vote.
+
+        The first election and ``/ready`` depend on this information.
+        """
         return [Outbound(name, self.report_to(name)) for name in self._other_voters] if self.rollback.run_id else []
 
     @property
-    def is_copy(self) -> bool:
-        """Whether this node is damaged only because it was started on an older copy of its disk."""
+    def is_stale(self) -> bool:
+        """Whether this node is damaged only because it was started on a stale data directory."""
         return self.damaged and self.memory.copied_incarnation == self.repair.incarnation
 
     @property
@@ -54,14 +57,14 @@ class ReportingNode(NodeState):
         return [name for name in self.membership.all_voters if name != self.node_id]
 
     def _tick_reports(self) -> None:
-        """Ask again those who did not answer, and have what was remembered written once in an election timeout.
+        """Query the peers that have not replied, and schedule the peer record to be written once per election timeout.
 
-        Followers are told at the pace of heartbeats what their leader has confirmed: its own copy counts, and no acknowledgement
-        tells them of it.
+        A leader also reports its confirmed index at the heartbeat interval. Its own copy counts towards the quorum, and
+        followers get no acknowledgement that would tell them about that copy.
         """
         if self.memory.tick():
             self.remember()
-            if self.is_copy:
+            if self.is_stale:
                 self._send_now += [Outbound(name, attrs.evolve(self.report_to(name), asks=True)) for name in self._other_voters]
         if self.leadership is not None and self.leadership.now % self._heartbeat_ticks == 0:
             confirmed = min(self.log.commit_index, self.log.persisted_index)
@@ -73,7 +76,7 @@ class ReportingNode(NodeState):
             self._send_now += [Outbound(name, self.report_to(name)) for name in unheard]
 
     def remember(self) -> None:
-        """Have what this node remembers written with the next batch."""
+        """Schedule the peer record to be written with the next batch."""
         self._remember_followers()
         self.memory.hurry()
 
@@ -83,8 +86,8 @@ class ReportingNode(NodeState):
             self.memory.replicated(lead.progress.values(), lead.term, self.log.commit_index)
 
     def _on_peer_report(self, message: PeerReport) -> bool:
-        """Take note of a peer, and answer it if it asks. Returns whether it tells that this log is an older copy."""
-        self._remember_followers()  # what the process before this one confirmed
+        """Record a peer's report and reply if asked. Return whether it shows that this node's data directory is stale."""
+        self._remember_followers()  # record what the peer's previous process confirmed
         self.memory.reported(message)
         self.rollback.unrelated.discard(message.sender)
         if self.log.history.excludes(message.marks):
@@ -96,12 +99,12 @@ class ReportingNode(NodeState):
         committed_term = self.log.term_at(self.log.commit_index) or 0
         reason = self.rollback.reported(message, self.repair.incarnation, committed_term)
         if reason:
-            self.rollback.reason = "" if self.damaged else reason  # an emptied disk whose clock is wrong is no copy
+            self.rollback.reason = "" if self.damaged else reason  # a wiped disk with a wrong clock is not a stale directory
             self._give_up_vote(max(self.repair.incarnation, message.remembered.incarnation) + 1)
         return bool(reason)
 
     def _give_up_vote(self, incarnation: int) -> None:
-        """Be damaged from now on, in a later incarnation. No answer leaves before the disk knows."""
+        """Mark this node as damaged, in a new incarnation. No reply is sent until that is on disk."""
         self.memory.copied_incarnation = 0 if self.damaged else incarnation
         self.repair = Repair(incarnation, damaged=True, unsaved=True)
         self._had_log = True
@@ -109,13 +112,13 @@ class ReportingNode(NodeState):
         self.memory.hurry()
         self._send_after_sync.clear()
 
-    def _begin_anew(self) -> NewBeginning | None:
-        """Get the vote back without a repair, if a majority are older copies and every voter is there."""
-        if not self.is_copy or self.repair.unsaved or self.repair.begins_anew:
+    def _resume_after_restore(self) -> RestoreAgreement | None:
+        """Regain the vote without a repair, if a majority have stale data directories and every voter has reported."""
+        if not self.is_stale or self.repair.unsaved or self.repair.resumes_after_restore:
             return None
         known = {**self.memory.reports, self.node_id: self.report_to(self.node_id)}
-        beginning = new_beginning(self.membership, known)
-        if beginning is not None:
-            self.repair.begins_anew = True
-            self.log.least_end = beginning.least_end
-        return beginning
+        agreement = restore_agreement(self.membership, known)
+        if agreement is not None:
+            self.repair.resumes_after_restore = True
+            self.log.min_log_end = agreement.min_log_end
+        return agreement

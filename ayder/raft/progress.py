@@ -1,15 +1,14 @@
-"""The replication progress of one follower, as its leader tracks it, and the window of appends in flight to it.
+"""A leader's view of one follower's replication progress, including flow control and the leader's part of repair.
 
-Owns: the three states of a follower, its match and next index, the flow control of appends, when it was last heard, and the
-leader's half of the damage rule. Must not know: the log, the other followers, what is committed.
+A follower is in one of three states:
 
-* *probe*: it is not known where the logs agree; one append at a time, answered by a match or a hint;
-* *replicate*: the logs agree at ``match_index``; appends follow one another without waiting, within the window;
-* *snapshot*: the follower needs entries that are gone; only a snapshot is offered to it.
+* *probe*: the point where the logs match is unknown. One append is sent at a time, and the reply is a match or a hint.
+* *replicate*: the logs match at ``match_index``. Appends are pipelined, within the window.
+* *snapshot*: the follower needs compacted entries, so it is only offered a snapshot.
 
-Invariants: ``match_index < next_index``; ``match_index`` falls only when the follower lost what it had synced (a new
-incarnation); a damaged follower counts for nothing; the window's bytes are the sum of what is in it. Source: thesis 3.5, 10.2.1;
-guarantees R-8, R-16; ADR 0019.
+Invariants: ``match_index < next_index``; ``match_index`` decreases only when the follower has lost synced data (a new
+incarnation); a damaged follower counts towards no quorum; ``inflight_bytes`` is the total size of the appends in the window.
+References: thesis 3.5, 10.2.1; guarantees R-8, R-16; ADR 0019.
 """
 
 from __future__ import annotations
@@ -27,22 +26,24 @@ __all__ = ["Limits", "Progress", "ProgressState", "ReadRange", "SendSnapshot"]
 
 @attrs.frozen(kw_only=True)
 class Limits:
-    """Bounds of replication, per follower where they speak of messages."""
+    """Replication limits. The limits on messages apply to each follower separately."""
 
     max_append_entries: int = 64
     max_append_bytes: int = (1 << 20) - (64 << 10)
-    """Payload bytes of one append; a single larger entry goes alone. With its headers, an append of several entries fits the
-    minimum of ``cluster.max_frame_bytes``."""
+    """Maximum payload bytes per append; a single larger entry is sent on its own.
+
+    An append of several entries, including its headers, fits within the minimum of ``cluster.max_frame_bytes``.
+    """
     max_inflight_appends: int = 64
     max_inflight_bytes: int = 8 << 20
     cache_bytes: int = 16 << 20
     """Payload bytes of written entries kept in memory for followers that are nearly up to date."""
     catch_up_entries: int = 64
-    """A learner that lacks no more than this is caught up."""
+    """A learner that lags by at most this many entries counts as caught up."""
 
 
 class ProgressState(enum.Enum):
-    """How entries are sent to a follower; the module header explains each."""
+    """How entries are sent to a follower. The module docstring describes each state."""
 
     PROBE = "probe"
     REPLICATE = "replicate"
@@ -51,7 +52,7 @@ class ProgressState(enum.Enum):
 
 @attrs.frozen(slots=True)
 class ReadRange:
-    """Entries to be read from disk for ``peer``, from ``first`` to at most ``last``, and handed to ``append_read``."""
+    """A request to read entries ``first`` to at most ``last`` from disk for ``peer`` and pass them to ``append_read``."""
 
     peer: NodeId
     term: Term
@@ -62,7 +63,7 @@ class ReadRange:
 
 @attrs.frozen(slots=True)
 class SendSnapshot:
-    """A snapshot to be fetched for ``peer``, which needs entries that are gone, and handed to ``snapshot_message``."""
+    """A request to fetch a snapshot for ``peer``, which needs compacted entries, and pass it to ``snapshot_message``."""
 
     peer: NodeId
     term: Term
@@ -72,7 +73,7 @@ class SendSnapshot:
 
 @attrs.define(slots=True, eq=False)
 class Progress:
-    """The state of replication to one follower. Times are ticks of the leader."""
+    """The state of replication to one follower. Times are in leader ticks."""
 
     peer: NodeId
     next_index: LogIndex
@@ -80,39 +81,39 @@ class Progress:
     match_index: LogIndex = 0
     state: ProgressState = ProgressState.PROBE
     incarnation: int = -1
-    """The newest incarnation of the follower's disk that it named; -1: it did not answer yet."""
+    """The newest disk incarnation that the follower has reported, or -1 if it has not replied yet."""
     damaged: bool = False
     barrier: Barrier | None = None
-    """The entry up to which a damaged follower must be repaired: one that was proposed after the damage was seen."""
+    """The entry up to which a damaged follower must be repaired. It is proposed after the damage is seen."""
     barrier_told: bool = False
-    whole_incarnation: int = -1
-    """The incarnation that was reported undamaged; older messages that say otherwise are ignored."""
+    undamaged_incarnation: int = -1
+    """The incarnation that was reported as undamaged. Delayed messages that say otherwise are ignored."""
     acked_round: int = 0
-    """The newest round of heartbeats that the follower acknowledged."""
+    """The latest heartbeat round that the follower has acknowledged."""
     commit_told: LogIndex = 0
     """The commit index that the follower has learned from an append."""
     moved: int = 0
-    """The tick at which an append was last sent or answered: a long silence after it means that a message was lost."""
+    """The last tick at which an append was sent or answered. A long silence after it means that a message was lost."""
     waiting: bool = False
-    """Whether the one append of a probe, or the snapshot, is under way."""
+    """Whether a probe or a snapshot is in flight."""
     inflight: deque[tuple[LogIndex, int]] = attrs.field(factory=deque)
     """Last index and payload bytes of each append in flight."""
     inflight_bytes: int = 0
     snapshot_index: LogIndex = 0
 
-    # -- changes of state -----------------------------------------------------------------------------------------
+    # -- state changes --------------------------------------------------------------------------------------------
     def probe(self, next_index: LogIndex) -> None:
-        """Search again for the entry at which the logs agree, beginning with an append at ``next_index``."""
+        """Search again for the point where the logs match, starting with an append at ``next_index``."""
         self._enter(ProgressState.PROBE)
         self.next_index = max(next_index, self.match_index + 1)
 
     def replicate(self) -> None:
-        """The logs agree at the match index: send the entries after it without waiting."""
+        """Start pipelining the entries after the match index."""
         self._enter(ProgressState.REPLICATE)
         self.next_index = self.match_index + 1
 
     def need_snapshot(self) -> None:
-        """The entry before ``next_index`` is gone from the leader's log: only a snapshot helps."""
+        """Switch to the snapshot state, because the entry before ``next_index`` has been compacted."""
         self._enter(ProgressState.SNAPSHOT)
 
     def _enter(self, state: ProgressState) -> None:
@@ -122,14 +123,13 @@ class Progress:
         self.inflight_bytes = 0
         self.snapshot_index = 0
 
-    # -- what the follower said -----------------------------------------------------------------------------------
+    # -- replies --------------------------------------------------------------------------------------------------
     def heard(self, now: int, incarnation: int, damaged: bool, leader_last: LogIndex) -> bool:
-        """Take note of a reply. ``False``: it was sent before the follower lost synced bytes, and must not count (guarantee
-        R-16).
+        """Record a reply. Return ``False`` if it predates the follower's loss of synced data and must be ignored (R-16).
 
-        When damage is first seen, the barrier is the *next* entry: the caller has it proposed (``Leader.barrier_wanted``).
+        When damage is first seen, the barrier is the *next* entry, which the caller must propose (``Leader.barrier_wanted``).
         """
-        if incarnation < self.incarnation or (damaged and incarnation == self.whole_incarnation):
+        if incarnation < self.incarnation or (damaged and incarnation == self.undamaged_incarnation):
             return False
         self.last_contact = now
         if incarnation > self.incarnation:
@@ -141,12 +141,12 @@ class Progress:
             self.barrier = Barrier(incarnation, leader_last + 1)
             self.probe(self.next_index)
         if not damaged:
-            self.barrier, self.whole_incarnation = None, incarnation
+            self.barrier, self.undamaged_incarnation = None, incarnation
         self.damaged = damaged
         return True
 
     def accepted(self, index: LogIndex, now: int) -> None:
-        """The follower has synced the leader's log up to ``index``."""
+        """Record that the follower has synced the leader's log up to ``index``."""
         self.moved = now
         self.match_index = max(self.match_index, index)
         while self.inflight and self.inflight[0][0] <= index:
@@ -155,15 +155,15 @@ class Progress:
         if self.state is ProgressState.PROBE or self.match_index >= self.snapshot_index > 0:
             self.replicate()
 
-    # -- what may be sent -----------------------------------------------------------------------------------------
+    # -- flow control ---------------------------------------------------------------------------------------------
     def may_send(self, limits: Limits) -> bool:
-        """Whether another append may go out now."""
+        """Return whether another append may be sent now."""
         if self.state is ProgressState.REPLICATE:
             return len(self.inflight) < limits.max_inflight_appends and self.inflight_bytes < limits.max_inflight_bytes
         return not self.waiting
 
     def sent(self, last_index: LogIndex, size: int, now: int) -> None:
-        """An append up to ``last_index`` went out."""
+        """Record that an append up to ``last_index`` was sent."""
         self.moved = now
         if self.state is ProgressState.REPLICATE:
             self.next_index = last_index + 1
@@ -173,7 +173,7 @@ class Progress:
             self.waiting = True
 
     def check_invariants(self, leader_last: LogIndex) -> None:
-        """Raise ``AssertionError`` when the state is one that no run may reach."""
+        """Raise ``AssertionError`` if an invariant is violated."""
         assert self.match_index < self.next_index <= leader_last + 1, (self, leader_last)
         assert self.inflight_bytes == sum(size for _, size in self.inflight), self
         assert self.state is ProgressState.REPLICATE or not self.inflight, self

@@ -1,14 +1,13 @@
-"""The Raft log in memory: the unwritten tail, a cache of recent entries, the persisted and the commit index.
+"""The in-memory Raft log: the unwritten tail, a cache of recent entries, and the persisted and commit indexes.
 
-Owns: those, and the conflict check of appends. Must not know: terms other than those of entries, roles, peers, what a payload
-means. Entries on disk are never read here; their terms are, and the log store answers those from memory.
+This module never reads entries from disk. It looks up only their terms, which the log store keeps in memory.
 
     first_index ........ persisted_index ........ handed out ........ last_index
     |--- on disk -------------||--- being written ----||--- waits for the next append ---|
 
-Invariants: ``commit_index <= last_index`` and never falls; ``persisted_index <= handed out <= last_index``; every entry above
-``persisted_index`` is in memory; nothing at or below ``commit_index`` is ever truncated; terms never decrease along the log.
-Source: paper figure 2 (AppendEntries), thesis 3.5, 5.1 (snapshots).
+Invariants: ``commit_index <= last_index``, and it never decreases; ``persisted_index <= handed out <= last_index``; every
+entry after ``persisted_index`` is in memory; nothing at or before ``commit_index`` is ever truncated; terms never decrease
+along the log. References: paper figure 2 (AppendEntries); thesis 3.5, 5.1 (snapshots).
 """
 
 from __future__ import annotations
@@ -25,11 +24,11 @@ __all__ = ["LogView", "RaftLog"]
 
 
 class LogView(Protocol):
-    """The part of a log store that consensus uses. It answers from memory."""
+    """The subset of a log store that consensus uses. None of its members performs I/O."""
 
     @property
     def first_index(self) -> LogIndex:
-        """The oldest index on disk; ``last_index + 1`` when there is none."""
+        """The oldest index on disk, or ``last_index + 1`` if the log is empty."""
         ...
 
     @property
@@ -43,14 +42,14 @@ class LogView(Protocol):
         ...
 
     def term_at(self, index: LogIndex) -> Term:
-        """The term of an entry on disk. Raises ``LookupError`` when it is not there."""
+        """Return the term of an entry on disk. Raise ``LookupError`` if there is no such entry."""
         ...
 
 
 class RaftLog:
-    """The log of one node. ``snapshot`` is the newest one on disk; a log that ends before it counts as empty.
+    """The log of one node. ``snapshot`` is the newest snapshot on disk; a log that ends before it counts as empty.
 
-    ``start`` names an entry that was known to be committed when the node ran last.
+    ``start`` identifies an entry that was known to be committed when the node last ran.
     """
 
     def __init__(
@@ -58,7 +57,7 @@ class RaftLog:
     ) -> None:  # fmt: skip
         self._view = view
         self._snapshot_end = (snapshot.index, snapshot.term) if snapshot else (0, 0)
-        """Index and term of the own snapshot's last entry, which may be gone from the log."""
+        """Index and term of the last entry in this node's snapshot. The entry may no longer be in the log."""
         self._offered_end = (0, 0)
         """Index and term of the last entry of the snapshot that was offered to a follower most recently."""
         behind = snapshot is not None and snapshot.index > view.last_index
@@ -70,17 +69,17 @@ class RaftLog:
         self.commit_index: LogIndex = self._snapshot_end[0]
         self.cache_bytes = cache_bytes
         self._handed_out: LogIndex = self.last_index
-        """The last entry that was given to an append."""
+        """The last index passed to an append."""
         self._in_flight_last: LogIndex = self.last_index
-        """The last entry of the append in flight that was not truncated meanwhile."""
+        """The last index of the append in flight that has not been truncated since."""
         self._recent: dict[LogIndex, LogEntry] = {}
         self._recent_first: LogIndex = self.last_index + 1
         self._recent_bytes = 0
         self._newest_time = (snapshot.index, snapshot.log_time_ms) if snapshot else (0, 0)
         """Index and log time of the last entry whose log time is known."""
         self.history = HistoryMarks()
-        self.least_end: tuple[Term, LogIndex] = (0, 0)
-        """Term and index of an entry that every leader must have, though this log may lack it."""
+        self.min_log_end: tuple[Term, LogIndex] = (0, 0)
+        """Term and index of an entry that every leader must have, even if this log lacks it."""
         if start is not None and self.matches(start.committed_index, start.committed_term):
             self.commit_index = max(self.commit_index, start.committed_index)
 
@@ -92,16 +91,16 @@ class RaftLog:
 
     @property
     def durable_term(self) -> Term:
-        """The current term as the disk has it."""
+        """The current term as stored on disk."""
         return self._view.hard_state.term
 
     @property
     def unwritten(self) -> bool:
-        """Whether there are entries that were not given to an append yet."""
+        """Whether any entries have not yet been passed to an append."""
         return self._handed_out < self.last_index
 
     def term_at(self, index: LogIndex) -> Term | None:
-        """The term of an entry, ``None`` when it is gone or not there yet."""
+        """Return the term of an entry, or ``None`` if the entry was compacted or does not exist yet."""
         recent = self._recent.get(index)
         if recent is not None:
             return recent.term
@@ -116,17 +115,19 @@ class RaftLog:
             return None
 
     def remember(self, index: LogIndex, term: Term) -> None:
-        """Keep the term of an entry at which a snapshot is offered: the entries after it can be sent even if it is gone."""
+        """Keep the term of an offered snapshot's last entry, so that later entries can be sent even after it is compacted."""
         assert 0 < index <= self.commit_index, (index, self.commit_index)
         self._offered_end = (index, term)
 
     def matches(self, index: LogIndex, term: Term) -> bool:
-        """Whether the log holds this entry: entries of equal index and term are equal (log matching)."""
+        """Return whether the log holds this entry. Entries with the same index and term are identical (log matching)."""
         return self.term_at(index) == term
 
     def contradiction(self, prev_index: LogIndex, prev_term: Term, entries: Sequence[LogEntry]) -> LogIndex | None:
-        """The first committed entry of which a leader's log has another version. There is none unless a member forgot what it
-        had acknowledged."""
+        """Return the index of the first committed entry that conflicts with the leader's log, or ``None``.
+
+        Such a conflict is possible only if a member has lost entries that it acknowledged.
+        """
         told = [(prev_index, prev_term)] if prev_index <= self.commit_index else []
         for entry in entries:
             if entry.index > self.commit_index:
@@ -135,19 +136,20 @@ class RaftLog:
         return next((index for index, term in told if self.term_at(index) not in (None, term)), None)
 
     def forked_before(self, prev_index: LogIndex, entries: Sequence[LogEntry]) -> LogIndex | None:
-        """An entry of which a leader's log has another version, though of the same term; ``None``: nothing tells so.
+        """Return the index of an entry that differs from the leader's despite having the same term, or ``None``.
 
-        Log time never goes back within a log, and here it would. Two nodes led one term, because a member forgot its vote.
+        Log time never decreases within a log. If appending ``entries`` would make it decrease, two nodes were leader in the
+        same term because a member lost its vote record.
         """
         index, log_time_ms = self._newest_time
         return index if index <= prev_index and entries and entries[0].log_time_ms < log_time_ms else None
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
-        """Whether a log that ends with this entry is at least as up to date as this one (paper 5.4.1)."""
-        return (last_term, last_index) >= max((self.last_term, self.last_index), self.least_end)
+        """Return whether a log that ends with this entry is at least as up to date as this one (paper 5.4.1)."""
+        return (last_term, last_index) >= max((self.last_term, self.last_index), self.min_log_end)
 
     def last_not_after(self, limit: LogIndex, term: Term) -> tuple[LogIndex, Term]:
-        """The last entry at or before ``limit`` whose term is at most ``term``, by bisection: terms are sorted."""
+        """Return the last entry at or before ``limit`` whose term is at most ``term``. Terms are sorted, so this bisects."""
         low, high = max(self.first_index - 1, 0), min(limit, self.last_index)
         while low < high:
             middle = (low + high + 1) // 2
@@ -158,7 +160,7 @@ class RaftLog:
         return low, self.term_at(low) or 0
 
     def recent(self, first: LogIndex, *, max_entries: int, max_bytes: int) -> tuple[LogEntry, ...] | None:
-        """Cached entries from ``first`` on, at least one; ``None`` when they must be read from disk."""
+        """Return at least one cached entry starting at ``first``, or ``None`` if the entries must be read from disk."""
         if first < self._recent_first:
             return None
         found: list[LogEntry] = []
@@ -171,9 +173,9 @@ class RaftLog:
             found.append(entry)
         return tuple(found)
 
-    # -- growing --------------------------------------------------------------------------------------------------
+    # -- appending ------------------------------------------------------------------------------------------------
     def append(self, entries: Sequence[LogEntry]) -> None:
-        """Append entries, in memory; the next ``take`` hands them out to be written."""
+        """Append entries in memory. The next ``take`` returns them to be written."""
         for entry in entries:
             assert entry.index == self.last_index + 1 and entry.term >= self.last_term, (entry, self.last_index, self.last_term)
             self._recent[entry.index] = entry
@@ -184,9 +186,9 @@ class RaftLog:
             self._newest_time = (entries[-1].index, entries[-1].log_time_ms)
 
     def accept(self, prev_index: LogIndex, entries: Sequence[LogEntry]) -> tuple[LogIndex | None, Sequence[LogEntry]]:
-        """Take over the entries that follow a matching ``prev_index``: skip those the log has, replace those that conflict.
+        """Add the entries that follow a matching ``prev_index``, skipping duplicates and replacing conflicting entries.
 
-        Returns the first index that was truncated, if any, and the entries that are new.
+        Return the first truncated index, if any, and the new entries.
         """
         for position, entry in enumerate(entries):
             if entry.index <= self.commit_index:
@@ -219,7 +221,7 @@ class RaftLog:
         self._in_flight_last = min(self._in_flight_last, last)
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Replace the whole log by a snapshot. On disk the next append does so."""
+        """Replace the whole log with a snapshot. The next append does the same on disk."""
         assert meta.index > self.commit_index, (meta, self.commit_index)
         self.persisted_index = min(self.persisted_index, self.commit_index)
         self._in_flight_last = self.persisted_index
@@ -233,44 +235,44 @@ class RaftLog:
         self.commit_index = self._handed_out = meta.index
 
     def installed(self) -> None:
-        """The snapshot is on disk. Entries in segments that came with it can be sent to followers again."""
+        """Record that the snapshot is on disk. Entries in the segments that came with it can now be sent to followers."""
         if self._view.last_index >= self._snapshot_end[0]:
             self._floor = 0
 
     def commit_to(self, index: LogIndex) -> None:
-        """Entries up to ``index`` are committed; a lower value than before changes nothing."""
+        """Advance the commit index to ``index``. A lower value is ignored."""
         assert index <= self.last_index, (index, self.last_index)
         self.commit_index = max(self.commit_index, index)
 
     # -- durability -----------------------------------------------------------------------------------------------
     def take(self) -> tuple[LogEntry, ...]:
-        """Hand out the entries that were not given to an append yet."""
+        """Return the entries not yet passed to an append, and mark them as in flight."""
         entries = tuple(self._recent[index] for index in range(self._handed_out + 1, self.last_index + 1))
         self._handed_out = self._in_flight_last = self.last_index
         return entries
 
     def written(self) -> None:
-        """The append in flight is synced: so are its entries, but for those truncated meanwhile."""
+        """Mark the entries of the append in flight as synced, except those truncated in the meantime."""
         self.persisted_index = max(self.persisted_index, self._in_flight_last)
         self._shrink()
 
     def put_back(self) -> None:
-        """The append in flight wrote nothing: hand its entries out again."""
+        """Make the entries in flight available to ``take`` again, because their append wrote nothing."""
         self._handed_out = self._in_flight_last = max(self.persisted_index, self._recent_first - 1)
 
     def forget_unwritten(self, first_gone: LogIndex) -> None:
-        """The append in flight wrote nothing, and no other node has its entries: drop them."""
+        """Drop the entries in flight, because their append wrote nothing and no other node has them."""
         self._handed_out = self._in_flight_last = min(self._handed_out, first_gone - 1)
         self.truncate(first_gone)
 
     def _shrink(self) -> None:
-        """Drop the oldest cached entries beyond ``cache_bytes``, but none that is not written."""
+        """Evict the oldest cached entries beyond ``cache_bytes``, but never an unwritten one."""
         while self._recent_bytes > self.cache_bytes and self._recent_first <= self.persisted_index:
             self._recent_bytes -= len(self._recent.pop(self._recent_first).payload)
             self._recent_first += 1
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` when the state is one that no run may reach."""
+        """Raise ``AssertionError`` if an invariant is violated."""
         assert self.persisted_index <= self._handed_out <= self.last_index, self
         assert self.commit_index <= self.last_index, self
         assert self._recent_first <= self._handed_out + 1, self

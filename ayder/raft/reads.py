@@ -1,6 +1,6 @@
-"""Linearizable reads (ReadIndex): each waits until a majority confirms the leader, then until its entry is applied.
+"""Linearizable reads (ReadIndex): each waits until a quorum confirms the leader, then until its index is applied.
 
-Owns: the waiting. Must not know: how reads are confirmed (``leader.py``), what is read. Source: thesis 6.4; guarantee R-13.
+``leader.py`` performs the confirmation. References: thesis 6.4; guarantee R-13.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ __all__ = ["PendingRead", "PendingReads"]
 
 
 class PendingRead:
-    """A read that waits to be released. Its index is ``None`` before that, and after it when leadership was lost."""
+    """A read waiting to be released. ``index`` is ``None`` until then, and stays ``None`` if leadership was lost."""
 
     __slots__ = ("index", "released")
 
@@ -26,25 +26,25 @@ class PendingRead:
 
 
 class PendingReads:
-    """The reads that wait on this node."""
+    """The linearizable reads pending on this node."""
 
     def __init__(self, consensus: Consensus, applier: Applier) -> None:
         self._consensus = consensus
         self._applier = applier
         self.unapplied: list[tuple[LogIndex, trio.Event]] = []
-        """Confirmed reads that wait for an entry to be applied: (its index, event to set)."""
+        """Confirmed reads waiting for an entry to be applied, as (read index, event to set)."""
 
     def begin(self) -> PendingRead:
-        """Ask consensus for a read. Raises ``AyderError`` (not_leader)."""
+        """Request a read index from consensus. Raises ``AyderError`` (not_leader)."""
         read = PendingRead()
         self._consensus.read_index(read)
         return read
 
     async def wait(self, read: PendingRead) -> None:
-        """Wait until it may be served. Raises ``AyderError`` (not_leader) when leadership is lost first."""
+        """Wait until the read can be served. Raises ``AyderError`` (not_leader) if leadership is lost first."""
         await read.released.wait()
         if read.index is None:
-            raise AyderError(ErrorCode.NOT_LEADER, "leadership was lost before a majority confirmed it", leader_url=None)
+            raise AyderError(ErrorCode.NOT_LEADER, "leadership was lost before the read was confirmed", leader_url=None)
         if self._applier.applied_index < read.index:
             applied = trio.Event()
             self.unapplied.append((read.index, applied))
@@ -59,7 +59,7 @@ class PendingReads:
             read.released.set()
 
     def applied(self, applied_index: LogIndex) -> None:
-        """Wake the reads that waited for entries up to this one."""
+        """Wake the reads whose read index is at most ``applied_index``."""
         for index, applied in self.unapplied:
             if index <= applied_index:
                 applied.set()

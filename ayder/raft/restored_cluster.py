@@ -1,13 +1,11 @@
-"""A whole cluster that was restored from disk snapshots: how it begins again when a majority of its nodes are older copies.
+"""Decides how a cluster restored from disk snapshots resumes when a majority of its data directories are stale.
 
-Owns: when that is so, and whose log counts. Must not know: how an older copy is recognised (``rollback.py``), votes.
+Disk snapshots of several machines are never taken at the same instant. The newest one therefore remembers more about the
+other nodes than they do, so all the others lose their vote, and there will never be an undamaged majority to repair them. But
+if every voter is present, no node can know more than they do together, and they resume from the most complete log among them.
 
-Disk snapshots of several machines are never made at the same moment. So the newest of them remembers more of the others than they
-do, and all others lose their vote; a majority of whole nodes, which could repair them, is missing for ever. If every voter is
-there, nobody is left who could know more than they do together. Then they go on with the most complete log among them.
-
-Invariant: not before every voter has reported, and never with a disk that lost bytes or was emptied: its log says nothing about
-what it had acknowledged. Source: ADR 0030.
+Invariant: the cluster never resumes before every voter has reported, and never with a disk that lost data or was wiped,
+because such a log says nothing about what the node had acknowledged. See ADR 0030.
 """
 
 from __future__ import annotations
@@ -20,27 +18,32 @@ from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.membership import Membership
 from ayder.raft.messages import PeerReport
 
-__all__ = ["NewBeginning", "new_beginning"]
+__all__ = ["RestoreAgreement", "restore_agreement"]
 
 
 @attrs.frozen(slots=True)
-class NewBeginning:
-    """What the nodes agree on."""
+class RestoreAgreement:
+    """The term and minimum log with which a restored cluster resumes."""
 
     term: Term
-    """Later than all terms in which any of them may have voted."""
-    least_end: tuple[Term, LogIndex]
-    """Term and index of the last entry of the most complete log: only a node that has it may lead."""
+    """A term later than any in which one of the nodes may have voted."""
+    min_log_end: tuple[Term, LogIndex]
+    """Term and index of the last entry of the most complete log. Only a node that has this entry may become leader."""
 
 
-def new_beginning(membership: Membership, reports: Mapping[NodeId, PeerReport]) -> NewBeginning | None:
-    """Whether older copies get their vote back without a repair. ``reports``: the last one of each node, the own one included."""
+def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerReport]) -> RestoreAgreement | None:
+    """Return the agreement under which stale nodes regain their votes without a repair, or ``None`` if they must wait.
+
+    ``reports`` holds the latest report from each node, including this one.
+    """
     voters = membership.all_voters
     if any(name not in reports for name in voters):
         return None
-    said = [reports[name] for name in voters]
-    if membership.has_quorum([one.sender for one in said if not one.damaged]) or any(
-        one.damaged and not one.copied for one in said
+    voter_reports = [reports[name] for name in voters]
+    if membership.has_quorum([one.sender for one in voter_reports if not one.damaged]) or any(
+        one.damaged and not one.copied for one in voter_reports
     ):
         return None
-    return NewBeginning(max(one.term for one in said) + 1, max((one.last_term, one.last_index) for one in said))
+    return RestoreAgreement(
+        max(one.term for one in voter_reports) + 1, max((one.last_term, one.last_index) for one in voter_reports)
+    )

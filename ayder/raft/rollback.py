@@ -1,14 +1,12 @@
-"""Recognises that this node was started on an older copy of its data directory: its peers remember more of it than its disk.
+"""Detects that this node was started on a stale data directory: its peers remember more about it than its disk does.
 
-Owns: when a node that was just started may vote, what tells an older copy, and what tells that older copies made the cluster lose
-entries. Must not know: how damage is repaired (``repair.py``), what is remembered of others (``peer_memory.py``), disks.
+A restored disk snapshot contains a valid log, so the node cannot tell by itself that its latest votes and acknowledgements
+are missing. Its peers did receive them, so the node queries its peers at startup. It does not vote until it forms a majority
+with the peers that replied, and each remaining peer is unreachable or has had half an election timeout to reply. This module
+also records when stale directories have caused the cluster to lose entries.
 
-A restored disk snapshot has a valid log, so the node itself cannot see that its last votes and acknowledgements are missing. Its
-peers were told of them. So after a start it asks them, and has no vote until those that answered are a majority together with
-this node, and of the others each cannot be reached or had half an election timeout to answer.
-
-Invariants: an answer counts only if it was given to this process; what a peer saw before this process is compared with what the
-disk held when it began. Source: guarantee R-16; ADR 0030.
+Invariants: a reply counts only if it is addressed to this process. What a peer saw before this process started is compared
+with what the disk held at startup. See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -24,40 +22,40 @@ __all__ = ["RollbackCheck"]
 
 
 class RollbackCheck:
-    """The check of one start. ``start``: ``None`` where starts are not counted; such a node may vote at once.
+    """The stale-directory check for one start. If ``start`` is ``None``, starts are not counted and the node may vote.
 
-    ``term`` and ``last_index`` are those of the log as the disk held it; ``patience_ticks`` is half an election timeout.
+    ``term`` and ``last_index`` describe the log as found on disk. ``patience_ticks`` is half an election timeout.
     """
 
     def __init__(self, start: StartRecord | None, node_id: NodeId, term: Term, last_index: LogIndex, patience_ticks: int) -> None:
         self.starts = start.starts if start is not None else 0
-        """The number of this start; 0: not known."""
+        """The number of this start, or 0 if unknown."""
         self.run_id = start.run_id if start is not None else 0
-        """The random number of this process; 0 where starts are not counted."""
+        """A random number that identifies this process, or 0 if starts are not counted."""
         self._node_id = node_id
         self._term = term
         self._last_index = last_index
         self._patience_ticks = patience_ticks
         self._ticks = 0
         self._reported: set[NodeId] = set()
-        """The peers that said what they are. They also answer."""
+        """The peers that have sent a report, and so can be expected to reply to a query."""
         self._answered: set[NodeId] = set()
         self._unreachable: set[NodeId] = set()
         self._passed = start is None
         self.reason = ""
-        """What told that this is an older copy; empty for all others."""
+        """The evidence that the data directory is stale, or an empty string."""
         self.contradiction = ""
-        """Why this node takes no part: the leader's log has another version of a committed entry."""
+        """Why this node no longer participates (the leader's log conflicts with a committed entry), or an empty string."""
         self.has_other_history = False
         """Whether the contradiction is that the leader's log belongs to another history (``history.py``)."""
         self.unrelated: set[NodeId] = set()
         """The peers whose last report showed a log of another history. This node neither votes for them nor follows them."""
         self.refused_by: frozenset[NodeId] = frozenset()
-        """The peers that have a connection with another process of the same name."""
+        """The peers that are connected to another process with this node's name."""
 
-    # -- asking ---------------------------------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------------------------
     def may_vote(self, membership: Membership) -> bool:
-        """Whether nothing speaks against a vote of this node, and enough peers were asked."""
+        """Return whether enough peers have been queried and nothing prevents this node from voting."""
         if not self._passed:
             silent = set(membership.all_voters) - {self._node_id} - self._answered
             complete = self._ticks >= self._patience_ticks or silent <= self._unreachable
@@ -65,42 +63,46 @@ class RollbackCheck:
         return self._passed and not self.contradiction and not self.refused_by
 
     def tick(self) -> int:
-        """One tick passed; returns how many there were, 0 once nobody has to be asked any more."""
+        """Advance time by one tick. Return the ticks elapsed, or 0 once the check has passed."""
         if self._passed:
             return 0
         self._ticks += 1
         return self._ticks
 
     def unheard(self, voters: Iterable[NodeId]) -> list[NodeId]:
-        """The other voters that did not answer."""
+        """Return the other voters that have not replied."""
         return [name for name in voters if name != self._node_id and name not in self._answered]
 
     def wants_answer(self, peer: NodeId) -> bool:
-        """Whether this peer is to say what it remembers."""
+        """Return whether this peer should be asked what it remembers about this node."""
         return self.run_id != 0 and peer not in self._answered
 
-    # -- who cannot answer ----------------------------------------------------------------------------------------
+    # -- peers that cannot reply ----------------------------------------------------------------------------------
     def spoke(self, peer: NodeId) -> None:
-        """A message of a peer arrived. A release that remembers its peers begins each connection with a report."""
+        """Count a peer as having replied if it sends any other message before a report.
+
+        Every release that records its peers starts each connection with a report, so this peer has nothing to tell.
+        """
         if not self._passed and peer not in self._reported:
             self._answered.add(peer)
 
     def knows_nothing(self, peer: NodeId) -> None:
-        """This peer runs a release that remembers nothing."""
+        """Count a peer as having replied, because it runs a release that does not record its peers."""
         self._answered.add(peer)
         self.unrelated.discard(peer)
 
     def cannot_reach(self, peer: NodeId) -> None:
-        """An attempt to connect to this peer failed."""
+        """Record a failed attempt to connect to this peer."""
         self._unreachable.add(peer)
 
-    # -- answers --------------------------------------------------------------------------------------------------
+    # -- replies --------------------------------------------------------------------------------------------------
     def reported(self, report: PeerReport, incarnation: int, committed_term: Term) -> str:
-        """Why the report says that this node began with an older copy; empty when it does not.
+        """Return the report's evidence that this node started on a stale data directory, or an empty string.
 
-        ``incarnation`` is the present one, ``committed_term`` the term of the last entry that is known to be committed. An answer
-        may come after this node was given its vote. If that term is later than all that the peer remembers by then, a leader that
-        was elected since has brought this log up to its own, as in a repair, and the answer changes nothing any more.
+        ``incarnation`` is the current incarnation, and ``committed_term`` is the term of the last entry known to be
+        committed. A reply may arrive after this node was allowed to vote. If ``committed_term`` is by then later than any
+        term that the peer remembers, a leader elected since has brought this log up to date, as in a repair, and the reply is
+        ignored.
         """
         self._reported.add(report.sender)
         if not self.run_id or report.receiver_run_id != self.run_id:
@@ -122,17 +124,17 @@ class RollbackCheck:
             )
         return ""
 
-    # -- others that forgot ---------------------------------------------------------------------------------------
+    # -- entries lost by other nodes ------------------------------------------------------------------------------
     def contradicted(self, leader_id: NodeId, index: LogIndex, *, is_committed: bool) -> None:
-        """A leader has another version of entry ``index``, which this node knows to be committed, or has in the same term.
+        """Record that the leader's entry ``index`` differs from one that this node knows is committed or has in the same term.
 
-        So the cluster lost entries: those that had acknowledged them were started on older copies of their disks, and nobody who
-        knew was there to say so. This log may be the last one that has them, and is not changed any more.
+        This means that the cluster has lost entries: the nodes that acknowledged them were started on stale data directories,
+        and no node that knew better was present. This log may be the last that has them, so it is no longer modified.
         """
         why = "where it was committed" if is_committed else "of the same term"
         self.contradiction = f"the log of {leader_id} has another entry {index} than this node, {why}"
 
     def led_by_other_history(self, leader_id: NodeId) -> None:
-        """The leader's log belongs to another history. This log is not changed any more."""
+        """Record that the leader's log belongs to another history. This node's log is no longer modified."""
         self.has_other_history = True
         self.contradiction = f"the log of the leader, {leader_id}, belongs to another history than this node's"

@@ -1,15 +1,13 @@
-"""Snapshot transfer between two nodes: a leader pins and offers a snapshot set, a follower pulls it in chunks and installs it.
+"""Snapshot transfer: a leader pins and offers a snapshot set, and a follower pulls it in chunks and installs it.
 
-Owns: the task of either side, how long a set stays pinned, the flow control of the transfer. Must not know: what a state means,
-how files lie on disk (``storage/snapshots/snapshot_set.py``, ``storage/snapshots/install.py``), the rules of consensus.
+``InstallSnapshot`` carries only the manifest, so it is an *offer*. The follower holds it back, requests the parts with
+``SnapshotRequest``, and passes it to consensus once all parts are on disk and verified. The follower sets the pace: the
+leader sends one chunk per request, when the stream to that follower asks for its next message. Queued heartbeats therefore go
+first, and nothing is read ahead. A transfer survives reconnections and leader changes, because the next offer of the same set
+resumes it. The files are handled in ``storage/snapshots/``.
 
-``InstallSnapshot`` carries only the manifest, so it is an *offer*: the follower holds it back, requests the parts with
-``SnapshotRequest``, and hands it to consensus when all parts are on disk and verified. The follower sets the pace: the leader
-sends one chunk for each request, when the stream to that follower asks for its next message. So queued heartbeats go first, and
-nothing is read ahead. A transfer outlives connections and leaders: the next offer of the same set continues where it stopped.
-
-Invariants: at most ``WINDOW`` chunks are requested at a time, and at most as many are kept; a leader holds one chunk for each
-peer and one pinned set; every wait has a time limit; a set that was not used for ``PIN_IDLE_S`` is released. Source: thesis 5.1 -
+Invariants: at most ``WINDOW`` chunks are requested at a time, and at most that many are buffered; a leader holds one chunk
+per peer and one pinned set; every wait has a timeout; a set unused for ``PIN_IDLE_S`` is released. Reference: thesis 5.1 -
 5.3.
 """
 
@@ -41,15 +39,15 @@ logger = logging.getLogger("ayder.raft.snapshot_stream")
 
 CHUNK_BYTES = 256 << 10
 WINDOW = 4
-"""Requests in flight: 1 MiB."""
+"""Maximum number of chunk requests in flight (1 MiB in total)."""
 PIN_IDLE_S = 60.0
-"""A pinned set is released when it was not used for this time."""
-ANSWER_S = 2.0
-"""A chunk that did not come in this time is requested again: its connection broke."""
+"""Seconds after which an unused pinned set is released."""
+CHUNK_TIMEOUT_S = 2.0
+"""Seconds after which a missing chunk is requested again, on the assumption that its connection broke."""
 KEEP_S = 600.0
-"""How long the parts of an interrupted transfer are kept for the next offer."""
-_MAX_SILENCES = 5
-"""After so many requests in a row without an answer, a transfer is given up."""
+"""Seconds for which the parts of an interrupted transfer are kept for the next offer."""
+_MAX_TIMEOUTS = 5
+"""Number of consecutive timeouts after which a transfer is abandoned."""
 _PIN_RETRY_S = 5.0
 
 
@@ -57,23 +55,23 @@ class SnapshotHolder(Protocol):
     """Provides the snapshots of this node, and installs received ones. ``pin`` and ``prepare`` run in worker threads."""
 
     def pin(self) -> PinnedSet:
-        """The set of the newest checkpoint. Raises ``LookupError`` when there is none, ``CorruptLog``, ``OSError``."""
+        """Pin the set of the newest checkpoint. Raises ``LookupError`` if there is none, ``CorruptLog`` or ``OSError``."""
         ...
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """Decode the state in a complete set. Raises ``CorruptLog``, ``OSError``; nothing has changed then."""
+        """Decode the state in a complete set. On ``CorruptLog`` or ``OSError``, nothing has changed."""
         ...
 
     def exclusive(self) -> AbstractAsyncContextManager[None]:
-        """Inside the block, no other task changes whole segments or applies entries that are read back."""
+        """Return a context in which no other task changes whole segments or applies entries read from disk."""
         ...
 
     def install(self, manifest: Manifest) -> None:
-        """Replace the log by the prepared set. Writer thread. Raises ``StorageFull``, ``StoragePoisoned``."""
+        """Replace the log with the prepared set, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
         ...
 
     def installed(self) -> None:
-        """The log was replaced: switch to the prepared state. Event loop, sync."""
+        """Switch to the prepared state after the log has been replaced. Called synchronously on the event loop."""
         ...
 
 
@@ -86,11 +84,11 @@ class TransferCounts:
     received_bytes: int = 0
     installed: int = 0
     failed: int = 0
-    """Transfers that were given up; the next offer continues them."""
+    """The number of abandoned transfers. The next offer resumes them."""
 
 
 class SnapshotSender:
-    """The leader's side of transfers. A node that leads no more still answers requests for the set it has pinned."""
+    """The leader's side of snapshot transfers. A former leader still serves requests for the set that it has pinned."""
 
     def __init__(self, consensus: Consensus, holder: SnapshotHolder, network: Network, counts: TransferCounts) -> None:
         self._consensus = consensus
@@ -100,18 +98,18 @@ class SnapshotSender:
         self._pin_wanted = trio.Event()
         self._pinned: PinnedSet | None = None
         self._used_at = 0.0
-        """When the pinned set was offered or read last."""
+        """When the pinned set was last offered or read."""
         self._requests: dict[NodeId, deque[SnapshotRequest]] = {}
         self._offered: dict[NodeId, LogIndex] = {}
-        """The entry of the set that each peer was offered last."""
+        """The index of the set last offered to each peer."""
 
     @property
     def pinned_index(self) -> LogIndex | None:
-        """The entry of the pinned set; the log cleaner keeps those after it, which a follower needs next."""
+        """The index of the pinned set. The log cleaner keeps the entries after it, which a follower will need next."""
         return self._pinned.manifest.index if self._pinned else None
 
     def offer(self, plan: SendSnapshot) -> InstallSnapshot | None:
-        """The offer for a follower that needs a snapshot; ``None`` while a set is being pinned."""
+        """Return the offer for a follower that needs a snapshot, or ``None`` while a set is being pinned."""
         pinned = self._pinned
         if pinned is None or not plan.first_index - 1 <= pinned.manifest.index <= self._consensus.commit_index:
             self._pin_wanted.set()
@@ -122,26 +120,26 @@ class SnapshotSender:
         message = self._consensus.snapshot_message(plan, Snapshot(meta, manifest.encode()))
         if message is not None and self._offered.get(plan.peer) != manifest.index:
             self._offered[plan.peer] = manifest.index
-            logger.info("a snapshot is offered", extra={"peer": plan.peer, "index": manifest.index, "bytes": manifest.size_bytes})
+            logger.info("offering a snapshot", extra={"peer": plan.peer, "index": manifest.index, "bytes": manifest.size_bytes})
         return message
 
     def asked(self, peer: NodeId, request: SnapshotRequest) -> None:
-        """A follower requests a chunk. Of more than two windows of requests, the oldest are dropped."""
+        """Queue a follower's chunk request. Beyond two windows of requests, the oldest are dropped."""
         self._used_at = trio.current_time()
         self._requests.setdefault(peer, deque(maxlen=2 * WINDOW)).append(request)
         self._consensus.snapshot_progress(peer)
         self._network.wake(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
-        """The connection to a follower ended: it will repeat its requests."""
+        """Drop the requests of a disconnected follower, which will repeat them."""
         self._requests.pop(peer, None)
 
     def has_requests(self, peer: NodeId) -> bool:
-        """Whether this peer requested chunks that were not sent yet."""
+        """Return whether this peer has requested chunks that have not been sent yet."""
         return bool(self._requests.get(peer))
 
     async def next_chunk(self, peer: NodeId) -> SnapshotChunk | None:
-        """The next chunk that this peer requested; ``None`` when it requested none."""
+        """Return the next chunk that this peer requested, or ``None`` if there is no request."""
         requests = self._requests.get(peer)
         if not requests:
             return None
@@ -160,11 +158,11 @@ class SnapshotSender:
         try:
             return await trio.to_thread.run_sync(pinned.read, request.part, request.offset, request.length)
         except (LookupError, OSError) as error:
-            logger.error("a part of a snapshot cannot be read", extra={"index": request.index, "reason": str(error)})
+            logger.error("cannot read a snapshot part", extra={"index": request.index, "reason": str(error)})
             return b""
 
     async def run(self) -> None:
-        """Pin a set when a follower needs one, release it when it is not used any more. Until cancelled."""
+        """Pin a set when a follower needs one and release it when it is idle. Runs until cancelled."""
         while True:
             with trio.move_on_after(PIN_IDLE_S / 4):
                 await self._pin_wanted.wait()
@@ -180,7 +178,7 @@ class SnapshotSender:
         try:
             pinned = await trio.to_thread.run_sync(self._holder.pin)
         except (LookupError, CorruptLog, OSError) as error:
-            logger.error("a follower needs entries that are gone, and there is no snapshot for it", extra={"reason": str(error)})
+            logger.error("a follower needs compacted entries, but no snapshot is available", extra={"reason": str(error)})
             return False
         self._counts.pinned += 1
         self._used_at = trio.current_time()
@@ -198,11 +196,11 @@ class SnapshotSender:
 
 
 class _TransferFailed(Exception):
-    """This transfer is given up; the text says why. The leader offers the snapshot again."""
+    """Abandons the current transfer, for the reason in the message. The leader will offer the snapshot again."""
 
 
 class SnapshotReceiver:
-    """The follower's side of transfers, one at a time."""
+    """The follower's side of snapshot transfers. It handles one transfer at a time."""
 
     def __init__(
         self,
@@ -213,7 +211,7 @@ class SnapshotReceiver:
         counts: TransferCounts,
         step: Callable[[InstallSnapshot], None],
     ) -> None:
-        """``step`` gives an offer to consensus; the driver calls ``installed`` when the log was replaced by it."""
+        """``step`` passes an offer to consensus. The driver calls ``installed`` once the snapshot has replaced the log."""
         self._consensus = consensus
         self._holder = holder
         self._incoming = incoming
@@ -226,45 +224,47 @@ class SnapshotReceiver:
         self._transfer = trio.CancelScope()
         self._idle = trio.CancelScope()
         self._installed = trio.Event()
-        self._handed_over = False
-        """Whether consensus has the offer, and the log is being replaced."""
+        self._passed_to_consensus = False
+        """Whether the offer has been passed to consensus and the log is being replaced."""
         self._arriving, self._chunks = trio.open_memory_channel[SnapshotChunk](WINDOW)
         self.installing = False
-        """Whether a snapshot is received or installed now."""
+        """Whether a snapshot is currently being received or installed."""
 
     def offered(self, message: InstallSnapshot) -> bool:
-        """A leader offers a snapshot. Whether it is held back until its parts are here; else consensus answers it at once."""
+        """Handle an offer. Return ``True`` if it is held until its parts arrive, or ``False`` if consensus can reply now."""
         if not self._consensus.wants_snapshot(message):
             return False
         before, self._offer = self._offer, message
-        if before is not None and before.snapshot.data != message.snapshot.data and not self._handed_over:
-            self._transfer.cancel()  # another set: the parts that both have are kept
+        if before is not None and before.snapshot.data != message.snapshot.data and not self._passed_to_consensus:
+            self._transfer.cancel()  # a different set; parts common to both are kept
         self._offered.set()
         return True
 
     def chunk(self, message: SnapshotChunk) -> None:
-        """A chunk came. One beyond the window was not requested, and is dropped."""
+        """Queue a received chunk. A chunk beyond the window was not requested and is dropped."""
         try:
             self._arriving.send_nowait(message)
         except trio.WouldBlock:
-            logger.debug("a piece of a snapshot that was not asked for", extra={"peer": message.sender})
+            logger.debug("dropped a snapshot chunk that was not requested", extra={"peer": message.sender})
 
-    def let_go(self) -> None:
-        """Discard the parts of an interrupted transfer now, if none is under way."""
+    def discard_partial(self) -> None:
+        """Discard the parts of an interrupted transfer now, unless a transfer is in progress."""
         self._idle.cancel()
 
     def installed(self) -> None:
-        """The log was replaced by the snapshot that was handed to consensus last."""
+        """Record that the snapshot last passed to consensus has replaced the log."""
         self._counts.installed += 1
         self._installed.set()
 
     async def run(self) -> None:
-        """Receive and install what is offered, one set after the other. Until cancelled. An error of the switch on disk is raised
-        in the driver, and ends the node."""
+        """Receive and install offered sets, one at a time, until cancelled.
+
+        An error while replacing the log on disk is raised in the driver and stops the node.
+        """
         while True:
             with trio.move_on_after(KEEP_S) as self._idle:
                 await self._offered.wait()
-            if self._idle.cancelled_caught:  # the interrupted transfer is not offered any more: free its room
+            if self._idle.cancelled_caught:  # the interrupted transfer was not offered again, so free its space
                 await trio.to_thread.run_sync(self._incoming.discard)
                 continue
             offer, self._offered = self._offer, trio.Event()
@@ -275,7 +275,7 @@ class SnapshotReceiver:
                     await self._try_to_install()
                 self.installing = False
             else:
-                self._step(offer)  # it is outdated, or not needed any more: consensus answers
+                self._step(offer)  # the offer is stale or no longer needed, so consensus replies
             if self._offer is not None and self._offer.snapshot.data == offer.snapshot.data:
                 self._offer, self._offered = None, trio.Event()  # the same set was offered again meanwhile
 
@@ -292,17 +292,17 @@ class SnapshotReceiver:
         manifest = await trio.to_thread.run_sync(Manifest.decode, data)
         self._check(manifest, self._offer.snapshot.meta)
         here = await trio.to_thread.run_sync(self._incoming.begin, manifest)
-        logger.info("a snapshot is received", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(here)})
+        logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(here)})
         for number, part in enumerate(manifest.parts):
             await self._receive_part(manifest, number, part, here[number])
         refused = await trio.to_thread.run_sync(self._refusal, manifest)
         if refused is not None:
             await trio.to_thread.run_sync(self._incoming.discard)
             raise refused
-        await self._hand_over(data)
+        await self._pass_to_consensus(data)
 
     def _refusal(self, manifest: Manifest) -> CorruptLog | None:
-        """Why a complete set cannot be installed, ``None`` if it can. Worker thread."""
+        """Return why a complete set cannot be installed, or ``None`` if it can. Runs on a worker thread."""
         try:
             self._incoming.check(manifest)
             self._holder.prepare(self._incoming, manifest)
@@ -315,21 +315,21 @@ class SnapshotReceiver:
         if (manifest.index, manifest.term, manifest.log_time_ms, membership) != (
             meta.index, meta.term, meta.log_time_ms, meta.membership,
         ):  # fmt: skip
-            raise CorruptLog(f"the manifest speaks of entry {manifest.index}, the offer of {meta.index}")
+            raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
 
-    async def _hand_over(self, data: bytes) -> None:
-        """Give the offer of this manifest to consensus. Wait until the log is replaced: another offer cannot interrupt that."""
+    async def _pass_to_consensus(self, data: bytes) -> None:
+        """Pass this manifest's offer to consensus and wait until the log is replaced. Another offer cannot interrupt this."""
         async with self._holder.exclusive():
             message = self._offer
             assert message is not None
-            if message.snapshot.data != data:  # it came too late to cancel this task before it got here
-                raise _TransferFailed("another one is offered")
+            if message.snapshot.data != data:  # a newer offer arrived too late to cancel this task
+                raise _TransferFailed("a different snapshot has been offered")
             self._installed = trio.Event()
-            self._handed_over = self._consensus.wants_snapshot(message)
+            self._passed_to_consensus = self._consensus.wants_snapshot(message)
             self._step(message)
-            if self._handed_over:
+            if self._passed_to_consensus:
                 await self._installed.wait()
-                self._handed_over = False
+                self._passed_to_consensus = False
                 logger.info("a snapshot was installed", extra={"index": message.snapshot.meta.index})
 
     async def _receive_part(self, manifest: Manifest, number: int, part: Part, here: int) -> None:
@@ -339,15 +339,15 @@ class SnapshotReceiver:
             await self._pull(manifest.index, number, part, here)
             if await trio.to_thread.run_sync(self._incoming.complete, part):
                 return
-            logger.error("a part of a snapshot fails its checksum", extra={"index": manifest.index, "part": part.name})
+            logger.error("a snapshot part failed its checksum", extra={"index": manifest.index, "part": part.name})
             here = 0
         await trio.to_thread.run_sync(self._incoming.discard)
-        raise _TransferFailed(f"{part.name} came twice and failed its checksum")
+        raise _TransferFailed(f"{part.name} failed its checksum twice")
 
     async def _pull(self, index: LogIndex, number: int, part: Part, start: int) -> None:
-        """Request the bytes of a part from ``start`` on, at most a window ahead of what has come."""
+        """Request a part's bytes from ``start`` onwards, at most one window ahead of what has been received."""
         here = requested = start
-        silences = 0
+        timeouts = 0
         while here < part.size:
             while requested < part.size and requested - here < WINDOW * CHUNK_BYTES:
                 length = min(CHUNK_BYTES, part.size - requested)
@@ -355,16 +355,16 @@ class SnapshotReceiver:
                 requested += length
             chunk = await self._next_chunk()
             if chunk is None:
-                silences += 1
-                if silences == _MAX_SILENCES:
-                    raise _TransferFailed(f"nothing came for {ANSWER_S * silences:g} s")
+                timeouts += 1
+                if timeouts == _MAX_TIMEOUTS:
+                    raise _TransferFailed(f"no chunk arrived for {CHUNK_TIMEOUT_S * timeouts:g} s")
                 requested = here
                 continue
             if (chunk.index, chunk.part, chunk.offset) != (index, number, here):
-                continue  # the second answer to a repeated request
+                continue  # a duplicate reply to a repeated request
             if not chunk.data or here + len(chunk.data) > part.size:
-                raise _TransferFailed("the sender does not hold it any more")
-            silences = 0
+                raise _TransferFailed("the sender no longer has this snapshot")
+            timeouts = 0
             await trio.to_thread.run_sync(self._incoming.write, part, here, chunk.data)
             here += len(chunk.data)
             self._counts.received_bytes += len(chunk.data)
@@ -376,13 +376,13 @@ class SnapshotReceiver:
         self._network.send(self._offer.sender, request)
 
     async def _next_chunk(self) -> SnapshotChunk | None:
-        with trio.move_on_after(ANSWER_S):
+        with trio.move_on_after(CHUNK_TIMEOUT_S):
             return await self._chunks.receive()
         return None
 
 
 class SnapshotStreams:
-    """Both sides of snapshot transfers, as the driver uses them."""
+    """The sending and receiving sides of snapshot transfers, combined for the driver."""
 
     def __init__(
         self,
@@ -392,14 +392,14 @@ class SnapshotStreams:
         network: Network,
         step: Callable[[InstallSnapshot], None],
     ) -> None:
-        """``step`` gives an offer whose parts are here, or are not needed, to consensus."""
+        """``step`` passes an offer to consensus once its parts have arrived or are not needed."""
         self.counts = TransferCounts()
         self.sender = SnapshotSender(consensus, holder, network, self.counts)
         self.receiver = SnapshotReceiver(consensus, holder, incoming, network, self.counts, step)
         self._holder = holder
 
     def take(self, peer: NodeId, message: Message) -> bool:
-        """A message came. Whether it belongs to a transfer, so that consensus does not get it, or not yet."""
+        """Handle a transfer message. Return whether it was consumed or held back, and so must not go to consensus now."""
         match message:
             case SnapshotRequest():
                 self.sender.asked(peer, message)
@@ -412,11 +412,11 @@ class SnapshotStreams:
         return True
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replace the log by the set that was received. Writer thread. Raises ``StorageFull``, ``StoragePoisoned``."""
+        """Replace the log with the received set, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
         self._holder.install(Manifest.decode(snapshot.data))
 
     def installed(self) -> None:
-        """The log was replaced: replace the state too. Event loop."""
+        """Replace the state after the log has been replaced. Called on the event loop."""
         self._holder.installed()
         self.receiver.installed()
 

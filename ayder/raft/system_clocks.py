@@ -1,6 +1,6 @@
-"""Reads the clocks of this machine: the wall clock, which people set, and the time since the machine was started.
+"""The system clocks: the wall clock, which can be adjusted, and the time since boot.
 
-Callers use them through this module, so that one substitute holds for all. Must not know: what the times are for.
+All callers go through this module, so that tests can replace the clocks in one place.
 """
 
 from __future__ import annotations
@@ -13,5 +13,5 @@ __all__ = ["boot_clock_ns", "boot_id", "wall_clock_ms"]
 
 
 def wall_clock_ms() -> int:
-    """Milliseconds since 1970."""
+    """Return the milliseconds since the Unix epoch."""
     return time.time_ns() // 1_000_000

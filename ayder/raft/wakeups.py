@@ -1,17 +1,14 @@
-"""Decides when the driver, the log store and the streams to the followers are woken, so that an idle node sleeps.
+"""Decides when to wake the driver, the log store and the streams to the followers, so that an idle node can sleep.
 
-Owns: which ticks may be skipped and how they are made up for; when the log store is due for maintenance; which followers may need
-an append; how soon followers have what this disk has. Must not know: tasks, threads, the log.
+Nearly all ticks on an idle node do nothing: a follower that hears from its leader ten times a second cannot campaign for at
+least half a timeout, and a leader whose followers are up to date only sends heartbeats. The ticker sleeps through such ticks,
+but they still count. Consensus receives every elapsed tick before a message is handled and at the next wake-up, so timeouts
+last as long as they would without skipping.
 
-Nearly all ticks of an idle node do nothing: a follower that hears its leader ten times a second cannot stand for election for
-half a timeout yet, and a leader whose followers have everything only has to send heartbeats. Such ticks are skipped: the ticker
-sleeps through them. They still count. Before a message is handled, and at the next wake, consensus is told of every tick that
-passed, so timeouts last as long as without skipping.
-
-Invariants: a tick at which something may happen (an election, a heartbeat, a lost majority, a lost append) is never skipped,
-except when a message changes what may happen, and then for 100 ms at most. After a late wake the missed ticks are made up for,
-else a dead leader would be noticed later than configured; but only up to a quarter of an election timeout, because a process that
-was stopped could not have heard the others meanwhile.
+Invariants: a tick at which something can happen (an election, a heartbeat, a lost quorum, a lost append) is never skipped,
+unless a message changes what can happen, and then for at most 100 ms. After a late wake-up the missed ticks are replayed,
+because a dead leader would otherwise be detected later than configured. At most a quarter of an election timeout is replayed,
+because a suspended process could not have heard from its peers.
 """
 
 from __future__ import annotations
@@ -24,23 +21,23 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.progress import Progress, ProgressState
 
-__all__ = ["CopyTimer", "MaintenanceTimer", "Ticks", "peers_to_wake"]
+__all__ = ["MaintenanceTimer", "ReplicationTimer", "Ticks", "peers_to_wake"]
 
 _SETTLING_S: Final = 1.0
-"""For this long after an append, the log store is maintained at every tick."""
+"""For this many seconds after an append, log maintenance runs at every tick."""
 _REST_S: Final = 1.0
-"""After that, at this interval. A later watermark only has a restart read so much more."""
+"""Seconds between maintenance runs after that. A delayed watermark only makes a restart read slightly more."""
 _SLACK: Final = 0.1
-"""A wake may come this part of a tick early: rounding of floats."""
+"""Fraction of a tick by which a wake-up may be early, to allow for floating-point rounding."""
 _MAX_LEADER_SLEEP_S: Final = 0.1
 _NEAR_S: Final = 0.005
-"""Copies that come so soon after the leader's own are worth waiting for."""
+"""Replication is worth waiting for if it completes within this many seconds of the leader's own write."""
 
 
 class Ticks:
-    """Counts the ticks of a consensus module: multiples of ``tick_s`` on a clock whose times, in seconds, are arguments.
+    """Schedules the ticks of a consensus module at multiples of ``tick_s``. The caller passes the time, in seconds.
 
-    Nothing is skipped while this node leads if ``election_ticks`` is 0.
+    If ``election_ticks`` is 0, no ticks are skipped while this node is the leader.
     """
 
     def __init__(self, consensus: Consensus, tick_s: float, election_ticks: int, heartbeat_ticks: int) -> None:
@@ -50,33 +47,33 @@ class Ticks:
         self._heartbeat_ticks = heartbeat_ticks
         self._max_late_ticks = election_ticks // 4
         self._told = 0
-        """The number of the last tick that consensus was told of."""
+        """The number of the last tick delivered to consensus."""
         self._due = 0
-        """The number of the tick to wake at."""
+        """The number of the tick at which to wake up."""
         self._leader_heard = 0
-        """The number of the tick at which the leader was heard last."""
+        """The number of the tick at which the leader was last heard from."""
 
     def _number(self, now: float) -> int:
         return math.floor(now / self._tick_s + _SLACK)
 
     def heard(self, sender: NodeId) -> None:
-        """A message was handled; one of the leader puts off the next election."""
+        """Record a handled message. A message from the leader postpones the next election."""
         if sender == self._consensus.leader_id:
             self._leader_heard = self._told
 
     def plan(self, now: float, applied_index: LogIndex, *, may_skip: bool) -> float:
-        """The time to wake at. ``may_skip``: only consensus needs ticks now."""
+        """Return the time at which to wake up. ``may_skip`` means that nothing but consensus needs ticks at the moment."""
         before, self._told = self._told, self._number(now)
-        self._leader_heard += self._told - before  # ticks beyond the limit: the process was stopped and could hear no leader
+        self._leader_heard += self._told - before  # dropped ticks: the process was suspended and could not hear a leader
         self._due = self._told + max(1, self._skippable(applied_index) if may_skip else 1)
         return self._due * self._tick_s
 
     def catch_up(self, now: float) -> None:
-        """Before a message is handled: tell consensus of the ticks that were skipped, but not of the one to wake at."""
+        """Deliver the skipped ticks before a message is handled, except for the tick at which to wake up."""
         self._tell(min(self._number(now), self._due - 1))
 
     def woken(self, now: float) -> None:
-        """At the wake: tell consensus of all ticks that passed, the late ones within the limit."""
+        """Deliver all elapsed ticks after a wake-up, including late ones up to the limit."""
         self._tell(min(self._number(now), self._due + self._max_late_ticks))
 
     def _tell(self, until: int) -> None:
@@ -85,7 +82,7 @@ class Ticks:
             self._consensus.tick()
 
     def _skippable(self, applied_index: LogIndex) -> int:
-        """How many ticks away the next one is at which something may happen."""
+        """Return the number of ticks until the next one at which something can happen."""
         consensus = self._consensus
         if consensus.role is Role.LEADER:
             return self._until_heartbeat(consensus, applied_index) if self._election_ticks else 1
@@ -104,16 +101,16 @@ class Ticks:
 
     @staticmethod
     def _is_quiet(progress: Progress, last_index: LogIndex, oldest_contact: int) -> bool:
-        """Whether a follower has everything, and was heard lately."""
+        """Return whether a follower is up to date and has replied recently."""
         complete = progress.state is ProgressState.REPLICATE and progress.match_index == last_index
         return complete and not progress.inflight and progress.last_contact >= oldest_contact and not progress.damaged
 
 
 class MaintenanceTimer:
-    """Decides when ``LogStore.idle`` is due. Times are Trio's, in seconds.
+    """Decides when ``LogStore.idle`` is due. Times are in seconds on Trio's clock.
 
-    Between appends a log store has little to do: it writes down how far it is synced, at most once in its interval, and ends a
-    segment when it was asked to. That is due soon after an append, and rarely later.
+    A log store has little to do between appends: it records how far it has synced, at most once per interval, and ends a
+    segment on request. That work is due soon after an append and rarely later.
     """
 
     def __init__(self) -> None:
@@ -121,58 +118,58 @@ class MaintenanceTimer:
         self._is_due = False
 
     def written(self, now: float) -> None:
-        """An append begins."""
+        """Record the start of an append."""
         self._written_at = now
 
     def hurry(self) -> None:
-        """Make it due now."""
+        """Make maintenance due now."""
         self._is_due = True
 
     def is_settled(self, now: float) -> bool:
-        """Whether the last append was so long ago that no tick is needed for maintenance soon."""
+        """Return whether the last append is old enough that maintenance no longer needs every tick."""
         return now - self._written_at > _SETTLING_S
 
     def is_due(self, now: float) -> bool:
-        """Whether it is due; called at each tick."""
+        """Return whether maintenance is due. Called at each tick."""
         self._is_due = self._is_due or not self.is_settled(now) or now - self._taken_at >= _REST_S
         return self._is_due
 
     def take(self, now: float) -> bool:
-        """Whether it was due at the last tick, or hurried; the caller does it now."""
+        """Return whether maintenance is due, and reset the flag. If it is due, the caller must run it now."""
         due, self._is_due = self._is_due, False
         if due:
             self._taken_at = now
         return due
 
 
-class CopyTimer:
-    """Measures how long after this disk a majority has an entry. Times are Trio's, in seconds."""
+class ReplicationTimer:
+    """Measures the delay between the leader's own sync of an entry and its commit. Times are in seconds on Trio's clock."""
 
     def __init__(self) -> None:
         self._index: LogIndex = 0
-        """The entry that is measured; 0: none."""
+        """The index being measured, or 0 if none is."""
         self._written_at = 0.0
         self._took_s = 0.0
 
     def written(self, index: LogIndex, now: float) -> None:
-        """This disk has the log up to here."""
+        """Record that this node has synced the log up to ``index``."""
         if not self._index:
             self._index, self._written_at = index, now
 
     def committed(self, index: LogIndex, now: float) -> None:
-        """A majority has the log up to here."""
+        """Record that a quorum has the log up to ``index``."""
         if 0 < self._index <= index:
             self._took_s, self._index = now - self._written_at, 0
 
     def is_near(self, now: float) -> bool:
-        """Whether the copies of the entry that was written last are about to be there."""
+        """Return whether the most recently written entry is expected to be replicated very soon."""
         return self._took_s <= _NEAR_S and (not self._index or now - self._written_at <= _NEAR_S)
 
 
 def peers_to_wake(consensus: Consensus, among: Sequence[NodeId] = (), *, commits: bool = True) -> list[NodeId]:
-    """The followers, all or those ``among`` them, for which ``next_append`` may have something to send.
+    """Return the followers (all, or those in ``among``) for which ``next_append`` may have something to send.
 
-    ``commits``: also those that only have to be told what was committed.
+    With ``commits``, include followers that only need the new commit index.
     """
     lead = consensus.leadership
     if lead is None:

@@ -1,4 +1,4 @@
-"""A few cores, disks that sync at once, and messages by hand: for tests that walk the paper."""
+"""A group of consensus cores with instant disks and manual message delivery, for tests that follow the paper."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["Group", "entries", "make_disk"]
 
 
 def entries(*terms: int) -> list[LogEntry]:
-    """Entries 1, 2, 3 ... of these terms."""
+    """Return entries 1, 2, 3, ... with these terms."""
     return [LogEntry(index, term, EntryKind.BLOCK, 0, b"%d.%d" % (term, index)) for index, term in enumerate(terms, 1)]
 
 
@@ -27,7 +27,7 @@ def make_disk(*terms: int, term: int | None = None, vote: NodeId | None = None) 
 
 
 class Group:
-    """Cores by name; ``sent`` is everything that left, in order."""
+    """Consensus cores by name. ``sent`` lists every message sent, in order."""
 
     def __init__(self, *names: NodeId, disks: dict[NodeId, Disk] | None = None, **arguments: Any) -> None:
         self.disks = {name: (disks or {}).get(name) or Disk() for name in names}
@@ -44,7 +44,7 @@ class Group:
         return self.cores[name]
 
     def work(self, name: NodeId) -> list[Outbound]:
-        """Do what the core left to do; returns (and records) what it sent."""
+        """Perform the core's pending work, and record and return the messages it sent."""
         core, disk, sent = self.cores[name], self.disks[name], list[Outbound]()
         while True:
             before = len(sent)
@@ -68,17 +68,17 @@ class Group:
         return sent
 
     def step(self, name: NodeId, message: Message) -> list[Outbound]:
-        """Deliver one message; returns what it led to."""
+        """Deliver one message and return the messages sent as a result."""
         self.cores[name].step(message)
         return self.work(name)
 
     def campaign(self, name: NodeId) -> list[Outbound]:
-        """The election timeout of a node is over."""
+        """Expire a node's election timeout."""
         self.cores[name].campaign()
         return self.work(name)
 
     def run(self, *names: NodeId) -> None:
-        """Deliver everything among these nodes (all by default) until nothing is under way."""
+        """Deliver messages among these nodes (by default, all) until none is in flight."""
         inside = names or tuple(self.cores)
         queue, self.sent = self.sent, []
         for _ in range(200):
@@ -91,7 +91,7 @@ class Group:
         raise AssertionError("it does not come to rest")
 
     def elect(self, name: NodeId, *names: NodeId) -> None:
-        """Make a node the leader with the help of these (all by default)."""
+        """Elect a node with the votes of these nodes (by default, all)."""
         for core in self.cores.values():
             core._silent_ticks = 10
         self.sent.clear()

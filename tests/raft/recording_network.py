@@ -1,4 +1,4 @@
-"""A network of peers that keeps what is sent."""
+"""A fake peer network that records sent messages."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ayder.raft.messages import Message
 
 
 class Network:
-    """Keeps what is sent, with the time, and who was woken."""
+    """Records each sent message with its time, and each peer that is woken."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[float, Message]] = []

@@ -1,4 +1,4 @@
-"""The snapshots of a node, replaced by random parts on a disk in memory."""
+"""A fake ``SnapshotHolder`` with random parts on an in-memory disk."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ CLUSTER = "ab" * 16
 
 @attrs.define(eq=False)
 class Holder:
-    """A node's snapshots: sets of random parts, and what was done with one that came."""
+    """Provides snapshot sets of random parts, and records what is done with a received set."""
 
     files: RecordingFiles
     sizes: tuple[int, ...] = (10, 0, 3 * CHUNK_BYTES + 7, 6 * CHUNK_BYTES)

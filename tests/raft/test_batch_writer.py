@@ -1,4 +1,4 @@
-"""The leader of a cluster writes its next block when the copies of the one before are there, or late."""
+"""A cluster leader writes its next block once the previous one is replicated, or when replication is late."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tests.raft.waiting import settled, until
 
 @asynccontextmanager
 async def leading() -> AsyncIterator[Driver]:
-    """The leader of three, whose first entry both followers have."""
+    """The leader of three nodes, with its first entry replicated to both followers."""
     store = MemoryLogStore(MemoryDisk(), MemoryOptions())
     broker = Broker(config=load_config({"storage.log": "memory"}, {}, None), store=store)
     consensus = Consensus(node_id="a", voters=("a", "b", "c"), log=store, election_ticks=20, spread=lambda _: 0)
@@ -52,7 +52,7 @@ async def written(driver: Driver, index: int) -> None:
     await until(lambda: driver.consensus.persisted_index == index)
 
 
-async def test_the_next_block_waits_for_the_copies_of_the_one_before(mock_clock: MockClock) -> None:
+async def test_the_next_block_waits_until_the_previous_one_is_replicated(mock_clock: MockClock) -> None:
     async with leading() as driver:
         await written(driver, 2)
         driver.consensus.propose(EntryKind.NOOP, b"", 0)
@@ -63,7 +63,7 @@ async def test_the_next_block_waits_for_the_copies_of_the_one_before(mock_clock:
         await until(lambda: driver.consensus.persisted_index == 3)
 
 
-async def test_it_waits_for_late_copies_no_longer_than_a_tick(mock_clock: MockClock) -> None:
+async def test_the_writer_waits_for_slow_replication_for_at_most_a_tick(mock_clock: MockClock) -> None:
     async with leading() as driver:
         await written(driver, 2)
         driver.consensus.propose(EntryKind.NOOP, b"", 0)
@@ -75,7 +75,7 @@ async def test_it_waits_for_late_copies_no_longer_than_a_tick(mock_clock: MockCl
         assert driver.consensus.commit_index == 1
 
 
-async def test_a_leader_that_is_to_stop_writes_all_it_has_at_once(mock_clock: MockClock) -> None:
+async def test_a_stopping_leader_writes_everything_immediately(mock_clock: MockClock) -> None:
     async with leading() as driver:
         await written(driver, 2)
         driver.consensus.propose(EntryKind.NOOP, b"", 0)

@@ -1,4 +1,4 @@
-"""Damage that turns out while a node runs, as the disk hears of it."""
+"""How damage that is detected at run time is recorded on disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from ayder.storage.memory import MemoryLogStore
 
 
 class OlderPlugIn:
-    """A log store made for a release in which damage was found at the start only."""
+    """A log store written for a release that detected damage only at startup."""
 
     def __init__(self) -> None:
         self.done: list[str] = []
@@ -26,14 +26,14 @@ class OlderPlugIn:
         raise AssertionError("nothing is written to a log that is not believed", given)
 
 
-def test_a_log_that_is_an_older_copy_is_marked_and_kept() -> None:
+def test_a_stale_log_is_marked_as_damaged_and_kept() -> None:
     log = MemoryLogStore.open("", None, monotonic_ns=int, incarnation=3)
     log.mark_repaired()
     WriteCalls(log).append(Ready(damaged_incarnation=9), None, may_use_reserve=True)
     assert (log.incarnation, log.damaged) == (9, True)
 
 
-def test_a_store_that_cannot_be_marked_begins_anew_at_the_next_start() -> None:
+def test_a_store_that_cannot_be_marked_starts_empty_at_the_next_start() -> None:
     log: Any = OlderPlugIn()
     with pytest.raises(LostBytes, match="Start this node again"):
         WriteCalls(log).append(Ready(damaged_incarnation=9), None, may_use_reserve=True)

@@ -1,4 +1,4 @@
-"""Two processes of one name: a cloned machine is refused while the other one lives, a restarted process is not."""
+"""Two processes with the same node name: a clone is refused while the original is alive, but a restart is accepted."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ async def ping(stream: trio.abc.Stream) -> None:
         await stream.send_all(PING)
 
 
-async def test_a_second_process_is_refused_while_the_first_one_lives(
+async def test_a_second_process_is_refused_while_the_first_is_alive(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()
@@ -52,7 +52,7 @@ async def test_a_second_process_is_refused_while_the_first_one_lives(
     assert runs(listener) == [1]
 
 
-async def test_a_restarted_process_is_taken_at_once_when_the_old_connection_ended(
+async def test_a_restarted_process_is_accepted_at_once_if_its_old_connection_is_closed(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener()
@@ -63,7 +63,7 @@ async def test_a_restarted_process_is_taken_at_once_when_the_old_connection_ende
     assert runs(listener) == [1, 2] and trio.current_time() - began < 0.1
 
 
-async def test_a_restarted_process_is_taken_when_its_old_connection_is_half_open(
+async def test_a_restarted_process_is_accepted_if_its_old_connection_is_half_open(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     listener = Listener()

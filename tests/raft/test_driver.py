@@ -1,4 +1,4 @@
-"""The driver with a disk that answers when the test says so: nothing is told too early, and failure ends it."""
+"""The driver on a disk that the test controls: nothing is acknowledged too early, and a disk failure stops the node."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from tests.support.waiters import FAR_NS, Waiter
 
 
 class GatedStore(MemoryLogStore):
-    """Once ``gated``, an append ends when the test hands it a verdict: ``None``, or what it must raise."""
+    """Once ``gated``, an append blocks until the test supplies its outcome: ``None``, or an exception to raise."""
 
     gated = False
     idled = 0
@@ -65,7 +65,7 @@ class Rig:
         self.store.verdicts.put(verdict)
 
     async def appends(self, count: int) -> None:
-        """Until that many appends were started since the gate was shut."""
+        """Wait until this many appends have started since the gate was closed."""
         await until(lambda: len(self.store.started) >= count)
 
 
@@ -82,7 +82,7 @@ def rig_on(disk: MemoryDisk, clock: MockClock) -> Rig:
 
 @asynccontextmanager
 async def running(clock: MockClock, disk: MemoryDisk | None = None) -> AsyncIterator[Rig]:
-    """A driver that leads, with topic ``t``; its disk is gated from here on."""
+    """A leader's driver with topic ``t``. Its disk is gated from this point on."""
     rig = rig_on(disk or MemoryDisk(), clock)
     async with trio.open_nursery() as nursery:
         await nursery.start(rig.driver.run)
@@ -101,8 +101,8 @@ async def running(clock: MockClock, disk: MemoryDisk | None = None) -> AsyncIter
             nursery.cancel_scope.cancel()
 
 
-async def test_nothing_is_answered_or_shown_before_its_append_returned(mock_clock: MockClock) -> None:
-    """The answer does not mean "queued in memory"."""
+async def test_nothing_is_acknowledged_or_visible_before_its_append_returns(mock_clock: MockClock) -> None:
+    """An acknowledgement must mean more than "queued in memory"."""
     async with running(mock_clock) as rig:
         waiter = rig.produce(b"x")
         await rig.appends(1)
@@ -115,7 +115,7 @@ async def test_nothing_is_answered_or_shown_before_its_append_returned(mock_cloc
         assert rig.broker.applied_index == rig.store.last_index == rig.driver.consensus.commit_index
 
 
-async def test_one_append_is_in_flight_and_what_gathers_meanwhile_is_the_next(mock_clock: MockClock) -> None:
+async def test_one_append_is_in_flight_and_records_arriving_meanwhile_form_the_next(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         first = rig.produce(b"0")
         await rig.appends(1)
@@ -133,7 +133,7 @@ async def test_one_append_is_in_flight_and_what_gathers_meanwhile_is_the_next(mo
 
 
 @pytest.mark.parametrize("failure", [StoragePoisoned("fsync: EIO"), OSError(5, "EIO"), MemoryError()])
-async def test_a_failed_append_ends_the_node_and_answers_nobody(failure: Exception, mock_clock: MockClock) -> None:
+async def test_a_failed_append_stops_the_node_and_acknowledges_nothing(failure: Exception, mock_clock: MockClock) -> None:
     waiters: list[Waiter] = []
 
     async def fail() -> None:
@@ -153,8 +153,8 @@ async def test_a_failed_append_ends_the_node_and_answers_nobody(failure: Excepti
     assert [waiter.told for waiter in waiters] == [[], []]
 
 
-async def test_a_failed_append_ends_the_node_while_a_call_waits_for_its_turn(mock_clock: MockClock) -> None:
-    """It would have been made between two writes, and there is no next one."""
+async def test_a_failed_append_stops_the_node_while_a_call_is_queued(mock_clock: MockClock) -> None:
+    """The call was to run between two writes, but there is no next write."""
     made: list[int] = []
 
     async def fail() -> None:
@@ -171,7 +171,7 @@ async def test_a_failed_append_ends_the_node_while_a_call_waits_for_its_turn(moc
     assert caught.group_contains(StoragePoisoned) and made == []
 
 
-async def test_a_full_disk_refuses_surely_and_the_next_block_may_fit(mock_clock: MockClock) -> None:
+async def test_a_full_disk_is_a_definite_failure_and_the_next_block_may_fit(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         refused = rig.produce(b"refused")
         await rig.appends(1)
@@ -192,9 +192,11 @@ async def test_a_full_disk_refuses_surely_and_the_next_block_may_fit(mock_clock:
 
 
 @pytest.mark.parametrize("is_member", [False, True])
-async def test_a_node_finds_out_by_itself_that_there_is_room_again(is_member: bool, mock_clock: MockClock) -> None:
-    """Who is told that it is not ready sends it nothing, so it would have stayed so for ever. The same holds for the last member
-    of a cluster, which forgets what was refused as a node alone does."""
+async def test_a_node_detects_free_disk_space_without_client_writes(is_member: bool, mock_clock: MockClock) -> None:
+    """Clients send nothing to a node that is not ready, so it would otherwise never recover.
+
+    The same applies to the last member of a cluster, which drops refused entries as a standalone node does.
+    """
     async with running(mock_clock) as rig:
         if is_member:
             rig.driver.connect(Network())
@@ -215,7 +217,7 @@ async def test_a_node_finds_out_by_itself_that_there_is_room_again(is_member: bo
         await until(lambda: rig.broker.applied_index == rig.store.last_index)
 
 
-async def test_a_waiter_whose_time_is_up_is_told_so_and_the_record_comes_all_the_same(mock_clock: MockClock) -> None:
+async def test_a_request_that_times_out_gets_an_error_and_its_record_is_still_written(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         in_flight = rig.produce(b"in flight", deadline_ns=0)
         await rig.appends(1)
@@ -233,7 +235,7 @@ async def test_a_waiter_whose_time_is_up_is_told_so_and_the_record_comes_all_the
         assert (len(in_flight.told), len(gathering.told), patient.told[0][0]) == (1, 1, 2)  # type: ignore[index]
 
 
-async def test_a_command_whose_caller_left_is_applied(mock_clock: MockClock) -> None:
+async def test_a_command_is_applied_even_if_its_caller_has_gone(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
@@ -245,7 +247,7 @@ async def test_a_command_whose_caller_left_is_applied(mock_clock: MockClock) -> 
         assert rig.broker.proposals.queued_bytes == 0
 
 
-async def test_quiesce_waits_for_what_was_handed_in(mock_clock: MockClock) -> None:
+async def test_quiesce_waits_for_submitted_commands(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         waiter = rig.produce(b"x")
         finished: list[bool] = []
@@ -263,8 +265,8 @@ async def test_quiesce_waits_for_what_was_handed_in(mock_clock: MockClock) -> No
         assert finished == [True]
 
 
-async def test_several_may_wait_for_a_move(mock_clock: MockClock) -> None:
-    """A change of the members, a hand-over and the end of the process may meet: each waits for the same."""
+async def test_several_tasks_can_wait_for_a_state_change(mock_clock: MockClock) -> None:
+    """A membership change, a leadership transfer and shutdown can all be waiting at the same time."""
     async with running(mock_clock) as rig, trio.open_nursery() as nursery:
         for _ in range(3):
             nursery.start_soon(rig.driver.wait_moved)
@@ -272,14 +274,14 @@ async def test_several_may_wait_for_a_move(mock_clock: MockClock) -> None:
         rig.driver.advance()
 
 
-async def test_the_disk_is_told_when_there_is_nothing_to_do(mock_clock: MockClock) -> None:
+async def test_log_maintenance_runs_when_there_is_nothing_to_write(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         before = rig.store.idled
         rig.clock.jump(0.06)
         await until(lambda: rig.store.idled > before)
 
 
-async def test_a_disk_at_rest_is_told_once_a_second_and_at_once_when_asked(mock_clock: MockClock) -> None:
+async def test_an_idle_log_is_maintained_once_a_second_and_on_request(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         seen = []
         for _ in range(100):
@@ -289,11 +291,11 @@ async def test_a_disk_at_rest_is_told_once_a_second_and_at_once_when_asked(mock_
             seen.append(rig.store.idled)
         assert seen[39] >= 10, "at each tick soon after an append"
         assert 2 <= seen[99] - seen[39] <= 5, "three more seconds"
-        rig.driver.tend_log()
+        rig.driver.request_maintenance()
         await until(lambda: rig.store.idled > seen[99])
 
 
-async def test_a_restart_applies_what_the_last_life_wrote_before_it_serves(mock_clock: MockClock) -> None:
+async def test_a_restarted_node_applies_its_log_before_serving(mock_clock: MockClock) -> None:
     disk = MemoryDisk()
     async with running(mock_clock, disk) as rig:
         rig.store.gated = False
@@ -318,7 +320,7 @@ async def test_a_restart_applies_what_the_last_life_wrote_before_it_serves(mock_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_disk_that_is_full_at_the_start_is_tried_again(mock_clock: MockClock) -> None:
+async def test_a_disk_that_is_full_at_startup_is_retried(mock_clock: MockClock) -> None:
     disk = MemoryDisk()
     disk.full = True
     rig = rig_on(disk, mock_clock)
@@ -339,7 +341,7 @@ async def test_a_disk_that_is_full_at_the_start_is_tried_again(mock_clock: MockC
 
 
 class Client(Waiter):
-    """Sends another record as soon as it is answered, over a socket as clients do."""
+    """A client that sends its next record over a socket as soon as it gets a response."""
 
     def __init__(self, rig: Rig) -> None:
         super().__init__()
@@ -360,8 +362,8 @@ class Client(Waiter):
         self.theirs.close()
 
 
-async def test_clients_that_were_answered_share_the_next_write(mock_clock: MockClock) -> None:
-    """They would fall into groups that wait for each other's syncs."""
+async def test_clients_that_just_got_a_response_share_the_next_write(mock_clock: MockClock) -> None:
+    """Otherwise they would split into groups that wait for each other's syncs."""
     async with running(mock_clock) as rig:
         with ExitStack() as clients:
             for _ in range(3):

@@ -1,4 +1,4 @@
-"""What a follower receives is bounded by what its disk takes, and a leader that repeats itself does not use the bound up."""
+"""A follower receives no faster than its disk can write, and retransmissions do not use up that allowance."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ BLOCK_BYTES = 4 << 20
 
 
 class Recorder:
-    """A network that keeps what it is given."""
+    """A network that records sent messages."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []
@@ -32,7 +32,7 @@ class Recorder:
         raise AssertionError(f"a follower has nothing for {to}")
 
 
-async def test_entries_sent_again_and_again_do_not_make_a_follower_deaf(tmp_path: Path) -> None:
+async def test_retransmitted_entries_do_not_stop_a_follower_from_reading(tmp_path: Path) -> None:
     config = load_config({"storage.log": "memory"}, {}, None)
     store = MemoryLogStore.open(tmp_path, monotonic_ns=time.monotonic_ns)
     broker = Broker(config=config, store=store)

@@ -1,4 +1,4 @@
-"""An idle member of a cluster: how often it is woken, and that it is there when something happens. On a clock of the test."""
+"""How often an idle cluster member wakes up, and that it still reacts on time. Uses a mock clock."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ ELECTION, HEARTBEAT = 20, 2
 
 
 class CountingProposals(Proposals):
-    """Knows how often the ticker woke."""
+    """Counts the ticker's wake-ups."""
 
     ticked = 0
 
@@ -52,13 +52,13 @@ class Rig:
     clock: MockClock
 
     async def passes(self, seconds: float) -> None:
-        """Steps of 10 ms, and all that follows from each but what the writer thread does."""
+        """Advance the clock in steps of 10 ms, running all resulting work except the writer thread's."""
         for _ in range(round(seconds / 0.01)):
             self.clock.jump(0.01)
             await settled()
 
     async def follows(self, seconds: float) -> None:
-        """A leader shows itself ten times a second; then it falls silent."""
+        """Send the leader's heartbeats ten times a second, then stop."""
         self.driver.receive("b", AppendEntries(1, "b", 0, 0, (), 0))
         await self.driver.quiesce()
         for number in range(round(seconds / 0.1)):
@@ -67,7 +67,7 @@ class Rig:
         assert self.driver.consensus.leader_id == "b"
 
     async def written(self) -> None:
-        """All that consensus wants on disk is there."""
+        """Wait until all of consensus's pending writes are on disk."""
         await until(lambda: self.driver.consensus.persisted_index == self.driver.consensus.last_index)
         await self.driver.quiesce()
 
@@ -111,9 +111,9 @@ async def running(clock: MockClock) -> AsyncIterator[Rig]:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_idle_follower_is_woken_by_its_leader_and_hardly_by_itself(mock_clock: MockClock) -> None:
+async def test_an_idle_follower_wakes_for_heartbeats_and_rarely_otherwise(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
-        await rig.follows(2.0)  # the term was written: the log settles
+        await rig.follows(2.0)  # the term was just written, so log maintenance is still active
         ticked, idled, since = rig.proposals.ticked, rig.store.idled, len(rig.network.sent)
         await rig.follows(5.0)
         assert len([one for _, one in rig.network.sent[since:] if isinstance(one, HeartbeatReply)]) == 50
@@ -124,7 +124,7 @@ async def test_an_idle_follower_is_woken_by_its_leader_and_hardly_by_itself(mock
 
 
 @pytest.mark.parametrize("seconds", [2.0, 2.1, 2.2, 2.3, 2.4, 2.5])
-async def test_a_follower_stands_at_its_time_when_the_leader_falls_silent(seconds: float, mock_clock: MockClock) -> None:
+async def test_a_follower_campaigns_on_time_when_the_leader_goes_silent(seconds: float, mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         await rig.follows(seconds)
         await rig.passes(0.37)
@@ -135,7 +135,7 @@ async def test_a_follower_stands_at_its_time_when_the_leader_falls_silent(second
         assert ELECTION * TICK_S - TICK_S <= asked - last <= ELECTION * TICK_S + TICK_S
 
 
-async def test_an_idle_leader_is_woken_for_its_heartbeats_and_its_streams_for_nothing(mock_clock: MockClock) -> None:
+async def test_an_idle_leader_wakes_only_for_heartbeats_and_does_not_wake_its_streams(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         await rig.become_leader()
         consensus, network = rig.driver.consensus, rig.network
@@ -164,7 +164,7 @@ async def test_an_idle_leader_is_woken_for_its_heartbeats_and_its_streams_for_no
         assert consensus.role is Role.LEADER and trio.current_time() - began > 2.9
 
 
-async def test_a_leader_that_hears_nobody_gives_up_at_its_time(mock_clock: MockClock) -> None:
+async def test_an_isolated_leader_steps_down_on_time(mock_clock: MockClock) -> None:
     async with running(mock_clock) as rig:
         await rig.become_leader()
         await rig.passes((ELECTION - 2) * TICK_S)
@@ -173,12 +173,12 @@ async def test_a_leader_that_hears_nobody_gives_up_at_its_time(mock_clock: MockC
         assert rig.driver.consensus.role is not Role.LEADER
 
 
-async def test_a_sleeper_that_comes_to_lead_does_not_sleep_on(mock_clock: MockClock) -> None:
-    """It is told to take over in the middle of half a timeout of sleep: its followers hear it ten times a second at once."""
+async def test_a_sleeping_follower_wakes_up_when_it_becomes_leader(mock_clock: MockClock) -> None:
+    """Leadership is transferred to the node in the middle of a long sleep, and heartbeats must start immediately."""
     async with running(mock_clock) as rig:
         await rig.follows(2.0)
         ticked = rig.proposals.ticked
-        while rig.proposals.ticked == ticked:  # it goes to sleep anew just now
+        while rig.proposals.ticked == ticked:  # the ticker has just started a new sleep
             rig.driver.receive("b", Heartbeat(1, "b", 0, 99))
             await rig.passes(0.01)
         consensus = rig.driver.consensus

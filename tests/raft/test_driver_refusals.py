@@ -1,4 +1,4 @@
-"""What no member that keeps the rules would say is refused and reported; the node lives on, and so does its log."""
+"""A message that no correct member could send is rejected and logged, without harming the node or its log."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ META = SnapshotMeta(50, 1, Membership(voters=("a", "b", "c")), 0)
 
 
 class Recorder:
-    """A network that keeps what it is given."""
+    """A network that records sent messages."""
 
     def __init__(self) -> None:
         self.sent: list[Message] = []
@@ -46,7 +46,7 @@ class Recorder:
         self.sent.append(message)
 
     def wake(self, to: NodeId) -> None:
-        """Nobody streams here."""
+        """Do nothing, because these tests have no append streams."""
 
 
 @asynccontextmanager
@@ -87,7 +87,9 @@ WRONG: dict[str, Callable[[], Message]] = {
 
 
 @pytest.mark.parametrize("reason", list(WRONG))
-async def test_it_is_refused_reported_and_changes_nothing(tmp_path: Path, reason: str, caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_invalid_message_is_rejected_and_logged_and_changes_nothing(
+    tmp_path: Path, reason: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async with leader(tmp_path) as driver:
         consensus = driver.consensus
         before = repr(consensus)
@@ -95,15 +97,15 @@ async def test_it_is_refused_reported_and_changes_nothing(tmp_path: Path, reason
             for _ in range(3):
                 driver.receive("a", WRONG[reason]())
         assert repr(consensus) == before and consensus.role is Role.LEADER
-        said = [record for record in caplog.records if record.message == "a message was refused"]
+        said = [record for record in caplog.records if record.message == "rejected an invalid message from a peer"]
         assert len(said) == 1, "one line for each peer, however often it does it"
         assert reason.rstrip(", ") in said[0].__dict__["reason"]
         driver.receive("a", AppendReply(1, "a", True, 1))
         assert consensus.commit_index == 1, "what follows is heard"
 
 
-async def test_a_snapshot_or_a_piece_of_one_for_a_node_that_takes_none_in_is_let_pass(tmp_path: Path) -> None:
-    """Such a node has its log in memory; here the offer even comes in a newer term."""
+async def test_a_node_without_snapshot_support_ignores_snapshots_and_chunks(tmp_path: Path) -> None:
+    """Such a node keeps its log in memory. Here the offer even comes from a newer term."""
     async with leader(tmp_path) as driver:
         before = repr(driver.consensus)
         driver.receive("a", InstallSnapshot(2, "a", Snapshot(META, b"")))
@@ -114,8 +116,8 @@ async def test_a_snapshot_or_a_piece_of_one_for_a_node_that_takes_none_in_is_let
         assert driver.consensus.role is Role.LEADER
 
 
-async def test_a_read_for_a_follower_may_come_too_late(tmp_path: Path) -> None:
-    """The disk is asked for entries that another leader replaces before it answers: there is nothing to send, and no defect."""
+async def test_a_disk_read_for_a_follower_may_be_out_of_date(tmp_path: Path) -> None:
+    """Another leader replaces the entries while they are being read. There is nothing to send, and that is not an error."""
     async with leader(tmp_path) as driver:
         consensus, store = driver.consensus, driver._log
         consensus.log.cache_bytes = 0

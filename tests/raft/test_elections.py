@@ -1,4 +1,4 @@
-"""How long nobody leads when a leader died: on a quick machine and on a busy one, where messages and disks take ticks."""
+"""Failover time after a leader dies, on a fast machine and on a busy one where messages and writes take several ticks."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ class Survivors:
             self.send(ready.messages, now)
 
     def until_one_leads(self) -> float:
-        """In election timeouts."""
+        """Return the time until a new leader is elected, in election timeouts."""
         now = 0.0
         while not any(core.role is Role.LEADER for core in self.cores.values()):
             now, _, what = heapq.heappop(self.due)
@@ -85,21 +85,21 @@ class Survivors:
 
 
 @pytest.mark.parametrize(("voters", "slowest", "p99"), [("abc", 0.1, 2.0), ("abc", 1.0, 2.3), ("abcde", 1.0, 2.6)])
-def test_a_new_leader_is_there_within_two_election_timeouts(voters: str, slowest: float, p99: float) -> None:
-    """Two that stand at once share the votes and wait again: rare on a quick machine, and one time in twenty on a busy one."""
+def test_a_new_leader_is_elected_within_two_election_timeouts(voters: str, slowest: float, p99: float) -> None:
+    """A split vote costs another timeout. It is rare on a fast machine and happens one time in twenty on a busy one."""
     took = sorted(Survivors(voters, seed, slowest).until_one_leads() for seed in range(1000))
     assert took[500] < 1.5
     assert took[990] < p99, took[980:]
 
 
 def test_slow_disks_get_the_time_they_need() -> None:
-    """Who tries again sooner than a vote is written takes the term away from the one who is about to win."""
+    """A node that retries faster than a vote can be written supersedes the term of the candidate that is about to win."""
     took = sorted(Survivors("abc", seed, slowest=ELECTION).until_one_leads() for seed in range(200))
     assert took[100] < 10, took[100]
 
 
-def test_who_asked_first_in_vain_does_not_keep_the_other_from_it() -> None:
-    """``c`` asks and nobody hears it; ``b`` gets its vote a moment later."""
+def test_a_failed_pre_vote_does_not_block_the_other_candidate() -> None:
+    """``c``'s requests are lost, and shortly afterwards ``c`` votes for ``b``."""
     group = Survivors("abc", 0, 0.1)
     b, c = group.cores["b"], group.cores["c"]
     for core in (b, c):

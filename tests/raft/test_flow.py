@@ -1,4 +1,4 @@
-"""Beyond the paper: how much a leader sends ahead, what it does about losses, and writes that a full disk refused."""
+"""Behaviour that the paper does not cover: flow control, lost messages, and writes refused by a full disk."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.raft.group import Group, entries, make_disk
 THREE = ("a", "b", "c")
 
 
-def test_appends_under_way_are_bounded_in_number_and_bytes() -> None:
+def test_appends_in_flight_are_bounded_in_number_and_bytes() -> None:
     for limits, expected in (
         (Limits(max_append_entries=1, max_inflight_appends=3), 3),
         (Limits(max_append_entries=1, max_inflight_bytes=250), 3),
@@ -30,7 +30,7 @@ def test_appends_under_way_are_bounded_in_number_and_bytes() -> None:
         assert len([out for out in more if out.to == "b"]) == 1
 
 
-def test_an_entry_larger_than_an_append_may_be_goes_alone() -> None:
+def test_an_entry_larger_than_the_append_limit_is_sent_on_its_own() -> None:
     group = Group(*THREE, limits=Limits(max_append_bytes=100))
     group.elect("a")
     for size in (500, 10, 10):
@@ -38,7 +38,7 @@ def test_an_entry_larger_than_an_append_may_be_goes_alone() -> None:
     assert [len(out.message.entries) for out in group.work("a") if out.to == "b"] == [1, 2]  # type: ignore[union-attr]
 
 
-def test_entries_that_left_memory_are_read_from_disk_and_checked_against_what_leads_now() -> None:
+def test_uncached_entries_are_read_from_disk_and_checked_against_the_current_leadership() -> None:
     group = Group(*THREE, limits=Limits(cache_bytes=0), disks={name: make_disk(1) for name in THREE})
     group.elect("a")
     for value in (b"x", b"y", b"z"):
@@ -56,8 +56,8 @@ def test_entries_that_left_memory_are_read_from_disk_and_checked_against_what_le
     assert group["a"].append_read(plan, group.disks["a"].read(3, 5)) is None  # type: ignore[arg-type]
 
 
-def test_an_entry_may_leave_the_log_while_an_append_is_made(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A worker thread removes segments whenever it likes, also between two looks at the same entry."""
+def test_an_entry_may_be_compacted_while_an_append_is_built(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker thread can remove segments at any time, even between two lookups of the same entry."""
     group = Group(*THREE, limits=Limits(cache_bytes=0), disks={name: make_disk(1) for name in THREE})
     group.elect("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
@@ -76,7 +76,7 @@ def test_an_entry_may_leave_the_log_while_an_append_is_made(monkeypatch: pytest.
     assert append is not None and (append.prev_index, append.prev_term) == (plan.first - 1, term_at(plan.first - 1))
 
 
-def test_silence_after_an_append_is_taken_for_a_loss_and_a_broken_stream_too() -> None:
+def test_an_append_counts_as_lost_after_a_timeout_or_a_broken_stream() -> None:
     group = Group(*THREE)
     group.elect("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
@@ -93,7 +93,7 @@ def test_silence_after_an_append_is_taken_for_a_loss_and_a_broken_stream_too() -
 
 
 # -- a full disk -------------------------------------------------------------------------------------------------------
-def test_a_refused_write_in_a_group_is_handed_out_again() -> None:
+def test_a_refused_write_in_a_cluster_is_retried() -> None:
     core = Group(*THREE)["b"]
     core.step(AppendEntries(1, "a", 0, 0, tuple(entries(1)), 0))
     first = core.take_ready()
@@ -105,7 +105,7 @@ def test_a_refused_write_in_a_group_is_handed_out_again() -> None:
     assert second.messages[: len(first.messages)] == first.messages
 
 
-def test_a_refused_write_of_a_single_node_never_was() -> None:
+def test_a_refused_write_on_a_single_node_is_dropped() -> None:
     group = Group("a")
     group.campaign("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
@@ -115,7 +115,7 @@ def test_a_refused_write_of_a_single_node_never_was() -> None:
     assert group["a"].propose(EntryKind.BLOCK, b"y", 0).index == 2
 
 
-def test_a_leader_counts_no_copy_that_a_voter_has_lost_since() -> None:
+def test_a_leader_does_not_count_a_replica_that_a_voter_has_lost() -> None:
     group = Group(*THREE)
     group.elect("a")
     entry = group["a"].propose(EntryKind.BLOCK, b"x", 0)

@@ -1,4 +1,4 @@
-"""Who begins a cluster together: nodes that never had anything, and only those."""
+"""Cluster bootstrap: only nodes that have never had a log can start a cluster together."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ NAMES = ("a", "b", "c")
 
 
 def leads_after(ticks: int, *had_log: str) -> bool:
-    """Whether one of three empty nodes ever leads; these kept what was left of another log."""
+    """Return whether three empty nodes ever elect a leader, when the given nodes previously had another log."""
     cores = {}
     for name in NAMES:
         known = Disk().core_arguments() | {"incarnation": 7, "damaged": True, "had_log": name in had_log}
@@ -39,17 +39,17 @@ def leads_after(ticks: int, *had_log: str) -> bool:
     return any(core.role is Role.LEADER for core in cores.values())
 
 
-def test_empty_nodes_begin_together() -> None:
+def test_empty_nodes_bootstrap_a_cluster() -> None:
     assert leads_after(50)
 
 
 @pytest.mark.parametrize("had_log", ["a", "ab", "abc"])
-def test_one_that_once_had_a_log_is_no_beginning(had_log: str) -> None:
-    """Were all of them to take theirs for useless, a new cluster would begin, and what was put aside would be removed."""
+def test_a_node_that_once_had_a_log_cannot_bootstrap(had_log: str) -> None:
+    """Otherwise, if all nodes set their logs aside, a new cluster would start and those logs would be deleted."""
     assert not leads_after(200, *had_log)
 
 
-async def test_a_node_that_put_its_log_aside_says_that_it_had_one(tmp_path: Path) -> None:
+async def test_a_node_that_set_its_log_aside_reports_that_it_had_one(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         await cluster.leader.produce("t", b"x")
         await cluster.settle()

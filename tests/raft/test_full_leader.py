@@ -1,4 +1,4 @@
-"""A leader whose disk is full lets another node lead (S-9), and does not hand over again and again."""
+"""A leader with a full disk transfers leadership (S-9), but not repeatedly."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ import pytest
 from ayder.model.entries import EntryKind, HardState, LogEntry, Placement
 from ayder.node.node import Node
 from ayder.raft.consensus import Role
-from ayder.raft.driver import _UNTIL_ROOM_NS
+from ayder.raft.driver import _UNTIL_SPACE_NS
 from ayder.storage.interface import StorageFull
 from tests.support.three_nodes import name_of, three_nodes, until
 
 
 def fill_disk(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """From now on no block finds room there; returns where those that found none are counted."""
+    """Make every block fail on this node's disk from now on, and return the counter of failed blocks."""
     log, refused = node.driver._log, [0]
     append = log.append
 
@@ -29,7 +29,7 @@ def fill_disk(node: Node, monkeypatch: pytest.MonkeyPatch) -> list[int]:
     return refused
 
 
-async def test_a_leader_without_room_lets_another_lead_and_writes_go_on(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_with_a_full_disk_transfers_leadership_and_writes_continue(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"before")
         full = cluster.leader
@@ -43,7 +43,7 @@ async def test_a_leader_without_room_lets_another_lead_and_writes_go_on(monkeypa
         assert name_of(full) in cluster.leader.node.driver.consensus.voters
 
 
-async def test_a_leader_without_room_does_not_hand_over_again_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_with_a_full_disk_does_not_transfer_again_immediately(monkeypatch: pytest.MonkeyPatch) -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"before")
         full = cluster.leader.node
@@ -56,10 +56,12 @@ async def test_a_leader_without_room_does_not_hand_over_again_at_once(monkeypatc
         assert len(asked) == 1
 
 
-async def test_a_leader_that_lives_on_its_reserve_hands_over_without_another_write(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_leader_using_its_disk_reserve_transfers_leadership_without_another_write(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"before")
         full = cluster.leader
-        monkeypatch.setattr(full.node.driver, "found_room", lambda: None)  # the cleaner sees that there is enough
-        full.node.driver.refuse_until_ns = _UNTIL_ROOM_NS
+        monkeypatch.setattr(full.node.driver, "space_recovered", lambda: None)  # the cleaner would see free space
+        full.node.driver.refuse_until_ns = _UNTIL_SPACE_NS
         await until(lambda: any(other is not full and other.node.driver.ready for other in cluster.clients.values()))

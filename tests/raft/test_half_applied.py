@@ -1,4 +1,4 @@
-"""An entry that is applied only in part ends the node, whoever was there to catch the error."""
+"""A partly applied entry stops the node, even if a caller catches the error."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.raft.test_batch_writer import copied, leading, written
 from tests.raft.waiting import settled
 
 
-async def test_a_node_does_not_go_on_with_half_an_entry(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_node_stops_after_a_partly_applied_entry(mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     applied: list[int] = []
 
     def fail(entry: object, _placement: object) -> None:
@@ -23,7 +23,7 @@ async def test_a_node_does_not_go_on_with_half_an_entry(mock_clock: MockClock, m
         async with leading() as driver:
             await written(driver, 2)
             monkeypatch.setattr(driver._applier, "apply", fail)
-            with suppress(CorruptLog):  # as a request does, or the receiver of a snapshot
+            with suppress(CorruptLog):  # as a request handler or the snapshot receiver would
                 copied(driver)
             await written(driver, 3)
             with suppress(CorruptLog):

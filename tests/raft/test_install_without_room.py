@@ -1,4 +1,4 @@
-"""A snapshot is on a follower's disk, and there is no room for the last few bytes of the switch: the ballast is for that."""
+"""A follower has received a snapshot but has no disk space left to install it. The ballast file provides that space."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SNAPSHOT = Snapshot(SnapshotMeta(50, 1, Membership(voters=("a", "b")), 0), b"")
 
 
 class Streams:
-    """Installs when there is room."""
+    """Installs a snapshot only if the disk has space."""
 
     def __init__(self, log: FullLog) -> None:
         self.log = log
@@ -34,7 +34,7 @@ class Streams:
 
 
 class FullLog(MemoryLogStore):
-    """No room until the ballast goes, if there is any."""
+    """A disk that is full until its ballast, if it has any, is released."""
 
     ballast = True
     has_room = False
@@ -57,7 +57,7 @@ def driver_of(path: Path) -> tuple[Driver, FullLog, Streams]:
 
 
 @pytest.mark.parametrize("ballast", [True, False])
-def test_the_switch_takes_the_ballast_and_is_refused_without_it(tmp_path: Path, ballast: bool) -> None:
+def test_installing_uses_the_ballast_and_fails_without_it(tmp_path: Path, ballast: bool) -> None:
     driver, log, streams = driver_of(tmp_path)
     log.ballast = ballast
     driver.consensus.step(InstallSnapshot(1, "a", SNAPSHOT))

@@ -73,7 +73,7 @@ async def test_the_leader_explains_a_connection_lost_over_an_oversized_entry(
 
 
 @pytest.mark.parametrize(("sender", "keeps_leading"), [("a", True), ("c", False)])
-def test_bytes_from_the_leader_stand_in_for_the_heartbeats_behind_them(sender: str, keeps_leading: bool) -> None:
+def test_bytes_from_the_leader_count_as_the_heartbeats_queued_after_them(sender: str, keeps_leading: bool) -> None:
     group = Group("a", "b", "c")
     group.elect("a")
     leader, follower = group["a"], group["b"]

@@ -1,8 +1,8 @@
-"""A leader's log begins right behind the snapshot it offers: who has taken that goes on with entries, and is offered it no more.
+"""When a leader's log starts right after its snapshot, a follower that installed the snapshot is sent entries next.
 
-The log cleaner gives back all that lies before a pinned set and its last entry too, so the term of that entry is in no log then.
-The leader that did not know it offered the same set to the follower that held it, again and again, as fast as it was answered:
-the follower was given nothing else, and each offer kept the set, and with it the end of the log, from being let go.
+The log cleaner removes everything up to and including the last entry of a pinned set, so that entry's term is no longer in
+the log. A leader that did not remember the term would offer the same set endlessly. The follower would get nothing else, and
+each offer would keep the set pinned and prevent the rest of the log from being removed.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ LAST = 6
 
 
 class CollectedLog(MemoryLogStore):
-    """Entries up to ``gone`` were given back."""
+    """A log whose entries up to ``gone`` have been compacted."""
 
     gone: LogIndex = 0
 
@@ -43,7 +43,7 @@ class CollectedLog(MemoryLogStore):
 
 
 class OneSet(Holder):
-    """Has the set of entry ``index``, of term 1, with no bytes in it."""
+    """Holds an empty snapshot set at ``index`` in term 1."""
 
     def pin(self) -> PinnedSet:
         self.pins += 1
@@ -51,7 +51,7 @@ class OneSet(Holder):
 
 
 class Leader:
-    """``a`` leads and has committed entries 1 to 6 with ``b``; it remembers none of them."""
+    """Leader ``a`` has committed entries 1 to 6 with ``b``, and has none of them cached."""
 
     def __init__(self) -> None:
         self.log = CollectedLog(MemoryDisk(), MemoryOptions())
@@ -87,12 +87,12 @@ class Leader:
         assert consensus.commit_index == LAST and consensus.log.recent(4, max_entries=1, max_bytes=1) is None
 
     async def appended(self, peer: NodeId) -> Message | None:
-        """The next append, read from the disk where it must be."""
+        """Return the next append, reading it from disk if necessary."""
         found = self.driver.next_append(peer)
         return await found() if callable(found) else found
 
     async def offer(self, peer: NodeId) -> InstallSnapshot:
-        """What a follower is sent that needs entries which are gone."""
+        """Return the offer sent to a follower that needs compacted entries."""
         pins, message = self.holder.pins, None
         assert await self.appended(peer) is None, "the set is being pinned"
         await until(lambda: self.holder.pins > pins)
@@ -113,7 +113,7 @@ async def leading() -> AsyncIterator[Leader]:
         nursery.cancel_scope.cancel()
 
 
-async def test_who_took_the_snapshot_goes_on_with_what_follows_it(mock_clock: MockClock) -> None:
+async def test_a_follower_that_installed_the_snapshot_gets_the_following_entries(mock_clock: MockClock) -> None:
     async with leading() as leader:
         leader.log.gone = 4
         offer = await leader.offer("c")
@@ -126,19 +126,19 @@ async def test_who_took_the_snapshot_goes_on_with_what_follows_it(mock_clock: Mo
         assert [entry.index for entry in following.entries] == [5, 6]
 
 
-async def test_a_connection_that_breaks_after_it_was_taken_makes_no_new_offer(mock_clock: MockClock) -> None:
+async def test_a_broken_connection_after_the_install_causes_no_new_offer(mock_clock: MockClock) -> None:
     async with leading() as leader:
         leader.log.gone = 2
         offer = await leader.offer("c")
         leader.driver.receive("c", AppendReply(1, "c", True, offer.snapshot.meta.index))
-        leader.log.gone = offer.snapshot.meta.index  # the log cleaner waits for nobody who has the set
+        leader.log.gone = offer.snapshot.meta.index  # the log cleaner does not wait for a follower that has the set
         leader.driver.peer_lost("c")
         following = await leader.appended("c")
         assert isinstance(following, AppendEntries) and following.prev_index == 4
 
 
 async def test_an_older_snapshot_is_not_remembered_for_a_log_that_begins_later(mock_clock: MockClock) -> None:
-    """What was taken does not reach the log's beginning any more: then, and only then, there is a new offer, of a newer set."""
+    """A newer set is offered only when the installed snapshot no longer reaches the start of the log."""
     async with leading() as leader:
         leader.log.gone = 3
         await leader.offer("c")

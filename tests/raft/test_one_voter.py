@@ -16,7 +16,7 @@ from ayder.raft.quorum import committed_index, majority, vote_won
 
 
 class Disk:
-    """What a log on disk would answer."""
+    """A fake view of the log on disk."""
 
     def __init__(self, entries: list[LogEntry] | None = None, hard_state: HardState | None = None) -> None:
         self.entries = list(entries or [])
@@ -35,7 +35,7 @@ class Disk:
 
 
 class Transcript:
-    """Runs a script of words and writes down what the module did after each; invariants are checked at every step."""
+    """Runs a script of commands and records the state after each one. Invariants are checked at every step."""
 
     def __init__(self, disk: Disk) -> None:
         self.disk = disk
@@ -125,7 +125,7 @@ def assert_goes_on(transcript: Transcript, golden: str) -> None:
     assert transcript.run(golden) == expected
 
 
-def test_entries_commit_when_they_are_on_disk_and_those_behind_wait() -> None:
+def test_entries_commit_once_on_disk_and_later_ones_wait() -> None:
     assert_goes_on(leading(), """
         propose 10 -> entry 2@10; leader term=1 last=2 disk=1 commit=1 reads
         take -> write block2; leader term=1 last=2 disk=1 commit=1 reads
@@ -137,7 +137,7 @@ def test_entries_commit_when_they_are_on_disk_and_those_behind_wait() -> None:
     """)  # fmt: skip
 
 
-def test_log_time_never_goes_back() -> None:
+def test_log_time_never_decreases() -> None:
     assert_goes_on(leading(), """
         propose 100 -> entry 2@100; leader term=1 last=2 disk=1 commit=1 reads
         propose 50 -> entry 3@100; leader term=1 last=3 disk=1 commit=1 reads
@@ -146,7 +146,7 @@ def test_log_time_never_goes_back() -> None:
     """)  # fmt: skip
 
 
-def test_what_a_full_disk_refused_never_was() -> None:
+def test_entries_refused_by_a_full_disk_are_dropped() -> None:
     assert_goes_on(leading(), """
         propose 10 -> entry 2@10; leader term=1 last=2 disk=1 commit=1 reads
         take -> write block2; leader term=1 last=2 disk=1 commit=1 reads
@@ -158,7 +158,7 @@ def test_what_a_full_disk_refused_never_was() -> None:
     """)  # fmt: skip
 
 
-def test_a_full_disk_at_the_start_is_tried_again_in_a_new_term() -> None:
+def test_a_disk_that_is_full_at_startup_is_retried_in_a_new_term() -> None:
     check("""
         campaign -> candidate term=1 last=0 disk=0 commit=0
         take -> write vote=n/1; candidate term=1 last=0 disk=0 commit=0
@@ -180,7 +180,7 @@ def test_a_full_disk_at_the_start_is_tried_again_in_a_new_term() -> None:
     """)
 
 
-def test_a_restart_takes_a_higher_term_and_commits_the_past_with_its_first_entry() -> None:
+def test_a_restarted_node_enters_a_higher_term_and_commits_old_entries_with_its_first_entry() -> None:
     assert_goes_on(leading(), """
         propose 10 -> entry 2@10; leader term=1 last=2 disk=1 commit=1 reads
         take -> write block2; leader term=1 last=2 disk=1 commit=1 reads
@@ -195,8 +195,8 @@ def test_a_restart_takes_a_higher_term_and_commits_the_past_with_its_first_entry
     """)  # fmt: skip
 
 
-def test_a_vote_that_did_not_reach_the_disk_was_not_given() -> None:
-    """The same term may be voted in again: the disk knows nothing of the first time."""
+def test_a_vote_that_did_not_reach_the_disk_does_not_count() -> None:
+    """The node may vote in the same term again, because the disk has no record of the first vote."""
     transcript = Transcript(Disk())
     transcript.run("campaign\n take\n restart\n campaign\n take")
     assert transcript.disk.hard_state == HardState()
@@ -205,7 +205,7 @@ def test_a_vote_that_did_not_reach_the_disk_was_not_given() -> None:
 
 
 def test_the_last_term_is_that_of_the_last_entry_also_after_a_refusal() -> None:
-    """Votes are given by it."""
+    """Voting decisions depend on the last term."""
     transcript = leading()
     transcript.run("restart\n campaign\n take\n persisted")
     assert (transcript.consensus.last_index, transcript.consensus.last_term) == (2, 2)
@@ -213,14 +213,14 @@ def test_the_last_term_is_that_of_the_last_entry_also_after_a_refusal() -> None:
     assert (transcript.consensus.last_index, transcript.consensus.last_term) == (1, 1)
 
 
-def test_one_hand_out_is_open_at_a_time() -> None:
+def test_only_one_batch_is_in_flight_at_a_time() -> None:
     transcript = leading()
     transcript.run("propose 1\n take")
     with pytest.raises(AssertionError):
         transcript.consensus.take_ready()
 
 
-def test_the_error_of_a_node_that_does_not_lead_is_definite() -> None:
+def test_not_leader_is_a_definite_failure() -> None:
     with pytest.raises(AyderError) as caught:
         Transcript(Disk()).consensus.propose(EntryKind.BLOCK, b"", 0)
     assert caught.value.code is ErrorCode.NOT_LEADER
@@ -238,7 +238,7 @@ names = st.sampled_from("abcdefg")
 
 
 @given(st.sets(names, min_size=1), st.dictionaries(names, st.integers(0, 9)))
-def test_committed_is_what_some_majority_holds_in_whole(voters: set[str], match_index: dict[str, int]) -> None:
+def test_the_committed_prefix_is_held_in_full_by_some_majority(voters: set[str], match_index: dict[str, int]) -> None:
     groups = combinations(sorted(voters), len(voters) // 2 + 1)
     assert committed_index(voters, match_index) == max(min(match_index.get(v, 0) for v in group) for group in groups)
 

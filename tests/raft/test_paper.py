@@ -1,4 +1,4 @@
-"""The paper and the thesis, walked by section: one test for each sentence that tells an implementer what to do."""
+"""One test for each implementation rule in the Raft paper and thesis, in section order."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def kinds(sent: list[Any]) -> list[str]:
     ids=lambda message: type(message).__name__,
 )  # fmt: skip
 @pytest.mark.parametrize("role", [Role.FOLLOWER, Role.CANDIDATE, Role.LEADER])
-def test_5_1_a_newer_term_makes_a_follower_of_everyone(message: Message, role: Role) -> None:
+def test_5_1_a_newer_term_makes_any_node_a_follower(message: Message, role: Role) -> None:
     group = Group(*THREE)
     if role is Role.CANDIDATE:
         group.campaign("a")
@@ -70,7 +70,7 @@ def test_5_1_a_request_of_an_older_term_is_rejected() -> None:
 
 
 # -- 5.2 Leader election -----------------------------------------------------------------------------------------------
-def test_5_2_a_follower_that_hears_nothing_stands_within_one_to_two_timeouts() -> None:
+def test_5_2_a_follower_without_a_leader_campaigns_within_one_to_two_timeouts() -> None:
     spreads = iter([0, 9, 4, 0, 0])
     group = Group("a", "b", disks=None, spread=lambda n: next(spreads))
     ticks = 0
@@ -108,7 +108,7 @@ def test_5_2_one_vote_a_term_first_come_first_served_also_after_a_restart() -> N
     assert not after.message.granted  # type: ignore[union-attr]
 
 
-def test_5_2_a_candidate_steps_back_for_a_leader_of_its_own_term() -> None:
+def test_5_2_a_candidate_steps_down_for_a_leader_of_its_own_term() -> None:
     group = Group(*THREE)
     group.campaign("a")
     group.step("a", VoteReply(0, "b", 1, True, pre_vote=True))
@@ -117,7 +117,7 @@ def test_5_2_a_candidate_steps_back_for_a_leader_of_its_own_term() -> None:
     assert (group["a"].role, group["a"].leader_id) == (Role.FOLLOWER, "c")
 
 
-def test_5_2_a_majority_of_votes_wins_and_the_winner_shows_itself_at_once() -> None:
+def test_5_2_a_majority_of_votes_wins_and_the_winner_sends_heartbeats_at_once() -> None:
     group = Group("a", "b", "c", "d", "e")
     group.campaign("a")
     for name in ("b", "c"):
@@ -160,7 +160,7 @@ def test_5_3_an_append_without_the_previous_entry_is_refused() -> None:
         assert isinstance(reply.message, AppendReply) and not reply.message.accepted and reply.message.index == index
 
 
-def test_5_3_log_time_never_goes_back_whatever_clock_leads() -> None:
+def test_5_3_log_time_never_decreases_whatever_the_leaders_clock() -> None:
     group = Group(*THREE)
     group.elect("a")
     times = [group["a"].propose(EntryKind.BLOCK, b"x", now).log_time_ms for now in (500, 400, 600)]
@@ -171,7 +171,7 @@ def test_5_3_log_time_never_goes_back_whatever_clock_leads() -> None:
     assert times == [500, 500, 600, 600]
 
 
-def test_5_3_committed_entries_are_told_with_the_next_message_even_to_an_idle_follower() -> None:
+def test_5_3_the_commit_index_reaches_even_an_idle_follower_with_the_next_message() -> None:
     group = Group(*THREE)
     group.elect("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
@@ -206,7 +206,7 @@ def test_5_4_2_old_entries_are_committed_only_by_one_of_this_term() -> None:
 
 
 # -- 5.5 Crashes of followers and candidates ---------------------------------------------------------------------------
-def test_5_5_messages_may_come_twice() -> None:
+def test_5_5_duplicate_messages_are_harmless() -> None:
     group = Group(*THREE)
     append = AppendEntries(1, "a", 0, 0, tuple(entries(1, 1)), 1)
     first = group.step("b", append)
@@ -216,7 +216,7 @@ def test_5_5_messages_may_come_twice() -> None:
 
 
 # -- thesis 3.8 Persisted state ----------------------------------------------------------------------------------------
-def test_3_8_an_acknowledgement_and_a_vote_leave_with_the_append_that_keeps_them() -> None:
+def test_3_8_acknowledgements_and_votes_are_sent_with_the_append_that_persists_them() -> None:
     group = Group(*THREE)
     core = group["b"]
     core.step(AppendEntries(1, "a", 0, 0, tuple(entries(1)), 0))
@@ -241,7 +241,7 @@ def test_3_8_an_acknowledgement_for_entries_that_were_replaced_meanwhile_is_not_
     assert [(one.to, one.message) for one in ready.messages] == [("c", AppendReply(2, "b", True, 1))]
 
 
-def test_3_8_a_write_under_way_when_its_entries_are_replaced_counts_only_up_to_there() -> None:
+def test_3_8_a_write_in_flight_counts_only_up_to_the_entries_replaced_meanwhile() -> None:
     core = Group(*THREE)["b"]
     core.step(AppendEntries(1, "a", 0, 0, tuple(entries(1, 1, 1)), 0))
     assert core.take_ready() is not None
@@ -255,7 +255,7 @@ def test_3_8_a_write_under_way_when_its_entries_are_replaced_counts_only_up_to_t
     core.check_invariants()
 
 
-def test_3_8_entries_that_survived_a_power_cut_without_their_term_bring_it_back() -> None:
+def test_3_8_entries_that_survive_a_power_failure_without_their_term_restore_it() -> None:
     core = Group(*THREE, disks={"a": make_disk(1, 4, term=2, vote="b")})["a"]
     assert (core.current_term, core.voted_for) == (4, None)
     ready = core.take_ready()
@@ -263,7 +263,7 @@ def test_3_8_entries_that_survived_a_power_cut_without_their_term_bring_it_back(
 
 
 # -- thesis 3.10 Leadership transfer -----------------------------------------------------------------------------------
-def test_3_10_proposals_wait_outside_while_the_lead_is_handed_over() -> None:
+def test_3_10_proposals_are_rejected_during_a_leadership_transfer() -> None:
     group = Group(*THREE)
     group.elect("a")
     assert group["a"].transfer_leadership() in ("b", "c")
@@ -275,8 +275,8 @@ def test_3_10_proposals_wait_outside_while_the_lead_is_handed_over() -> None:
     assert group["a"].role is Role.FOLLOWER and group["a"].current_term == 2
 
 
-def test_3_10_the_lead_is_handed_over_when_all_of_it_is_committed() -> None:
-    """The successor holds the entry before the leader has synced it: deposed now, it could not say what became of it."""
+def test_3_10_leadership_is_transferred_once_the_whole_log_is_committed() -> None:
+    """The target has the entry before the leader has synced it. If deposed now, the leader could not report the outcome."""
     group = Group(*THREE)
     group.elect("a")
     core = group["a"]
@@ -290,7 +290,7 @@ def test_3_10_the_lead_is_handed_over_when_all_of_it_is_committed() -> None:
     assert asked_to_stand(core) == ["b"]
 
 
-def test_3_10_a_disk_that_is_stuck_does_not_keep_the_lead() -> None:
+def test_3_10_a_stalled_disk_does_not_block_the_transfer() -> None:
     group = Group(*THREE)
     group.elect("a")
     core = group["a"]
@@ -309,7 +309,7 @@ def asked_to_stand(core: Consensus) -> list[str]:
     return [out.to for out in core.take_messages() if isinstance(out.message, TimeoutNow)]
 
 
-def test_3_10_a_damaged_node_or_a_learner_that_is_told_to_stand_does_not() -> None:
+def test_3_10_a_damaged_node_or_a_learner_ignores_timeout_now() -> None:
     disk = make_disk(1)
     disk.found_damage()
     group = Group(*THREE, disks={"b": disk})
@@ -318,7 +318,7 @@ def test_3_10_a_damaged_node_or_a_learner_that_is_told_to_stand_does_not() -> No
 
 
 # -- thesis 4 Membership -----------------------------------------------------------------------------------------------
-def test_4_1_a_configuration_is_in_force_when_it_is_appended_and_gone_when_it_is_truncated() -> None:
+def test_4_1_a_configuration_takes_effect_when_appended_and_is_reverted_when_truncated() -> None:
     group = Group(*THREE)
     group.elect("a")
     group["a"].add_learner("d", 0)
@@ -351,7 +351,7 @@ def test_4_1_one_change_at_a_time_and_none_before_a_commit_of_this_term() -> Non
     assert second.value.code is ErrorCode.CHANGE_IN_PROGRESS
 
 
-def test_4_2_1_a_learner_that_was_never_heard_is_not_promoted() -> None:
+def test_4_2_1_a_learner_that_never_replied_is_not_promoted() -> None:
     group = Group(*THREE)
     group.elect("a")
     group["a"].add_learner("d", 0)
@@ -362,14 +362,14 @@ def test_4_2_1_a_learner_that_was_never_heard_is_not_promoted() -> None:
     assert refused.value.code is ErrorCode.CHANGE_IN_PROGRESS and not group["a"].membership.is_joint
 
 
-def test_4_2_2_a_node_outside_the_configuration_never_stands() -> None:
+def test_4_2_2_a_node_outside_the_configuration_never_campaigns() -> None:
     core = Consensus(node_id="x", voters=(), log=Disk(), election_ticks=10)
     for _ in range(50):
         core.tick()
     assert core.take_messages() == [] and core.take_ready() is None and core.current_term == 0
 
 
-def test_4_2_3_a_candidate_does_not_disturb_those_who_hear_a_leader() -> None:
+def test_4_2_3_a_candidate_does_not_disrupt_nodes_that_hear_from_a_leader() -> None:
     group = Group(*THREE)
     group.elect("a")
     for name in ("a", "b"):
@@ -403,7 +403,7 @@ def test_5_1_a_snapshot_inside_the_log_keeps_what_follows() -> None:
     assert (core.last_index, core.commit_index) == (3, 2)
 
 
-def test_5_1_an_old_snapshot_takes_nothing_back() -> None:
+def test_5_1_an_old_snapshot_rolls_nothing_back() -> None:
     group = Group(*THREE)
     group.step("b", AppendEntries(1, "a", 0, 0, tuple(entries(1, 1, 1)), 3))
     (reply,) = group.step("b", InstallSnapshot(1, "a", snapshot(2, 1)))
@@ -422,7 +422,7 @@ def test_6_2_a_leader_without_a_majority_steps_down_within_an_election_timeout()
     assert ticks == 11 and group["a"].leader_id is None
 
 
-def test_6_2_answers_of_learners_and_strangers_are_no_contact() -> None:
+def test_6_2_replies_from_learners_and_non_members_do_not_count_for_check_quorum() -> None:
     group = Group(*THREE)
     group.elect("a")
     group["a"].add_learner("d", 0)
@@ -460,7 +460,7 @@ def test_6_4_a_single_node_reads_at_once_and_a_deposed_one_fails_its_readers() -
 
 
 # -- thesis 9.6 Pre-vote -----------------------------------------------------------------------------------------------
-def test_9_6_asking_and_answering_changes_no_term_on_either_side() -> None:
+def test_9_6_a_pre_vote_changes_no_term_on_either_side() -> None:
     group = Group(*THREE)
     group.campaign("a")
     (reply,) = group.step("b", RequestVote(1, "a", 0, 0, pre_vote=True))

@@ -1,4 +1,4 @@
-"""Majority arithmetic against brute force over all subsets, and the bytes of a configuration."""
+"""Quorum arithmetic checked against brute force over all subsets, and the encoding of configurations."""
 
 import itertools
 
@@ -43,7 +43,7 @@ def test_the_committed_index_is_the_highest_that_some_majority_holds(size: int, 
     st.sets(st.sampled_from(NAMES)),
     st.lists(st.integers(0, 5), min_size=7, max_size=7),
 )
-def test_a_joint_decision_is_one_of_both_halves(incoming: set[str], outgoing: set[str], matches: list[int]) -> None:
+def test_a_joint_decision_needs_both_halves(incoming: set[str], outgoing: set[str], matches: list[int]) -> None:
     match = dict(zip(NAMES, matches, strict=True))
     index = joint_committed_index(incoming, outgoing, match)
     holders = {name for name, at in match.items() if at >= index}
@@ -53,7 +53,7 @@ def test_a_joint_decision_is_one_of_both_halves(incoming: set[str], outgoing: se
 
 
 @given(st.sets(st.sampled_from(NAMES), min_size=1), st.sets(st.sampled_from(NAMES)), st.sets(st.sampled_from(NAMES)))
-def test_a_poll_is_won_lost_or_open_by_what_the_rest_can_still_do(
+def test_an_election_is_won_lost_or_pending_depending_on_the_outstanding_votes(
     incoming: set[str], outgoing: set[str], granted: set[str]
 ) -> None:
     for refused in (set(NAMES) - granted, set()):
@@ -68,7 +68,7 @@ def test_a_poll_is_won_lost_or_open_by_what_the_rest_can_still_do(
             assert best is VoteResult.WON and rest
 
 
-def test_names_that_are_no_voters_count_nowhere() -> None:
+def test_non_voters_never_count() -> None:
     assert not vote_won(["a", "b", "c"], ["a", "x", "y"])
     assert committed_index(["a", "b", "c"], {"a": 9, "x": 9, "y": 9}) == 0
     learners = Membership(voters=("a",), learners=("b", "c"))
@@ -81,19 +81,19 @@ def test_names_that_are_no_voters_count_nowhere() -> None:
     st.sets(st.sampled_from(NAMES)),
     st.sets(st.text(min_size=1, max_size=20), max_size=4),
 )
-def test_a_configuration_survives_its_bytes(voters: set[str], outgoing: set[str], learners: set[str]) -> None:
+def test_a_configuration_round_trips(voters: set[str], outgoing: set[str], learners: set[str]) -> None:
     membership = Membership(voters=tuple(voters), outgoing=tuple(outgoing), learners=tuple(learners - voters - outgoing))
     assert Membership.decode(membership.encode()) == membership
 
 
-def test_the_bytes_of_a_configuration_are_these() -> None:
-    """Golden: they are in logs on disks."""
+def test_a_configuration_matches_its_golden_bytes() -> None:
+    """These bytes are stored in existing logs and must not change."""
     membership = Membership(voters=("n1", "n2"), outgoing=("n1",), learners=("x",))
     assert membership.encode().hex() == "010202" + b"n1".hex() + "02" + b"n2".hex() + "0102" + b"n1".hex() + "0101" + b"x".hex()
 
 
 @given(st.binary(max_size=40))
-def test_bytes_that_are_no_configuration_are_refused(data: bytes) -> None:
+def test_an_invalid_configuration_payload_is_rejected(data: bytes) -> None:
     try:
         membership = Membership.decode(data)
     except CorruptLog:
@@ -101,14 +101,14 @@ def test_bytes_that_are_no_configuration_are_refused(data: bytes) -> None:
     assert Membership.decode(membership.encode()) == membership
 
 
-def test_every_cut_of_a_configuration_is_refused() -> None:
+def test_every_truncated_configuration_payload_is_rejected() -> None:
     data = Membership(voters=("n1", "n2", "n3"), learners=("n4",)).encode()
     for length in range(len(data)):
         with pytest.raises(CorruptLog):
             Membership.decode(data[:length])
 
 
-def test_what_cannot_be_changed_says_why() -> None:
+def test_an_invalid_change_reports_the_reason() -> None:
     membership = Membership(voters=("a", "b"), learners=("c",))
     joint = membership.promoting("c")
     assert joint == Membership(voters=("a", "b", "c"), outgoing=("a", "b")) and joint.settled().voters == ("a", "b", "c")
@@ -134,7 +134,7 @@ def test_configurations_roll_back_with_the_log() -> None:
 
 
 def test_several_members_change_in_one_joint_configuration() -> None:
-    """From one voter to three and back there are never two: neither half has an even number."""
+    """Going from one voter to three and back never passes through two, so neither half has an even size."""
     alone = Membership(voters=("a",), learners=("b", "c"))
     joint = alone.promoting("b", "c")
     assert joint == Membership(voters=("a", "b", "c"), outgoing=("a",)) and joint.settled().voters == ("a", "b", "c")

@@ -1,4 +1,4 @@
-"""A log whose time would go back is not that of the leader, though its terms say so."""
+"""If log time would decrease, the follower's log differs from the leader's even though their terms match."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ def entry(index: int, log_time_ms: int, term: int = 1) -> LogEntry:
     return LogEntry(index, term, EntryKind.BLOCK, log_time_ms, b"")
 
 
-def test_an_entry_that_is_older_than_the_one_before_tells_of_another_log() -> None:
+def test_an_entry_older_than_its_predecessor_reveals_a_fork() -> None:
     log = RaftLog(_Empty(), None, 1 << 20)
     assert log.forked_before(0, [entry(1, 5)]) is None
     log.append([entry(1, 10), entry(2, 20), entry(3, 30)])

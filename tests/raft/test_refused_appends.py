@@ -1,4 +1,4 @@
-"""A disk without room, and a membership that changes while it refuses: no entry may come to have two contents."""
+"""Membership changes while the disk is full: one index and term must never refer to two different entries."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from tests.raft.group import Group
 
 
 def write(group: Group, name: str) -> None:
-    """What the core handed out last is on its disk."""
+    """Write the core's latest batch to its disk."""
     core = group[name]
     ready = core.take_ready()
     assert ready is not None and ready.entries
@@ -42,7 +42,7 @@ def left_alone_with_an_append_under_way() -> tuple[Group, Consensus, LogEntry]:
     return group, leader, block
 
 
-def test_what_another_node_may_hold_is_never_forgotten() -> None:
+def test_entries_that_another_node_may_hold_are_never_dropped() -> None:
     group, leader, block = left_alone_with_an_append_under_way()
     held = group["b"].log.recent(block.index, max_entries=1, max_bytes=1 << 20)
     assert held == (block,), "b was removed, and has it"
@@ -54,7 +54,7 @@ def test_what_another_node_may_hold_is_never_forgotten() -> None:
     assert group.disks["a"].read(block.index, block.index) == [block], "the same entry: b may come back"
 
 
-def test_a_node_that_never_had_company_forgets_what_was_not_written_and_says_what() -> None:
+def test_a_node_that_never_had_peers_drops_and_returns_unwritten_entries() -> None:
     group = Group("a")
     group.campaign("a")
     leader = group["a"]
@@ -67,7 +67,7 @@ def test_a_node_that_never_had_company_forgets_what_was_not_written_and_says_wha
     assert group.disks["a"].read(first.index, first.index) == [second]
 
 
-def test_a_member_that_was_added_is_company_before_its_entry_is_written() -> None:
+def test_an_added_member_counts_as_a_peer_before_its_entry_is_written() -> None:
     group = Group("a")
     group.campaign("a")
     leader = group["a"]

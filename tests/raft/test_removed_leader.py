@@ -1,4 +1,4 @@
-"""A leader that is being removed and stops before anybody else has the entry that removes it (thesis 4.2.2)."""
+"""A leader that is being removed stops before any other node has the entry that removes it (thesis 4.2.2)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from ayder.raft.membership import Membership, MembershipHistory
 from tests.raft.group import Group
 
 
-def test_it_stands_again_because_nobody_else_can_win_and_then_it_goes() -> None:
+def test_the_removed_leader_campaigns_because_no_other_node_can_win_and_then_steps_down() -> None:
     group = Group("a", "b")
     group.elect("a")
     leader = group["a"]
@@ -16,7 +16,7 @@ def test_it_stands_again_because_nobody_else_can_win_and_then_it_goes() -> None:
         for answer in group.step("b", outbound.message):
             leader.step(answer.message)
     group.sent.clear()
-    group.work("a")  # C(new) is on its disk, and what it sends gets lost
+    group.work("a")  # C(new) is on its disk, and its messages are lost
     assert leader.membership == Membership(voters=("b",)) and group["b"].membership.is_joint
     again = Group("a", "b", disks=group.disks)
     for core in again.cores.values():
@@ -35,9 +35,9 @@ def test_it_stands_again_because_nobody_else_can_win_and_then_it_goes() -> None:
     again["b"].check_invariants()
 
 
-def test_who_was_removed_by_a_committed_entry_does_not_stand() -> None:
+def test_a_node_removed_by_a_committed_entry_does_not_campaign() -> None:
     history = MembershipHistory(Membership(voters=("a", "b")), 0)
     history.appended(5, Membership(voters=("b",), outgoing=("a", "b")))
     history.appended(7, Membership(voters=("b",)))
-    assert [history.may_stand("a", commit) for commit in (0, 4, 5, 6, 7, 8)] == [True] * 4 + [False] * 2
-    assert all(history.may_stand("b", commit) for commit in range(9)) and not history.may_stand("c", 0)
+    assert [history.may_campaign("a", commit) for commit in (0, 4, 5, 6, 7, 8)] == [True] * 4 + [False] * 2
+    assert all(history.may_campaign("b", commit) for commit in range(9)) and not history.may_campaign("c", 0)

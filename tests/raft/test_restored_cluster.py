@@ -1,4 +1,4 @@
-"""When older copies go on together, and with whose log."""
+"""When nodes with stale data directories resume together, and from whose log."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 
 from ayder.raft.membership import Membership
 from ayder.raft.messages import PeerReport
-from ayder.raft.restored_cluster import NewBeginning, new_beginning
+from ayder.raft.restored_cluster import RestoreAgreement, restore_agreement
 from ayder.storage.start_record import HighWater
 
 VOTERS = Membership(voters=("a", "b", "c"))
@@ -21,8 +21,8 @@ WHOLE = report("a", 30, copied=False)
 B, C = report("b", 20, term=7), report("c", 90, last_term=4)
 
 
-def test_with_everybody_there_the_most_complete_log_counts() -> None:
-    assert new_beginning(VOTERS, {"a": WHOLE, "b": B, "c": C}) == NewBeginning(8, (5, 30))
+def test_with_every_voter_present_the_most_complete_log_is_chosen() -> None:
+    assert restore_agreement(VOTERS, {"a": WHOLE, "b": B, "c": C}) == RestoreAgreement(8, (5, 30))
 
 
 @pytest.mark.parametrize(
@@ -34,5 +34,5 @@ def test_with_everybody_there_the_most_complete_log_counts() -> None:
     ],
     ids=["one is away", "the whole ones repair it", "a disk was emptied"],
 )
-def test_otherwise_they_wait(said: dict[str, PeerReport]) -> None:
-    assert new_beginning(VOTERS, said) is None
+def test_otherwise_the_nodes_wait(said: dict[str, PeerReport]) -> None:
+    assert restore_agreement(VOTERS, said) is None

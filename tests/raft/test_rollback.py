@@ -1,4 +1,4 @@
-"""An older copy of a disk is known by what the peers remember, and nothing else is taken for one."""
+"""A stale data directory is detected from what the peers remember, with no false positives."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ SEEN = HighWater(5, 3, 7, 100)
 
 
 def check(**changes: Any) -> RollbackCheck:
-    """Of node a, whose log began in term 7 and ended with entry 100."""
+    """Return the check of node a, whose log at startup was in term 7 and ended with entry 100."""
     return RollbackCheck(**{"start": OWN, "node_id": A, "term": 7, "last_index": 100, "patience_ticks": 5} | changes)
 
 
@@ -65,24 +65,24 @@ def answer(sender: str = B, remembered: HighWater = SEEN, run_id: int = 44) -> P
         "repaired",
     ],
 )
-def test_what_tells_an_older_copy(remembered: HighWater, told: str) -> None:
+def test_evidence_of_a_stale_data_directory(remembered: HighWater, told: str) -> None:
     found = check().reported(answer(remembered=remembered), 5, 7)
     assert told in found if told else not found
 
 
-def test_an_answer_to_another_process_says_nothing() -> None:
+def test_a_reply_to_another_process_is_ignored() -> None:
     one = check()
     assert one.reported(answer(remembered=HighWater(9, 9, 9, 999), run_id=43), 5, 7) == ""
     assert one.unheard([A, B, C]) == [B, C]
 
 
-def test_a_node_that_could_not_write_down_its_start_is_not_judged_by_the_number() -> None:
+def test_the_start_count_is_ignored_if_the_node_could_not_record_its_start() -> None:
     one = check(start=attrs.evolve(OWN, starts=0))
     assert not one.reported(answer(remembered=attrs.evolve(SEEN, starts=9)), 5, 7)
     assert one.reported(answer(remembered=attrs.evolve(SEEN, term=8)), 5, 7)
 
 
-def test_a_late_answer_counts_until_a_later_leader_has_brought_the_log_up_to_its_own() -> None:
+def test_a_late_reply_counts_until_a_later_leader_has_brought_the_log_up_to_date() -> None:
     one = check()
     one.reported(answer(C), 5, 7)
     for _ in range(5):
@@ -94,7 +94,7 @@ def test_a_late_answer_counts_until_a_later_leader_has_brought_the_log_up_to_its
 
 
 # -- when it may vote ---------------------------------------------------------------------------------------------------------
-def test_a_node_votes_once_all_have_answered() -> None:
+def test_a_node_votes_once_all_peers_have_replied() -> None:
     one = check()
     assert not one.may_vote(VOTERS)
     one.reported(answer(B), 5, 7)
@@ -103,7 +103,7 @@ def test_a_node_votes_once_all_have_answered() -> None:
     assert one.may_vote(VOTERS)
 
 
-def test_a_majority_is_enough_when_the_others_are_away_or_silent() -> None:
+def test_a_majority_is_enough_when_the_others_are_unreachable_or_silent() -> None:
     away, silent = check(), check()
     for one in (away, silent):
         one.reported(answer(B), 5, 7)
@@ -115,7 +115,7 @@ def test_a_majority_is_enough_when_the_others_are_away_or_silent() -> None:
     assert silent.may_vote(VOTERS)
 
 
-def test_nobody_votes_without_a_majority() -> None:
+def test_a_node_does_not_vote_without_replies_from_a_majority() -> None:
     one = check()
     one.cannot_reach(B)
     one.cannot_reach(C)
@@ -125,7 +125,7 @@ def test_nobody_votes_without_a_majority() -> None:
     assert one.may_vote(Membership(voters=(A,)))
 
 
-def test_a_release_that_remembers_nothing_has_answered_when_it_speaks() -> None:
+def test_any_message_from_a_release_without_reports_counts_as_a_reply() -> None:
     one = check()
     one.spoke(B)
     one.knows_nothing(C)
@@ -136,7 +136,7 @@ def test_a_release_that_remembers_nothing_has_answered_when_it_speaks() -> None:
     assert other.unheard([B]) == [B], "it has begun with a report, so it will answer"
 
 
-def test_a_process_with_a_double_has_no_vote_while_that_runs() -> None:
+def test_a_process_cannot_vote_while_a_duplicate_is_running() -> None:
     one = check(start=None)
     one.refused_by = frozenset((B,))
     assert not one.may_vote(VOTERS)
@@ -152,7 +152,7 @@ def core(name: str, *terms: int, start: StartRecord | None, **arguments: Any) ->
 
 
 def finish(node: Consensus) -> list[Outbound]:
-    """Have everything written; what leaves."""
+    """Complete all pending writes and return the messages sent."""
     sent = node.take_messages()
     while (ready := node.take_ready()) is not None:
         node.persisted()
@@ -160,7 +160,7 @@ def finish(node: Consensus) -> list[Outbound]:
     return sent + node.take_messages()
 
 
-def test_a_peer_answers_when_the_new_start_is_written_down_and_tells_what_was_before_it() -> None:
+def test_a_peer_replies_with_the_earlier_state_once_it_has_recorded_the_new_start() -> None:
     known = PeerRecord(43, SEEN, HighWater(5, 2, 6, 50))
     peer = core(B, 1, start=StartRecord(1, 1, 11, peers=((A, known),)))
     asks = PeerReport(7, A, 5, 4, 44, 100, 100, 7, 0, HighWater(), asks=True)
@@ -178,7 +178,7 @@ def test_a_peer_answers_when_the_new_start_is_written_down_and_tells_what_was_be
     assert isinstance(again, PeerReport) and again.remembered == SEEN, "what this process does is not held against it"
 
 
-def test_a_peer_does_not_answer_while_a_full_disk_keeps_it_from_writing_down_the_new_start() -> None:
+def test_a_peer_does_not_reply_while_a_full_disk_prevents_recording_the_new_start() -> None:
     peer = core(B, 1, start=StartRecord(1, 1, 11))
     peer.step(PeerReport(7, A, 5, 4, 44, 100, 100, 7, 0, HighWater(), asks=True))
     refused = peer.take_ready()
@@ -189,7 +189,7 @@ def test_a_peer_does_not_answer_while_a_full_disk_keeps_it_from_writing_down_the
     assert ready.messages == refused.messages != ()
 
 
-def test_an_older_copy_gives_up_its_vote_and_says_so_only_when_that_is_written_down() -> None:
+def test_a_stale_node_gives_up_its_vote_and_reports_that_only_once_it_is_on_disk() -> None:
     node = core(A, 1, 1, start=OWN)
     node.step(Heartbeat(2, B, 0, 1))
     finish(node)
@@ -207,15 +207,15 @@ def test_an_older_copy_gives_up_its_vote_and_says_so_only_when_that_is_written_d
     node.check_invariants()
 
 
-def test_an_emptied_disk_whose_clock_is_wrong_takes_a_later_incarnation_and_is_no_copy() -> None:
+def test_a_wiped_disk_with_a_wrong_clock_gets_a_later_incarnation_and_is_not_stale() -> None:
     node = core(A, start=OWN, damaged=True)
     node.step(answer(remembered=attrs.evolve(SEEN, incarnation=8)))
     ready = node.take_ready()
     assert ready is not None and ready.damaged_incarnation == 9
-    assert node.damaged and not node.is_copy and not node.rollback.reason
+    assert node.damaged and not node.is_stale and not node.rollback.reason
 
 
-def test_a_leader_that_is_told_late_steps_down() -> None:
+def test_a_leader_that_learns_late_that_it_is_stale_steps_down() -> None:
     node = core(A, 1, start=OWN)
     for peer in (B, C):
         node.step(answer(peer, HighWater()))
@@ -230,7 +230,7 @@ def test_a_leader_that_is_told_late_steps_down() -> None:
     node.check_invariants()
 
 
-def test_a_node_that_restarts_asks_before_it_votes_and_asks_again() -> None:
+def test_a_restarted_node_queries_its_peers_before_voting_and_retries() -> None:
     node = core(A, 1, start=OWN)
     node.step(PeerReport(1, C, 1, 1, 1, 0, 0, 0, 0, HighWater()))
     node.step(RequestVote(2, C, 9, 1))
@@ -242,7 +242,7 @@ def test_a_node_that_restarts_asks_before_it_votes_and_asks_again() -> None:
     assert asked == [B, C] * 3
 
 
-def test_a_leader_remembers_what_its_followers_confirmed_and_tells_them_what_it_did() -> None:
+def test_a_leader_records_its_followers_confirmed_indexes_and_reports_its_own() -> None:
     node = core(A, 1, start=OWN)
     for peer in (B, C):
         node.step(attrs.evolve(answer(peer, HighWater()), term=1, confirmed_index=0))
@@ -273,7 +273,7 @@ def test_nodes_that_left_are_forgotten_when_there_are_too_many() -> None:
     assert [name for name, _ in ready.remembered.peers] == [B]
 
 
-# -- when nobody could say so --------------------------------------------------------------------------------------------------
+# -- when no peer could detect it ----------------------------------------------------------------------------------------------
 def test_a_node_changes_no_entry_that_it_knows_to_be_committed() -> None:
     node = core(A, 1, 1, 1, start=attrs.evolve(OWN, committed_index=2, committed_term=1))
     assert node.commit_index == 2
@@ -285,7 +285,7 @@ def test_a_node_changes_no_entry_that_it_knows_to_be_committed() -> None:
     assert not finish(node) and node.leader_id == B
 
 
-def test_a_node_that_takes_no_part_gives_out_what_was_being_written() -> None:
+def test_a_contradicted_node_exposes_the_entries_that_were_being_written() -> None:
     node = core(A, 1, 1, start=attrs.evolve(OWN, committed_index=2, committed_term=1))
     node.step(AppendEntries(1, B, 2, 1, tuple(entries(1, 1, 1)[2:]), 2))
     assert node.take_ready() is not None
@@ -295,8 +295,8 @@ def test_a_node_that_takes_no_part_gives_out_what_was_being_written() -> None:
     assert node.commit_index == node.last_index == 3
 
 
-def test_a_node_that_takes_no_part_receives_no_snapshot() -> None:
-    """It would be ignored when all of it is here, and the log cleaner would wait for its installation for ever."""
+def test_a_contradicted_node_receives_no_snapshot() -> None:
+    """The snapshot would be ignored once received, and the log cleaner would wait forever for it to be installed."""
     node = core(A, 1, 1, 1, start=attrs.evolve(OWN, committed_index=2, committed_term=1))
     offer = InstallSnapshot(2, B, Snapshot(SnapshotMeta(9, 2, VOTERS, 0), b""))
     assert node.wants_snapshot(offer)
@@ -312,6 +312,6 @@ def test_a_suffix_that_is_not_known_to_be_committed_is_replaced() -> None:
     assert (node.last_index, node.last_term) == (3, 2) and not node.rollback.contradiction
 
 
-def test_what_was_committed_in_another_log_is_not_believed() -> None:
+def test_a_commit_index_recorded_for_another_log_is_ignored() -> None:
     assert core(A, 1, 1, start=attrs.evolve(OWN, committed_index=2, committed_term=9)).commit_index == 0
     assert core(A, 1, 1, start=attrs.evolve(OWN, committed_index=5, committed_term=1)).commit_index == 0

@@ -1,6 +1,6 @@
-"""Snapshots at the edges of consensus: what is promised when, what a node that took one can give to others, and two mistakes.
+"""Snapshot edge cases in consensus: when an install is acknowledged, what the node can then replicate, and two mutants.
 
-The stories ``snapshot_conflict.txt`` and ``snapshot_of_a_deposed_leader.txt`` tell the rest.
+The transcripts ``snapshot_conflict.txt`` and ``snapshot_of_a_deposed_leader.txt`` cover the rest.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def accepted(messages: list[Outbound] | tuple[Outbound, ...]) -> list[int]:
 
 
 def check_nothing_is_promised_before_the_disk_has_it() -> None:
-    """The acknowledgement leaves with the write that installs, and nothing counts as written before."""
+    """The acknowledgement is sent with the write that installs the snapshot, and nothing counts as persisted before it."""
     core = follower()
     core.step(OFFER)
     assert accepted(core.take_messages()) == [], "acknowledged before anything was written"
@@ -64,7 +64,7 @@ def check_nothing_is_promised_before_the_disk_has_it() -> None:
 
 
 def check_an_older_snapshot_changes_nothing() -> None:
-    """Nothing goes back: not the log, not what is committed (R-15)."""
+    """Neither the log nor the commit index moves backwards (R-15)."""
     core = follower(View(1, 20, term=2))
     core.step(AppendEntries(3, "a", 20, 2, (), 15))
     core.persisted() if core.take_ready() else None
@@ -77,7 +77,7 @@ def check_an_older_snapshot_changes_nothing() -> None:
 
 
 def check_a_longer_log_that_conflicts_is_forgotten() -> None:
-    """Even where it is longer than what the snapshot stands for (Scylla 9551)."""
+    """A conflicting log is replaced even if it is longer than the snapshot (Scylla 9551)."""
     core = follower(View(1, 30, term=1))
     core.step(OFFER)
     assert (core.last_index, core.last_term, core.commit_index) == (10, 2, 10)
@@ -136,7 +136,7 @@ MISTAKES: dict[str, tuple[type, str, Any, str]] = {
 
 
 @pytest.mark.parametrize("mistake", list(MISTAKES))
-def test_a_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mutant_is_detected(mistake: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, wrong, check = MISTAKES[mistake]
     monkeypatch.setattr(owner, name, wrong)
     with pytest.raises(AssertionError):
@@ -148,15 +148,15 @@ def test_a_mistake_is_noticed(mistake: str, monkeypatch: pytest.MonkeyPatch) -> 
     ("view", "term", "wanted"),
     [(View(), 3, True), (View(1, 30, term=1), 3, True), (View(1, 30, term=2), 3, False), (View(1, 5, term=2), 3, True)],
 )
-def test_only_a_snapshot_that_brings_something_is_wanted(view: View, term: int, wanted: bool) -> None:
+def test_only_a_snapshot_with_new_data_is_wanted(view: View, term: int, wanted: bool) -> None:
     core = follower(view)
     assert core.wants_snapshot(InstallSnapshot(term, "a", OFFER.snapshot)) is wanted
     core.step(AppendEntries(5, "a", 0, 0, (), 0))
     assert core.wants_snapshot(InstallSnapshot(term, "a", OFFER.snapshot)) is False, "an older leader's"
 
 
-def test_whole_segments_that_came_with_it_can_be_given_to_others() -> None:
-    """A node that was given a snapshot and then leads must not have to send one to a follower that is a little behind."""
+def test_segments_received_with_a_snapshot_can_be_replicated() -> None:
+    """A node that received a snapshot and then becomes leader must not need one for a follower that lags slightly."""
     view = View()
     core = follower(view)
     core.step(OFFER)
@@ -167,7 +167,7 @@ def test_whole_segments_that_came_with_it_can_be_given_to_others() -> None:
     assert core.log.first_index == 6 and core.log.term_at(6) == 2
 
 
-def test_one_that_came_while_another_was_written_is_not_given_away_early() -> None:
+def test_a_snapshot_received_while_another_is_written_is_not_replicated_early() -> None:
     view = View()
     core = follower(view)
     core.step(OFFER)

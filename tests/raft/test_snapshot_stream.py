@@ -1,4 +1,4 @@
-"""Both sides of a transfer over a network that delivers, loses or damages what the test says; files in memory, time by hand."""
+"""Snapshot transfer over a network that delivers, drops or corrupts chunks on demand, with fake files and a mock clock."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ayder.model.entries import NodeId
 from ayder.raft.membership import Membership
 from ayder.raft.messages import InstallSnapshot, Message, Snapshot, SnapshotChunk, SnapshotMeta, SnapshotRequest
 from ayder.raft.progress import SendSnapshot
-from ayder.raft.snapshot_stream import ANSWER_S, CHUNK_BYTES, KEEP_S, PIN_IDLE_S, WINDOW, SnapshotStreams
+from ayder.raft.snapshot_stream import CHUNK_BYTES, CHUNK_TIMEOUT_S, KEEP_S, PIN_IDLE_S, WINDOW, SnapshotStreams
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import Manifest
 from tests.raft.snapshot_holder import MEMBERS, Holder
@@ -24,7 +24,7 @@ from tests.support.disks import RecordingFiles
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """Workers are real threads; the bound is for a test that fails."""
+    """Wait for a condition that worker threads bring about. The timeout only limits how long a failing test hangs."""
     give_up = time.monotonic() + 20
     while not condition():
         assert time.monotonic() < give_up, "it never happened"
@@ -33,7 +33,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def settled() -> None:
-    """What workers were doing is done."""
+    """Wait until the worker threads have finished."""
     for _ in range(200):
         await trio.lowlevel.checkpoint()
         time.sleep(0.0002)
@@ -41,7 +41,7 @@ async def settled() -> None:
 
 @attrs.define(eq=False)
 class Core:
-    """As much of a consensus module as the streams ask."""
+    """The subset of a consensus module that the streams use."""
 
     node_id: NodeId
     current_term: int = 4
@@ -64,7 +64,7 @@ class Core:
 
 @attrs.define(eq=False)
 class Link:
-    """A network that gives what a node sends to ``deliver``."""
+    """A network that passes sent messages to ``deliver``."""
 
     deliver: Callable[[NodeId, Message], None] = lambda peer, message: None
 
@@ -75,14 +75,14 @@ class Link:
 
 
 class Checked(IncomingSet):
-    """The segments of these tests are no segments."""
+    """Skip segment validation, because the parts in these tests are not real segments."""
 
     def check(self, manifest: Manifest) -> None:
         assert all(self.is_complete(part) for part in manifest.parts)
 
 
 class Rig:
-    """``a`` leads, ``b`` lacks everything. ``lose`` and ``change`` decide what happens to chunks on their way."""
+    """Leader ``a`` and empty follower ``b``. ``lose`` and ``change`` decide what happens to chunks in transit."""
 
     def __init__(self, clock: MockClock) -> None:
         self.clock = clock
@@ -122,7 +122,7 @@ class Rig:
                 self.b.take("a", changed)
 
     async def offer(self) -> InstallSnapshot:
-        """What the leader's stream sends, as soon as a set is pinned."""
+        """Send the leader's offer as soon as a set is pinned."""
         plan = SendSnapshot("b", 4, 41)
         self.leader.commit_index = 100
         await until(lambda: self.a.sender.offer(plan) is not None)
@@ -143,7 +143,7 @@ async def rig(clock: MockClock) -> AsyncIterator[Rig]:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_set_is_pulled_in_windows_verified_and_handed_over_once(mock_clock: MockClock) -> None:
+async def test_a_set_is_pulled_in_windows_verified_and_passed_to_consensus_once(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         assert r.b.take("a", offer), "an offer is kept back until its parts are here"
@@ -165,10 +165,10 @@ async def test_a_set_is_pulled_in_windows_verified_and_handed_over_once(mock_clo
         assert r.b.counts.installed == 1 and r.b.counts.failed == 0
 
 
-async def test_a_set_that_is_offered_in_the_last_moment_is_not_taken_for_the_one_that_is_here(
+async def test_a_set_offered_at_the_last_moment_is_not_mistaken_for_the_received_one(
     mock_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its parts are not: the log would have been replaced by files that do not exist, at every start again."""
+    """Its parts have not arrived, so every start would try to replace the log with files that do not exist."""
     async with rig(mock_clock) as r:
         offer = await r.offer()
         other = attrs.evolve(offer, snapshot=attrs.evolve(offer.snapshot, data=offer.snapshot.data + b"?"))
@@ -198,7 +198,7 @@ async def test_an_offer_that_is_not_wanted_goes_to_consensus_at_once(mock_clock:
         assert r.requests == []
 
 
-async def test_what_was_lost_is_asked_for_again_and_nothing_else(mock_clock: MockClock) -> None:
+async def test_only_lost_chunks_are_requested_again(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         lost: list[SnapshotChunk] = []
@@ -216,7 +216,7 @@ async def test_what_was_lost_is_asked_for_again_and_nothing_else(mock_clock: Moc
         asked_before = len(r.requests)
         cut_over.append(1)
         for _ in range(40):
-            mock_clock.jump(ANSWER_S)
+            mock_clock.jump(CHUNK_TIMEOUT_S)
             await settled()
             if r.stepped:
                 break
@@ -225,7 +225,7 @@ async def test_what_was_lost_is_asked_for_again_and_nothing_else(mock_clock: Moc
         assert r.b.counts.received_bytes == sum(r.has.sizes)
 
 
-async def test_nobody_answers_the_transfer_is_given_up_and_the_next_offer_goes_on(mock_clock: MockClock) -> None:
+async def test_a_transfer_without_replies_is_abandoned_and_the_next_offer_resumes_it(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         r.change = lambda chunk: None if chunk.part == 3 else chunk
@@ -233,7 +233,7 @@ async def test_nobody_answers_the_transfer_is_given_up_and_the_next_offer_goes_o
         await until(lambda: r.requests and r.requests[-1].part == 3)
         for _ in range(40):
             await settled()
-            mock_clock.jump(ANSWER_S)
+            mock_clock.jump(CHUNK_TIMEOUT_S)
             if r.b.counts.failed:
                 break
         assert r.b.counts.failed == 1 and r.stepped == [] and not r.b.receiver.installing
@@ -245,7 +245,7 @@ async def test_nobody_answers_the_transfer_is_given_up_and_the_next_offer_goes_o
         assert r.b.counts.received_bytes - before == r.has.sizes[3], "parts that were here were fetched again"
 
 
-async def test_a_restart_goes_on_with_what_is_on_the_disk(mock_clock: MockClock) -> None:
+async def test_a_transfer_resumes_from_disk_after_a_restart(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         r.change = lambda chunk: None if chunk.part == 3 and chunk.offset >= 2 * CHUNK_BYTES else chunk
@@ -264,7 +264,7 @@ async def test_a_restart_goes_on_with_what_is_on_the_disk(mock_clock: MockClock)
         assert r.b.counts.received_bytes == r.has.sizes[3] - 2 * CHUNK_BYTES
 
 
-async def test_a_part_that_is_wrong_is_fetched_again_and_twice_wrong_ends_it(mock_clock: MockClock) -> None:
+async def test_a_corrupt_part_is_fetched_again_and_a_second_failure_abandons_the_transfer(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         wrong: list[int] = []
@@ -292,7 +292,7 @@ async def test_a_part_that_is_wrong_is_fetched_again_and_twice_wrong_ends_it(moc
         assert r.stepped == [] and r.parts() == {}, "what cannot be trusted was kept"
 
 
-async def test_a_state_that_cannot_be_read_is_not_handed_over(mock_clock: MockClock) -> None:
+async def test_an_unreadable_state_is_not_passed_to_consensus(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         r.takes.refuses = True
         r.b.take("a", await r.offer())
@@ -318,7 +318,7 @@ async def test_a_newer_set_takes_over_and_keeps_the_parts_they_share(mock_clock:
         assert r.b.counts.received_bytes - before == r.has.sizes[0] + r.has.sizes[3]
 
 
-async def test_another_offer_does_not_interrupt_the_switch(mock_clock: MockClock) -> None:
+async def test_another_offer_does_not_interrupt_the_install(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         r.b.take("a", offer)
@@ -332,7 +332,7 @@ async def test_another_offer_does_not_interrupt_the_switch(mock_clock: MockClock
         await until(lambda: r.b.counts.failed == 1)
 
 
-async def test_offered_again_during_a_transfer_it_is_not_received_twice(mock_clock: MockClock) -> None:
+async def test_a_set_offered_again_during_its_transfer_is_not_received_twice(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         offer = await r.offer()
         r.b.take("a", offer)
@@ -349,7 +349,7 @@ async def test_offered_again_during_a_transfer_it_is_not_received_twice(mock_clo
 @pytest.mark.parametrize(
     "wrong", [{"index": 41}, {"part": 9}, {"offset": 1 << 40}, {"length": CHUNK_BYTES + 1}, {"length": 0}], ids=str
 )
-async def test_what_is_not_in_the_set_is_answered_with_nothing(mock_clock: MockClock, wrong: dict[str, int]) -> None:
+async def test_a_request_outside_the_set_gets_an_empty_chunk(mock_clock: MockClock, wrong: dict[str, int]) -> None:
     async with rig(mock_clock) as r:
         await r.offer()
         r.change = lambda chunk: chunk
@@ -369,7 +369,7 @@ async def test_more_requests_than_a_window_are_not_kept(mock_clock: MockClock) -
         assert await r.a.sender.next_chunk("c") is None
 
 
-async def test_a_set_nobody_asks_for_is_released(mock_clock: MockClock) -> None:
+async def test_an_unused_set_is_released(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         await r.offer()
         assert r.a.sender.pinned_index == 40 and any("outgoing" in name for name in r.has.files.names)
@@ -395,7 +395,7 @@ async def test_a_set_that_cannot_be_pinned_is_tried_again(mock_clock: MockClock)
         assert r.has.pins == 1 and r.has.failing == []
 
 
-async def test_a_set_that_lies_before_what_is_left_of_the_log_is_not_offered(mock_clock: MockClock) -> None:
+async def test_a_set_that_ends_before_the_start_of_the_log_is_not_offered(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         await r.offer()
         r.has.index = 70
@@ -404,14 +404,14 @@ async def test_a_set_that_lies_before_what_is_left_of_the_log_is_not_offered(moc
         assert r.a.sender.offer(SendSnapshot("b", 4, 60)) is not None
 
 
-async def test_what_nobody_offers_any_more_is_removed(mock_clock: MockClock) -> None:
+async def test_parts_that_are_no_longer_offered_are_removed(mock_clock: MockClock) -> None:
     async with rig(mock_clock) as r:
         r.change = lambda chunk: None if chunk.part == 3 else chunk
         r.b.take("a", await r.offer())
         await until(lambda: r.requests and r.requests[-1].part == 3)
         for _ in range(40):
             await settled()
-            mock_clock.jump(ANSWER_S)
+            mock_clock.jump(CHUNK_TIMEOUT_S)
             if r.b.counts.failed:
                 break
         assert len(r.parts()) >= 3

@@ -1,4 +1,4 @@
-"""A leader whose disk does not answer: the others have everything, so one of them leads soon. And who leaves it alone."""
+"""A leader whose disk stalls transfers leadership to an up-to-date follower, and keeps it if there is none."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ ELECTION = 10
 
 
 class StuckDisks(Group):
-    """What these nodes hand out is not written until they are let go; everybody else works on."""
+    """A group in which chosen nodes' writes stall until they are released, while the other nodes keep working."""
 
     def __init__(self, *names: NodeId) -> None:
         super().__init__(*names)
@@ -74,7 +74,7 @@ def test_another_node_leads_within_two_election_timeouts() -> None:
     assert a.persisted_index == leader.last_index and a.role is Role.FOLLOWER
 
 
-def test_a_leader_whose_disk_goes_on_keeps_the_lead() -> None:
+def test_a_leader_whose_disk_recovers_stays_leader() -> None:
     group = leading()
     for _ in range(10):
         group.stuck = {"a": None}
@@ -85,7 +85,7 @@ def test_a_leader_whose_disk_goes_on_keeps_the_lead() -> None:
     assert group["a"].role is Role.LEADER and group["a"].current_term == 1
 
 
-def test_nobody_takes_over_whose_disk_is_stuck_too() -> None:
+def test_a_follower_whose_disk_is_also_stalled_does_not_take_over() -> None:
     group = leading("a", "b", "c")
     group.tick(10 * ELECTION)
     assert group["a"].role is Role.LEADER and group["a"].current_term == 1, "no election would end"
@@ -94,8 +94,8 @@ def test_nobody_takes_over_whose_disk_is_stuck_too() -> None:
     assert group["a"].commit_index == group["a"].last_index == 2
 
 
-def test_reads_that_wait_are_answered_when_the_leader_is_the_last_voter() -> None:
-    """Whose round they waited for is no member any more."""
+def test_pending_reads_are_released_when_the_leader_becomes_the_only_voter() -> None:
+    """The node whose heartbeat reply they were waiting for is no longer a member."""
     group = Group("a", "b")
     group.elect("a")
     leader = group["a"]

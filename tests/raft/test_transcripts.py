@@ -1,4 +1,4 @@
-"""The golden stories: what the code does is what the files say."""
+"""Checks that consensus behaves as the golden transcripts say."""
 
 import pathlib
 
@@ -10,12 +10,12 @@ FILES = sorted(TESTDATA.glob("*.txt"))
 
 
 @pytest.mark.parametrize("path", FILES, ids=lambda path: path.stem)
-def test_the_story_goes_as_written(path: pathlib.Path) -> None:
+def test_the_transcript_matches(path: pathlib.Path) -> None:
     text = path.read_text(encoding="utf-8")
     assert run_file(text) == text
 
 
-def test_all_stories_are_there() -> None:
+def test_all_transcripts_are_present() -> None:
     assert {
         "figure_7",
         "figure_8",
@@ -36,7 +36,7 @@ def test_all_stories_are_there() -> None:
     } <= {path.stem for path in FILES}
 
 
-def test_a_story_that_goes_otherwise_is_noticed() -> None:
+def test_a_mismatch_is_detected() -> None:
     text = (TESTDATA / "term_at_start.txt").read_text(encoding="utf-8")
     assert run_file(text.replace("commit=3", "commit=2")) != text.replace("commit=3", "commit=2")
 

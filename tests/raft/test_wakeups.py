@@ -1,4 +1,4 @@
-"""What is slept over changes nothing that others can see: who stands when, who shows itself when, who is sent what."""
+"""Skipping ticks has no visible effect on elections, heartbeats or appends."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ayder.model.entries import EntryKind
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.messages import AppendReply, Heartbeat, HeartbeatReply, Outbound, RequestVote, TimeoutNow, VoteReply
 from ayder.raft.progress import ProgressState
-from ayder.raft.wakeups import CopyTimer, MaintenanceTimer, Ticks, peers_to_wake
+from ayder.raft.wakeups import MaintenanceTimer, ReplicationTimer, Ticks, peers_to_wake
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 
 TICK_S = 0.05
@@ -36,7 +36,7 @@ def write_all(consensus: Consensus) -> None:
 
 
 def leading() -> Consensus:
-    """Of two followers that have everything."""
+    """Return a leader with two up-to-date followers."""
     consensus = node()
     consensus.step(TimeoutNow(0, "b"))
     write_all(consensus)
@@ -71,12 +71,12 @@ def test_a_follower_that_hears_its_leader_sleeps_for_half_a_timeout_and_no_longe
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_a_follower_stands_at_the_same_tick_as_one_that_was_told_of_each(seed: int) -> None:
+def test_a_follower_campaigns_at_the_same_tick_as_one_that_skips_none(seed: int) -> None:
     rng = random.Random(seed)
     spread = rng.randrange(ELECTION)
     lazy, plain = node(spread), node(spread)
     ticks = ticks_of(lazy)
-    last = rng.uniform(0.5, 2.0)  # the leader's last word
+    last = rng.uniform(0.5, 2.0)  # the leader's last message
     heard = [*sorted(rng.uniform(0, last) for _ in range(20)), last]
     due, told = ticks.plan(0.0, 0, may_skip=True), 0
     stood: dict[str, float] = {}
@@ -104,8 +104,8 @@ def test_a_follower_stands_at_the_same_tick_as_one_that_was_told_of_each(seed: i
 
 
 @pytest.mark.parametrize("late", [0.0, 0.02, 0.06, 0.11, 0.2])
-def test_a_loop_that_is_always_late_misses_its_leader_as_soon_as_others_do(late: float) -> None:
-    """A busy machine: it is then that leaders are lost, and that nobody may wait several times as long as was configured."""
+def test_an_event_loop_that_is_always_late_detects_a_dead_leader_on_time(late: float) -> None:
+    """Leaders are most often lost on busy machines, where detection must not take several times the configured timeout."""
     consensus = node()
     ticks = ticks_of(consensus)
     now = 0.0
@@ -116,7 +116,7 @@ def test_a_loop_that_is_always_late_misses_its_leader_as_soon_as_others_do(late:
     assert ELECTION * TICK_S - 0.001 <= now <= ELECTION * TICK_S + late + TICK_S
 
 
-def test_what_passed_while_the_process_was_stopped_is_not_held_against_the_leader() -> None:
+def test_time_spent_suspended_does_not_count_as_leader_silence() -> None:
     consensus = node()
     ticks = ticks_of(consensus)
     ticks.plan(0.0, 0, may_skip=True)
@@ -125,13 +125,13 @@ def test_what_passed_while_the_process_was_stopped_is_not_held_against_the_leade
     due = ticks.plan(0.01, 0, may_skip=True)
     ticks.woken(due + 60.0)
     assert not pre_votes(consensus.take_messages())
-    for n in range(1, ELECTION // 4):  # a quarter of a timeout is; and it goes on from there
+    for n in range(1, ELECTION // 4):  # a quarter of a timeout does count, and counting continues from there
         due = ticks.plan(due + 60.0 + n * TICK_S, 0, may_skip=False)
         ticks.woken(due)
     assert not pre_votes(consensus.take_messages())
 
 
-def test_a_leader_with_nothing_to_do_wakes_to_show_itself() -> None:
+def test_an_idle_leader_wakes_for_heartbeats() -> None:
     consensus = leading()
     ticks = ticks_of(consensus)
     now, beats = 0.0, []
@@ -150,7 +150,7 @@ def test_a_leader_with_nothing_to_do_wakes_to_show_itself() -> None:
     assert all(b - a == pytest.approx(HEARTBEAT * TICK_S) for a, b in pairwise(beats))
 
 
-def test_a_leader_with_work_or_silent_followers_is_told_of_each_tick() -> None:
+def test_a_leader_with_work_or_silent_followers_skips_no_ticks() -> None:
     consensus = leading()
     ticks = ticks_of(consensus)
     if consensus.leadership is not None and consensus.leadership.now % HEARTBEAT:
@@ -169,8 +169,8 @@ def test_a_leader_with_work_or_silent_followers_is_told_of_each_tick() -> None:
     assert ticks.plan(now, 1, may_skip=True) == pytest.approx(now + TICK_S)
 
 
-def test_who_is_owed_an_append_is_whom_one_would_be_given() -> None:
-    """Every step of a random leader: whoever is not owed one gets none."""
+def test_every_follower_with_a_pending_append_is_woken() -> None:
+    """At every step of a randomly driven leader, a follower that is not woken has no append to get."""
     rng = random.Random(1)
     spared = 0
     for _ in range(200):
@@ -198,7 +198,7 @@ def test_who_is_owed_an_append_is_whom_one_would_be_given() -> None:
     assert peers_to_wake(node()) == [] and peers_to_wake(leading(), ["nobody"]) == []
 
 
-def test_a_follower_that_is_probed_is_asked_about() -> None:
+def test_a_follower_in_the_probe_state_is_woken() -> None:
     consensus = leading()
     assert peers_to_wake(consensus) == []
     consensus.peer_reset("b")
@@ -206,7 +206,7 @@ def test_a_follower_that_is_probed_is_asked_about() -> None:
     assert peers_to_wake(consensus) == ["b"]
 
 
-def test_a_log_is_looked_after_at_each_tick_for_a_second_then_once_a_second() -> None:
+def test_a_log_is_maintained_at_each_tick_for_a_second_then_once_a_second() -> None:
     care = MaintenanceTimer()
     care.written(100.0)
     taken = []
@@ -225,7 +225,7 @@ def test_a_log_is_looked_after_at_each_tick_for_a_second_then_once_a_second() ->
 
 
 @pytest.mark.parametrize("interval", [0.05, 0.1, 0.2, 0.25, 5.0])
-def test_those_who_look_now_and_then_look_together(interval: float) -> None:
+def test_periodic_tasks_wake_up_together(interval: float) -> None:
     rng = random.Random(7)
     for _ in range(1000):
         now = rng.uniform(1e4, 1e6)
@@ -235,11 +235,11 @@ def test_those_who_look_now_and_then_look_together(interval: float) -> None:
         assert next_wake(wake, interval) == pytest.approx(wake + interval)
 
 
-# -- copies --------------------------------------------------------------------------------------------------------------
+# -- replication ---------------------------------------------------------------------------------------------------------
 
 
-def test_copies_are_awaited_while_they_come_soon_after_the_leaders_own() -> None:
-    copies = CopyTimer()
+def test_replication_is_awaited_while_it_completes_soon_after_the_leaders_write() -> None:
+    copies = ReplicationTimer()
     copies.written(7, 1.0)
     assert copies.is_near(1.004)
     assert not copies.is_near(1.006), "this one is late"

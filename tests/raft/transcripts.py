@@ -1,8 +1,8 @@
-"""Consensus stories as text: a command, four dashes, what happened. The files in ``testdata`` are both test and documentation.
+"""Golden transcripts of consensus scenarios. The files in ``testdata`` are both tests and documentation.
 
-A block is a command line, ``----`` and the expected output up to an empty line. ``python -m tests.raft.transcripts --rewrite``
-writes the outputs anew; the change is then read like any other. Nothing here knows time or chance: a node ticks, a message is
-delivered, a disk syncs when the script says so (a disk syncs at once unless it is held).
+Each block is a command line, ``----``, and the expected output up to an empty line. ``python -m tests.raft.transcripts
+--rewrite`` regenerates the outputs, which should then be reviewed like any other change. There is no clock or randomness:
+nodes tick and messages are delivered only when the script says so, and a disk syncs immediately unless it is held.
 """
 
 from __future__ import annotations
@@ -40,21 +40,21 @@ TESTDATA = pathlib.Path(__file__).parent / "testdata"
 
 
 def entry_text(entry: LogEntry) -> str:
-    """``index@term`` and what is in it."""
+    """Format an entry as ``index@term`` followed by its content."""
     if entry.kind is EntryKind.MEMBERSHIP:
         return f"{entry.index}@{entry.term}:{membership_text(Membership.decode(entry.payload))}"
     return f"{entry.index}@{entry.term}" + (f":{entry.payload.decode()}" if entry.payload else "")
 
 
 def membership_text(membership: Membership) -> str:
-    """``a,b/a,c+d``: voters, the outgoing half, learners."""
+    """Format a configuration as ``a,b/a,c+d``: voters, outgoing voters, learners."""
     text = ",".join(membership.voters)
     text += "/" + ",".join(membership.outgoing) if membership.outgoing else ""
     return text + ("+" + ",".join(membership.learners) if membership.learners else "")
 
 
 def message_text(to: NodeId, message: Message) -> str:
-    """One line for one message."""
+    """Format a message on one line."""
     text = f"{message.sender}->{to} {type(message).__name__} t{message.term}"
     if isinstance(message, RequestVote):
         flags = " pre-vote" * message.pre_vote + " transfer" * message.transfer
@@ -84,7 +84,7 @@ def message_text(to: NodeId, message: Message) -> str:
 
 
 class Story:
-    """A cluster in the hands of a script. Each command method gets its words and leaves lines in ``out``."""
+    """A cluster driven by a script. Each command method takes its arguments and appends lines to ``out``."""
 
     def __init__(self) -> None:
         self.disks: dict[NodeId, Disk] = {}
@@ -101,7 +101,7 @@ class Story:
         self.extra: dict[str, Any] = {}
 
     def run(self, command: str) -> str:
-        """The output of one command line."""
+        """Run one command line and return its output."""
         self.out = []
         name, *words = command.split()
         try:
@@ -124,7 +124,7 @@ class Story:
             self.start(name)
 
     def do_spare(self, name: str) -> None:
-        """A node that belongs to nothing yet."""
+        """Add a node that is not yet a member."""
         self.disks[name] = Disk()
         self.start(name, founders=())
 
@@ -144,7 +144,7 @@ class Story:
         self.start(name)
 
     def start(self, name: NodeId, founders: tuple[NodeId, ...] | None = None) -> None:
-        """Read the disk and begin."""
+        """Start a node from the contents of its disk."""
         self.cores[name] = Consensus(
             node_id=name,
             voters=self.founders if founders is None else founders,
@@ -158,31 +158,31 @@ class Story:
 
     # -- events -------------------------------------------------------------------------------------------------------
     def do_campaign(self, name: str) -> None:
-        """Its election timeout is over."""
+        """Expire a node's election timeout."""
         self.touch(name, self.cores[name].campaign)
 
     def do_tick(self, name: str, count: str = "1") -> None:
-        """Ticks of one node, or of ``all``."""
+        """Tick one node, or ``all``."""
         for _ in range(int(count)):
             for one in sorted(self.cores) if name == "all" else [name]:
                 self.touch(one, self.cores[one].tick)
 
     def do_silence(self, *names: str) -> None:
-        """These nodes have not heard a leader for an election timeout, without having stood themselves."""
+        """Let an election timeout pass on these nodes without a leader and without their campaigning."""
         for name in names:
             self.cores[name]._silent_ticks = 10
 
     def do_propose(self, name: str, *values: str) -> None:
-        """A block with this value."""
+        """Propose a block with this value."""
         for value in values:
             self.touch(name, lambda value=value: self.cores[name].propose(EntryKind.BLOCK, value.encode(), 0))
 
     def do_read(self, name: str, token: str) -> None:
-        """A linearizable read."""
+        """Start a linearizable read."""
         self.touch(name, lambda: self.cores[name].read_index(token))
 
     def do_transfer(self, name: str, target: str) -> None:
-        """Hand over."""
+        """Transfer leadership."""
         self.touch(name, lambda: self.cores[name].transfer_leadership(target))
 
     def do_add(self, name: str, target: str) -> None:
@@ -190,7 +190,7 @@ class Story:
         self.touch(name, lambda: self.cores[name].add_learner(target, 0))
 
     def do_promote(self, name: str, target: str) -> None:
-        """Make it a voter."""
+        """Promote a learner to voter."""
         self.touch(name, lambda: self.cores[name].promote(target, 0))
 
     def do_remove(self, name: str, target: str) -> None:
@@ -198,15 +198,15 @@ class Story:
         self.touch(name, lambda: self.cores[name].remove(target, 0))
 
     def do_reset(self, name: str, peer: str) -> None:
-        """The stream to this follower broke."""
+        """Break the stream to this follower."""
         self.touch(name, lambda: self.cores[name].peer_reset(peer))
 
     def do_hold_disk(self, name: str) -> None:
-        """Writes of this node stay under way."""
+        """Keep this node's writes in flight."""
         self.held.add(name)
 
     def do_sync(self, name: str) -> None:
-        """What is under way reaches the disk; later writes sync at once again."""
+        """Complete the write in flight. Later writes sync immediately again."""
         self.held.discard(name)
         if name in self.open:
             self.disks[name].sync()
@@ -214,7 +214,7 @@ class Story:
         self.pump(name)
 
     def do_restart(self, name: str) -> None:
-        """Power cut: what was not synced is gone."""
+        """Simulate a power failure, which loses unsynced data."""
         disk = self.disks[name]
         disk._writing = None
         disk.recover()
@@ -223,14 +223,14 @@ class Story:
         self.out.append(self.line(name))
 
     def do_rot(self, name: str, index: str) -> None:
-        """A synced entry no longer verifies; the node starts again."""
+        """Corrupt a synced entry and restart the node."""
         for frame in self.disks[name].frames:
             if frame.entry.index == int(index):
                 frame.good = False
         self.do_restart(name)
 
     def do_wipe(self, name: str) -> None:
-        """The node starts again on a new disk."""
+        """Restart the node on a new disk."""
         self.disks[name].wipe()
         self.do_restart(name)
 
@@ -247,12 +247,12 @@ class Story:
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def do_deliver(self, *words: str) -> None:
-        """``deliver [a->b] [Type]``: the matching messages that are under way now, in order."""
+        """``deliver [a->b] [Type]``: deliver the matching messages that are in flight, in order."""
         for outbound in self.take(words):
             self.arrive(outbound)
 
     def do_drop(self, *words: str) -> None:
-        """They are lost."""
+        """Drop the matching messages."""
         self.take(words)
 
     def do_stash(self, name: str, *words: str) -> None:
@@ -260,7 +260,7 @@ class Story:
         self.stashes[name] = self.take(words)
 
     def do_replay(self, name: str) -> None:
-        """They arrive after all; they stay for another time."""
+        """Deliver messages that were put aside. They are kept, so they can be delivered again."""
         for outbound in self.stashes[name]:
             self.arrive(outbound)
 
@@ -279,7 +279,7 @@ class Story:
         self.arrive(Outbound(to, message))
 
     def do_stabilize(self, *names: str) -> None:
-        """Deliver among these nodes (all by default) until nothing is under way; what goes to others is lost."""
+        """Deliver among these nodes (by default, all) until nothing is in flight. Messages to other nodes are lost."""
         inside = set(names) or set(self.cores)
         for _ in range(200):
             taken, self.queue = self.queue, []
@@ -311,12 +311,12 @@ class Story:
 
     # -- what a driver does -------------------------------------------------------------------------------------------
     def touch(self, name: NodeId, call: Any) -> None:
-        """One step of one node and everything that follows from it."""
+        """Run one step of one node and handle its effects."""
         call()
         self.pump(name)
 
     def pump(self, name: NodeId) -> None:
-        """Messages into the queue, writes to the disk."""
+        """Queue the node's messages and pass its writes to the disk."""
         core = self.cores[name]
         while True:
             self.queue += core.take_messages()
@@ -338,13 +338,13 @@ class Story:
         self.report(name)
 
     def close(self, name: NodeId) -> None:
-        """The write is over: its messages leave."""
+        """Complete the write and send its messages."""
         ready = self.open.pop(name)
         self.cores[name].persisted()
         self.queue += ready.messages
 
     def stream(self, core: Consensus) -> bool:
-        """Whether some follower's stream had something to do."""
+        """Run the streams to the followers, and return whether any had work to do."""
         busy = False
         for peer in list(core.leadership.progress) if core.leadership else []:
             while (work := core.next_append(peer)) is not None:
@@ -364,12 +364,12 @@ class Story:
 
     # -- reports ------------------------------------------------------------------------------------------------------
     def facts(self, name: NodeId) -> tuple[Any, ...]:
-        """What is worth a line when it changes."""
+        """Return the state whose changes are reported."""
         core = self.cores[name]
         return (core.role, core.current_term, core.commit_index, core.membership, core.damaged)
 
     def report(self, name: NodeId) -> None:
-        """Say what changed."""
+        """Report what changed."""
         core, before, now = self.cores[name], self.seen[name], self.facts(name)
         self.seen[name] = now
         if before[:2] != now[:2]:
@@ -382,7 +382,7 @@ class Story:
             self.out.append(f"  {name}: repaired")
 
     def line(self, name: NodeId) -> str:
-        """One node in one line."""
+        """Describe one node on one line."""
         core = self.cores[name]
         known = [core.log.term_at(index) for index in range(core.log.first_index, core.last_index + 1)]
         terms = " ".join(str(term) for term in known)
@@ -391,21 +391,21 @@ class Story:
         return text + (f" damaged incarnation={core.repair.incarnation}" if core.damaged else "")
 
     def do_status(self, *names: str) -> None:
-        """All nodes, or some."""
+        """Show all nodes, or the given ones."""
         self.out += [self.line(name) for name in names or sorted(self.cores)]
 
     def do_progress(self, name: str) -> None:
-        """A leader's followers."""
+        """Show the progress of a leader's followers."""
         leadership = self.cores[name].leadership
         self.out += [repr(progress) for progress in leadership.progress.values()] if leadership else ["does not lead"]
 
     def do_messages(self) -> None:
-        """What is under way."""
+        """Show the messages in flight."""
         self.out += [message_text(*outbound) for outbound in self.queue]
 
 
 def run_file(text: str) -> str:
-    """The file with the outputs this code gives."""
+    """Return the transcript with the outputs that the current code produces."""
     story, parts = Story(), []
     for block in re.split(r"\n{2,}", text.strip()):
         lines = block.split("\n")
@@ -422,7 +422,7 @@ def run_file(text: str) -> str:
 
 
 def main() -> None:
-    """Check the files, or write them anew."""
+    """Check the transcripts, or regenerate them."""
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--rewrite", action="store_true")
     rewrite = parser.parse_args().rewrite

@@ -9,7 +9,7 @@ import trio
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """The writer is a real thread: give it the processor until it did what it must. The bound is for a test that fails."""
+    """Wait for a condition that the writer thread brings about. The timeout only limits how long a failing test hangs."""
     give_up = time.monotonic() + 20
     while not condition():
         assert time.monotonic() < give_up, "it never happened"
@@ -18,6 +18,6 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 async def settled() -> None:
-    """Whatever the event loop had to do without the disk is done."""
+    """Wait until the event loop has finished all work that does not need the disk."""
     for _ in range(20):
         await trio.lowlevel.checkpoint()
