@@ -148,10 +148,7 @@ class NodeState:
         self._had_other_members = False
         """Whether the group has had another member since startup. That member may hold entries that this disk refused."""
         self._settled_index: LogIndex = 0
-        """The greater of the leader's commit index and ``prev_index`` in its first append.
-
-        It is 0 if no append has arrived since startup or since the last snapshot.
-        """
+        """The greater of ``commit_index`` and ``prev_index`` in the first append since startup or a snapshot; 0 until then."""
         self._configure()
         self._draw_timeout()
 

@@ -75,11 +75,11 @@ async def leader(path: Path) -> AsyncIterator[Driver]:
 
 
 WRONG: dict[str, Callable[[], Message]] = {
-    "leads term 1": lambda: AppendEntries(1, "a", 0, 0, (), 0),
-    "leads term 1, ": lambda: Heartbeat(1, "a", 0, 7),
-    "leads term": lambda: InstallSnapshot(1, "a", Snapshot(META, b"")),
-    "holds entry 99": lambda: AppendReply(1, "a", True, 99),
-    "terms of its entries go back": lambda: AppendEntries(
+    "leader of term 1": lambda: AppendEntries(1, "a", 0, 0, (), 0),
+    "leader of term 1, ": lambda: Heartbeat(1, "a", 0, 7),
+    "leader of term": lambda: InstallSnapshot(1, "a", Snapshot(META, b"")),
+    "have entry 99": lambda: AppendReply(1, "a", True, 99),
+    "terms of its entries decrease": lambda: AppendEntries(
         9, "a", 0, 0, (LogEntry(1, 5, EntryKind.NOOP, 0, b""), LogEntry(2, 4, EntryKind.NOOP, 0, b"")), 0
     ),
     "a snapshot of term 8": lambda: InstallSnapshot(7, "a", Snapshot(SnapshotMeta(50, 8, META.membership, 0), b"")),
