@@ -134,7 +134,7 @@ class Eraser:
         elif self._parts_since is None:
             self._parts_since = now
         elif now - self._parts_since > _KEPT_PARTS_S and self._broker.erased.has_older_parts:
-            snapshots.receiver.let_go()
+            snapshots.receiver.discard_partial()
         self._broker.erased.has_older_parts = self._parts_since is not None and self._sent_after < index
 
     async def _older_copies_released(self) -> None:

@@ -226,7 +226,7 @@ class LogCleaner:
         """
         broker, store = self._broker, self._store
         store.end_segment()
-        broker.driver.tend_log()
+        broker.driver.request_maintenance()
         while True:
             broker.segment_rolled()
             if not await self.seal_ended():
@@ -238,7 +238,7 @@ class LogCleaner:
             await trio.sleep(_SEALED_LOOK_S)
             if store.segments()[-1].first_index <= target:
                 store.end_segment()  # the disk had no room for a new segment
-                broker.driver.tend_log()
+                broker.driver.request_maintenance()
 
     # -- collect --------------------------------------------------------------------------------------------------
     async def _collect_loop(self) -> None:
@@ -548,7 +548,7 @@ class LogCleaner:
             return False
         if frees_space(store) and not await trio.to_thread.run_sync(store.has_room):
             return False
-        driver.found_room()
+        driver.space_recovered()
         return True
 
     @asynccontextmanager

@@ -253,7 +253,7 @@ class MemberDirectory:
         together = "a majority of the nodes were started on older copies: all go on with the most complete log among them"
         findings = (
             older_copy(consensus) if consensus.rollback.reason else "",
-            together if consensus.repair.begins_anew else "",
+            together if consensus.repair.resumes_after_restore else "",
             consensus.rollback.contradiction,
         )
         for finding in findings:

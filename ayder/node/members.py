@@ -265,7 +265,7 @@ def damage_reasons(consensus: Consensus) -> list[str]:
         return [f"{refusing}: another process runs as {consensus.node_id}. One of the two was started on a copy: stop it"]
     if not consensus.damaged:
         return []
-    if consensus.is_copy:
+    if consensus.is_stale:
         return [f"{older_copy(consensus)} It has no vote until a leader with a majority of the other nodes has repaired it"]
     if consensus.hears_leader:
         return ["this node repairs bytes that its disk lost"]

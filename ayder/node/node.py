@@ -337,7 +337,7 @@ def _new_salt() -> bytes:
 def _introduce(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Tell the parts of a node what they want to know of each other."""
     cleaner, flusher = node.cleaner, node.kv_flusher
-    node.driver.standing_listeners += [node.standing_changed, node.releases.save_soon]
+    node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]

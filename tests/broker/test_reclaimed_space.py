@@ -100,7 +100,7 @@ async def test_on_a_disk_with_room_again_writes_come_before_the_next_reclamation
             return 0
 
         monkeypatch.setattr(follower.cleaner, "reclaim", reclaim)
-        monkeypatch.setattr(follower.driver, "found_room", lambda: turns.append("room"))
+        monkeypatch.setattr(follower.driver, "space_recovered", lambda: turns.append("room"))
         refuses = property(lambda driver: 1, lambda driver, until_ns: None)  # whatever is written meanwhile
         monkeypatch.setattr(type(follower.driver), "refuse_until_ns", refuses, raising=False)
         await until(lambda: len(turns) >= 3)

@@ -175,7 +175,7 @@ async def deposed(cluster: Cluster, call: Callable[[Client], Any]) -> tuple[Clie
 
     async with trio.open_nursery() as nursery:
         leader.node.driver.consensus.transfer_leadership()
-        leader.node.driver.consensus.leadership.holds_back = True
+        leader.node.driver.consensus.leadership.rejects_proposals = True
         nursery.start_soon(ask)
         leader.node.driver.advance()
     return leader, answers
@@ -219,7 +219,7 @@ async def test_a_connection_gets_its_answers_in_order_when_its_node_hands_over()
             consensus = leader.driver.consensus
             consensus.transfer_leadership()
             assert consensus.leadership is not None
-            consensus.leadership.holds_back = True
+            consensus.leadership.rejects_proposals = True
             await stream.send_all(write)
             await trio.sleep(0.01)
             await stream.send_all(write * 3 + read)

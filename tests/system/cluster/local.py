@@ -303,7 +303,7 @@ class Cluster:
         """Who led in each term, by what the nodes logged in all lives. R-1: one each."""
         leaders: dict[int, set[str]] = defaultdict(set)
         for name, node in self.nodes.items():
-            for found in re.finditer(r" standing term=(\d+) role=leader ", node.all_stderr):
+            for found in re.finditer(r" (?:standing|leader changed) term=(\d+) role=leader ", node.all_stderr):
                 leaders[int(found[1])].add(name)
         return leaders
 

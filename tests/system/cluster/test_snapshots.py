@@ -86,7 +86,7 @@ def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Pa
         cluster.gate.touch()
         cluster.start(away)
         wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total") or None, "no snapshot", 40)
-        said = re.findall(r"a snapshot is received index=(\d+) bytes=(\d+) here=(\d+)", cluster.nodes[away].all_stderr)
+        said = re.findall(r"receiving a snapshot index=(\d+) bytes=(\d+) here=(\d+)", cluster.nodes[away].all_stderr)
         assert len(said) >= 2 and int(said[-1][2]) > 0, said
         assert metric(cluster, away, "ayder_raft_snapshots_received_bytes_total") < int(said[-1][1]), (before, size, said)
         assert received(cluster, away) == []
@@ -152,7 +152,7 @@ def test_a_part_that_arrives_wrong_is_fetched_again(tmp_path: Path) -> None:
         away, _, start = leave_behind(cluster, writer)
         cluster.start(away)
         wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total") or None, "no snapshot", 30)
-        assert "a part of a snapshot fails its checksum" in cluster.nodes[away].all_stderr
+        assert "a snapshot part failed its checksum" in cluster.nodes[away].all_stderr
         check_identical(cluster, writer, start)
 
 

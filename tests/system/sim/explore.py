@@ -226,7 +226,7 @@ class _Nodes:
         core: Consensus = _copy(node.core, {})
         plate, sent = node.plate, list[Outbound]()
         if event == "stand":
-            core._stand(transfer=False)
+            core._start_election(transfer=False)
         elif event == "propose":
             core.propose(EntryKind.BLOCK, b"%d" % core.last_index, 0)
         elif event == "write":

@@ -147,7 +147,7 @@ def _count_stale_votes(self: Consensus, message: Any) -> None:
 def _stand_at_once(self: Consensus) -> None:
     self._draw_timeout()
     if self.membership.is_voter(self.node_id) and not self.damaged:
-        self._stand(transfer=False)
+        self._start_election(transfer=False)
 
 
 def _refuse_without_term(self: Consensus, message: RequestVote) -> None:
@@ -363,7 +363,7 @@ def _no_rollback(self: MembershipHistory, first_gone: int) -> None:
 
 
 def _change_any_time(self: Consensus, change: Callable[[], Membership], now_ms: int, caught_up: Any = None) -> LogEntry:
-    self._demand_leadership()
+    self._require_leadership()
     try:
         membership = change()
     except ValueError as error:
@@ -417,7 +417,7 @@ def _snapshot_forgets_membership(self: MembershipHistory, index: int, membership
 def _refuses_at_once(self: Leader, target: str) -> None:
     """Proposals wait for as long as the successor takes to catch up."""
     _transfer(self, target)
-    self.holds_back = True
+    self.rejects_proposals = True
 
 
 _transfer = Leader.transfer

@@ -69,7 +69,7 @@ class SimDriver:
     def poke(self) -> None:
         """The node looks after every step anyway."""
 
-    tend_log = poke
+    request_maintenance = poke
 
     def clock_ms(self) -> int:
         """See ``Driver.clock_ms``."""

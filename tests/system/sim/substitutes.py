@@ -99,7 +99,7 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
     yield from ((module, "time", no_time) for module in (kv_flusher, log_cleaner))
     # Whatever takes seconds takes tenths of them here, so that all of it happens in a run.
     yield snapshot_stream, "CHUNK_BYTES", chunk_bytes
-    yield snapshot_stream, "ANSWER_S", 0.12
+    yield snapshot_stream, "CHUNK_TIMEOUT_S", 0.12
     yield snapshot_stream, "PIN_IDLE_S", 0.6
     yield snapshot_stream, "KEEP_S", 2.0
     yield snapshot_stream, "_PIN_RETRY_S", 0.1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.raft.founding import FoundingNode
+from ayder.raft.founding import BootstrapNode
 from tests.system.sim.founding import run
 from tests.system.sim.world import Failure
 
@@ -19,7 +19,7 @@ KEPT = {
 @pytest.mark.parametrize("seed", KEPT, ids=KEPT.values())
 def test_a_run_that_stalls_unless_the_first_election_waits_for_all_founders(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     run(seed)
-    monkeypatch.setattr(FoundingNode, "awaited_founders", [])
+    monkeypatch.setattr(BootstrapNode, "awaited_founders", [])
     with pytest.raises(Failure, match="R-17"):
         run(seed)
 
