@@ -264,7 +264,7 @@ class MemberDirectory:
         )
         findings = (
             stale_directory_message(consensus) if consensus.rollback.reason else "",
-            together if consensus.repair.begins_anew else "",
+            together if consensus.repair.resumes_after_restore else "",
             consensus.rollback.contradiction,
         )
         for finding in findings:

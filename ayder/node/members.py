@@ -293,7 +293,7 @@ def damage_reasons(consensus: Consensus) -> list[str]:
         ]
     if not consensus.damaged:
         return []
-    if consensus.is_copy:
+    if consensus.is_stale:
         return [
             (
                 f"{stale_directory_message(consensus)} It cannot vote until it has been repaired by a leader that has a "

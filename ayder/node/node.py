@@ -342,7 +342,7 @@ def _new_salt() -> bytes:
 def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Register the listeners and callbacks that connect the node's components."""
     cleaner, flusher = node.cleaner, node.kv_flusher
-    node.driver.standing_listeners += [node.standing_changed, node.releases.save_soon]
+    node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
