@@ -1,8 +1,7 @@
-"""An archive in a directory: another disk, or a file system of the network.
+"""A ``Bucket`` backed by a directory, typically on another disk or a network file system.
 
-Owns: durable files that appear whole. Must not know: what they hold.
-
-The directory must exist. Otherwise a disk that is not mounted would go unnoticed, and the archive would grow on the disk below.
+The directory must already exist. Otherwise an unmounted disk would go unnoticed, and the archive would fill the disk beneath
+it.
 """
 
 from __future__ import annotations
@@ -15,46 +14,45 @@ from contextlib import suppress
 from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from ayder.archive.bucket import BucketError, MissingObject, Stored
+from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 from ayder.runtime import platform
 
 __all__ = ["DirectoryBucket", "open_bucket"]
 
 _INCOMPLETE: Final = ".part"
-"""The end of the name under which a file is written. What a crash leaves is listed, and removed by ``pruning.py``."""
+"""Suffix of a file that is still being written. Files left by a crash appear in listings and are pruned later."""
 
 
 def open_bucket(url: str, _config: ArchiveConfig) -> DirectoryBucket:
-    """The directory that a ``file://`` URL names. It is missed by the first call that needs it."""
+    """Return the bucket for a ``file://`` URL. A missing directory is reported by the first call that needs it."""
     return DirectoryBucket(unquote(urlsplit(url).path))
 
 
 class DirectoryBucket:
-    """See ``Bucket``. A name is a path below the directory."""
+    """A ``Bucket`` whose object names are paths under a root directory."""
 
     def __init__(self, root: str) -> None:
         self._root = root.rstrip("/") or "/"
 
-    def _demand_root(self) -> None:
+    def _require_root(self) -> None:
         if not os.path.isdir(self._root):
-            raise BucketError(f"{self._root}: there is no such directory. Mount its disk, or make the directory")
+            raise BucketError(f"{self._root}: there is no such directory. Mount its disk, or create the directory")
 
     def put_new(self, name: str, data: bytes) -> bool:
-        """See ``Bucket.put_new``."""
         path = f"{self._root}/{name}"
-        aside = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
+        temporary = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
         try:
-            self._demand_root()
+            self._require_root()
             self._make_folder(os.path.dirname(name))
             try:
-                _write(aside, data)
-                os.link(aside, path)
+                _write(temporary, data)
+                os.link(temporary, path)
                 is_new = True
             except FileExistsError:
                 is_new = False
             finally:
-                _remove(aside)
+                _remove(temporary)
             platform.sync_directory(os.path.dirname(path))  # an earlier attempt may have failed between its link and its sync
         except OSError as error:
             raise BucketError(f"{path}: {error.strerror}") from error
@@ -70,50 +68,47 @@ class DirectoryBucket:
                 platform.sync_directory(parent)
 
     def get(self, name: str) -> bytes:
-        """See ``Bucket.get``."""
         try:
             with open(f"{self._root}/{name}", "rb") as file:
                 return file.read()
         except FileNotFoundError:
-            self._demand_root()  # an outage must not look like a pruned object
+            self._require_root()  # an outage must not look like a pruned object
             raise MissingObject(f"{self._root}/{name}: there is no such object") from None
         except OSError as error:
             raise BucketError(f"{self._root}/{name}: {error.strerror}") from error
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
-        """See ``Bucket.objects``."""
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         try:
-            self._demand_root()
+            self._require_root()
             yield from self._below(prefix, after)
         except OSError as error:
             raise BucketError(f"{self._root}/{prefix}: {error.strerror}") from error
 
-    def _below(self, folder: str, after: str) -> Iterator[Stored]:
+    def _below(self, folder: str, after: str) -> Iterator[ObjectInfo]:
         try:
             names = sorted(os.listdir(f"{self._root}/{folder}"))
         except FileNotFoundError:
             return
         for name in (f"{folder}/{one}" for one in names):
             try:
-                facts = os.stat(f"{self._root}/{name}")
+                status = os.stat(f"{self._root}/{name}")
             except FileNotFoundError:
-                continue  # it was pruned meanwhile
-            if stat.S_ISDIR(facts.st_mode):
+                continue  # pruned since the listing
+            if stat.S_ISDIR(status.st_mode):
                 yield from self._below(name, after)
             elif name > after:
-                yield Stored(name, facts.st_size, facts.st_mtime_ns // 1_000_000)
+                yield ObjectInfo(name, status.st_size, status.st_mtime_ns // 1_000_000)
 
     def folders(self) -> list[str]:
-        """See ``Bucket.folders``."""
-        self._demand_root()
+        self._require_root()
         try:
             return sorted(one.name for one in os.scandir(self._root) if one.is_dir())
         except OSError as error:
             raise BucketError(f"{self._root}: {error.strerror}") from error
 
     def delete(self, names: Iterable[str]) -> None:
-        """See ``Bucket.delete``. Folders that become empty go too."""
-        self._demand_root()
+        """Delete objects, and any folders that become empty."""
+        self._require_root()
         try:
             for name in names:
                 _remove(f"{self._root}/{name}")

@@ -1,8 +1,8 @@
-"""Heads: small objects that record up to which time a line of the archive is complete.
+"""Heads: small objects that record up to which time a history is complete. All calls block.
 
-Log objects cannot tell an idle cluster from an archive that has lost its end, or never received it. A head can: it says that a
-given entry was still the last one at a given log time. Only the newest head of a line matters. Release 0.2.0 neither writes nor
-reads heads. Everything here blocks.
+Log objects alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says that a
+given entry was still the last one at a given log time. Only a history's newest head matters. Release 0.2.0 neither writes nor
+reads heads.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.layout import HEADS, LineName
-from ayder.archive.survey import Archived
+from ayder.archive.layout import HEADS, HistoryId
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 
@@ -35,16 +35,16 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
     """The writer's wall clock."""
 
 
-def write_head(archived: Archived, line: LineName, head: Head) -> None:
+def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> None:
     """Store a head. Raises ``BucketError``."""
-    name = f"{line}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
-    archived.bucket.put_new(name, archived.envelope.close(name, msgspec.msgpack.encode(head)))
+    name = f"{history_id}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
+    catalog.bucket.put_new(name, catalog.envelope.close(name, msgspec.msgpack.encode(head)))
 
 
-def newest_head(archived: Archived, line: LineName) -> Head | None:
-    """The newest readable head of a line. Raises ``BucketError``."""
-    names = [one.name for one in archived.bucket.objects(f"{line}/{HEADS}") if _NAME.fullmatch(one.name)]
+def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
+    """Return a history's newest readable head. May raise ``BucketError``."""
+    names = [one.name for one in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(one.name)]
     for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
-            return msgspec.msgpack.decode(archived.read_piece(name), type=Head)
+            return msgspec.msgpack.decode(catalog.read_content(name), type=Head)
     return None

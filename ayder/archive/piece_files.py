@@ -1,6 +1,6 @@
-"""The files of a full copy, as code for data directories reads and writes them: over the pieces in the archive.
+"""Adapts an archived snapshot's chunks to the ``Files`` interface, so that code written for data directories can use them.
 
-Owns: which piece has which bytes, a few pieces in memory. Must not know: what the files hold. Worker threads.
+All calls block and run in worker threads.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import Final
 
 from crc32c import crc32c
 
-from ayder.archive.copy_manifest import CopyManifest, CopyPart
-from ayder.archive.copy_writer import PIECE_BYTES
+from ayder.archive.copy_manifest import ChunkedFile, SnapshotManifest
+from ayder.archive.copy_writer import CHUNK_BYTES
 from ayder.storage.files import Buffer
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments.footer import TRAILER_BYTES
@@ -22,93 +22,87 @@ from ayder.storage.snapshots.archive import BackupPart
 
 __all__ = ["ArchivedFiles", "NewFile"]
 
-_KEPT: Final = 2
-"""Pieces in memory: readers go from front to back, and look into the end."""
+_CACHED_CHUNKS: Final = 2
+"""Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
 
 
 class ArchivedFiles(ReadOnlyFiles):
-    """The files of a copy, for reading. ``read`` gives the content of a piece; what it raises is raised here."""
+    """Read-only access to a snapshot's files. ``read`` returns a chunk's content, and its errors propagate."""
 
-    def __init__(self, manifest: CopyManifest, read: Callable[[str], bytes]) -> None:
-        self._names = [facts.name for facts in manifest.backup.parts]
-        self._sizes = [facts.size for facts in manifest.backup.parts]
+    def __init__(self, manifest: SnapshotManifest, read: Callable[[str], bytes]) -> None:
+        self._names = [file_info.name for file_info in manifest.backup.parts]
+        self._sizes = [file_info.size for file_info in manifest.backup.parts]
         self._parts = manifest.parts
         self._read = read
-        self._pieces: OrderedDict[str, bytes] = OrderedDict()
+        self._chunks: OrderedDict[str, bytes] = OrderedDict()
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``; the number is valid for this object only."""
+        """Return a descriptor that is valid only for this object."""
         if create or path not in self._names:
-            raise FileNotFoundError(errno.ENOENT, "no such file in the copy", path)
+            raise FileNotFoundError(errno.ENOENT, "no such file in the snapshot", path)
         return self._names.index(path)
 
-    def close(self, fd: int) -> None:
-        """Does nothing."""
+    def close(self, fd: int) -> None: ...
 
     def size(self, fd: int) -> int:
-        """See ``Files.size``."""
         return self._sizes[fd]
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
-        """See ``Files.pread``."""
         end = min(position + length, self._sizes[fd])
         found = []
         while position < end:
-            number, start = divmod(position, PIECE_BYTES)
-            found.append(self._piece(self._parts[fd].pieces[number])[start : start + end - position])
+            number, start = divmod(position, CHUNK_BYTES)
+            found.append(self._chunk(self._parts[fd].pieces[number])[start : start + end - position])
             if not found[-1]:
-                raise OSError(errno.EIO, f"{self._names[fd]}: a piece is too short")
+                raise OSError(errno.EIO, f"{self._names[fd]}: a chunk is too short")
             position += len(found[-1])
         return b"".join(found)
 
-    def _piece(self, name: str) -> bytes:
-        piece = self._pieces.pop(name, None)
-        if piece is None:
-            piece = self._read(name)
-        self._pieces[name] = piece
-        if len(self._pieces) > _KEPT:
-            self._pieces.popitem(last=False)
-        return piece
+    def _chunk(self, name: str) -> bytes:
+        chunk = self._chunks.pop(name, None)
+        if chunk is None:
+            chunk = self._read(name)
+        self._chunks[name] = chunk
+        if len(self._chunks) > _CACHED_CHUNKS:
+            self._chunks.popitem(last=False)
+        return chunk
 
 
 class NewFile(ReadOnlyFiles):
-    """One new file, written from front to back. ``put`` stores a piece and returns the name of its object."""
+    """A new file that is uploaded as it is written. ``put`` stores a chunk and returns its object name."""
 
     def __init__(self, put: Callable[[bytes], str]) -> None:
         self._put = put
         self._waiting = bytearray()
         self._end = b""
-        self._pieces: list[str] = []
+        self._chunks: list[str] = []
         self._size = self._crc = 0
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """See ``Files.open``."""
         return 0
 
-    def close(self, fd: int) -> None:
-        """Does nothing."""
+    def close(self, fd: int) -> None: ...
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
-        """See ``Files.pwrite``."""
-        assert position == self._size, "from front to back"
+        assert position == self._size, "writes must be sequential"
         self._crc = crc32c(data, self._crc)
         self._size += len(data)
         self._end = (self._end + data)[-TRAILER_BYTES:]
         self._waiting += data
-        while len(self._waiting) > PIECE_BYTES:
+        while len(self._waiting) > CHUNK_BYTES:
             self._store()
         return len(data)
 
     def fsync(self, fd: int) -> None:
-        """See ``Files.fsync``: the file is complete."""
-        while self._waiting or not self._pieces:
+        """Upload the remaining data. The file is complete after this call."""
+        while self._waiting or not self._chunks:
             self._store()
 
     def _store(self) -> None:
-        self._pieces.append(self._put(bytes(self._waiting[:PIECE_BYTES])))
-        del self._waiting[:PIECE_BYTES]
+        self._chunks.append(self._put(bytes(self._waiting[:CHUNK_BYTES])))
+        del self._waiting[:CHUNK_BYTES]
 
-    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, CopyPart]:
-        """How a manifest names this file."""
+    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, ChunkedFile]:
+        """Return the file's manifest entries."""
         identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
-        return BackupPart(name, self._size, f"{self._crc:08x}"), CopyPart(tuple(self._pieces), identity)
+        return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from ayder.http.rate_limits import RateLimiter
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
-    from ayder.node.growth import Growth
+    from ayder.node.growth import ClusterConversion
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
     from ayder.raft.peers.network import PeerStatus
@@ -48,7 +48,16 @@ if TYPE_CHECKING:
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
 
-__all__ = ["Context", "NodeFacts", "demand_ready", "linearizable", "read_as_asked", "topic_cursors", "wants_local"]
+__all__ = [
+    "Context",
+    "NodeFacts",
+    "demand_ready",
+    "linearizable",
+    "read_as_asked",
+    "reads_are_current",
+    "topic_cursors",
+    "wants_local",
+]
 
 
 class NodeFacts(Protocol):
@@ -80,7 +89,7 @@ class NodeFacts(Protocol):
         ...
 
     @property
-    def growth(self) -> Growth:
+    def growth(self) -> ClusterConversion:
         """Makes a node that is alone the first member of a cluster."""
         ...
 
@@ -97,7 +106,7 @@ class NodeFacts(Protocol):
         """Count the time that passed while no node could, in milliseconds. Raises ``AyderError``."""
         ...
 
-    def peer_facts(self) -> Mapping[str, PeerStatus]:
+    def peer_status(self) -> Mapping[str, PeerStatus]:
         """The state of the connections to the other nodes, by node id; empty for a node that is alone."""
         ...
 
@@ -133,20 +142,24 @@ class Context:
 
 def demand_ready(context: Context) -> None:
     """Raise ``AyderError`` (not_leader, no_quorum) unless this node leads and has applied its log."""
-    if not context.broker.driver.ready:
+    if not context.broker.proposals.driver.ready:
         raise context.broker.not_ready()
+
+
+def reads_are_current(context: Context) -> bool:
+    """Return whether a read is linearizable without asking other nodes, as on a standalone node that is ready."""
+    driver = context.broker.proposals.driver
+    return driver.ready and driver.alone
 
 
 def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answer:
     """Call ``read`` once this node is known to lead. Raises ``AyderError``: not_leader, no_quorum."""
-    broker = context.broker
-    if not broker.driver.ready:
-        raise broker.not_ready()
-    if broker.driver.alone:
+    if reads_are_current(context):
         return read()
+    demand_ready(context)
 
     async def run() -> Response:
-        await broker.read_barrier()
+        await context.broker.read_barrier()
         return await response_of(read())
 
     return Work(run)

@@ -78,7 +78,7 @@ def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Pa
         cluster.start(away)
         wait_for(lambda: len(received(cluster, away)) >= 3 or None, "no part arrived", 30)
         reasons = cluster.client(away).request("GET", "/ready").json["reasons"]
-        assert "this follower installs a snapshot" in reasons
+        assert "this follower is installing a snapshot" in reasons
         writer.write(3)
         cluster.kill(away)
         before = received(cluster, away)
@@ -86,7 +86,7 @@ def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Pa
         cluster.gate.touch()
         cluster.start(away)
         wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total") or None, "no snapshot", 40)
-        said = re.findall(r"a snapshot is received index=(\d+) bytes=(\d+) here=(\d+)", cluster.nodes[away].all_stderr)
+        said = re.findall(r"receiving a snapshot index=(\d+) bytes=(\d+) here=(\d+)", cluster.nodes[away].all_stderr)
         assert len(said) >= 2 and int(said[-1][2]) > 0, said
         assert metric(cluster, away, "ayder_raft_snapshots_received_bytes_total") < int(said[-1][1]), (before, size, said)
         assert received(cluster, away) == []
@@ -124,7 +124,7 @@ def test_killed_in_the_middle_of_the_switch_a_start_completes_it(tmp_path: Path)
         cluster.kill(away)
         cluster.start(away)
         check_identical(cluster, writer, start)
-        assert "the installation of a snapshot was completed" in cluster.nodes[away].all_stderr
+        assert "completed an interrupted snapshot installation" in cluster.nodes[away].all_stderr
         assert metric(cluster, away, "ayder_raft_snapshots_installed_total") == 0
         assert all(len(leaders) == 1 for leaders in cluster.leaders_by_term().values())
 
@@ -152,7 +152,7 @@ def test_a_part_that_arrives_wrong_is_fetched_again(tmp_path: Path) -> None:
         away, _, start = leave_behind(cluster, writer)
         cluster.start(away)
         wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total") or None, "no snapshot", 30)
-        assert "a part of a snapshot fails its checksum" in cluster.nodes[away].all_stderr
+        assert "a snapshot part failed its checksum" in cluster.nodes[away].all_stderr
         check_identical(cluster, writer, start)
 
 

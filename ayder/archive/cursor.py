@@ -1,0 +1,94 @@
+"""Tracks the last archived entry of the current history, and decides when the next snapshot is due.
+
+A committed index has the same entry on every node, so any leader may continue another's work. Histories must never be mixed,
+though: a node restored to an earlier time has different entries at the same indices. A node therefore continues a history
+only if its own log contains that history's last entry. A new cluster restored from an archive has a different id and starts
+its own history.
+
+Invariant: a history's log objects have no gaps and no overlaps, because each starts where the previous one ends and a name
+can be written only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+import attrs
+
+from ayder.archive.layout import EntryId, HistoryId, SnapshotId
+from ayder.model.entries import LogIndex
+
+__all__ = ["ArchiveCursor", "HistorySummary", "SnapshotSchedule"]
+
+EntryLookup = Callable[[LogIndex], EntryId | None]
+"""Returns the id of the entry at an index in this node's log, or ``None`` if that entry cannot be read."""
+
+
+@attrs.frozen(slots=True)
+class HistorySummary:
+    """The state of one history, as found in the archive."""
+
+    name: HistoryId
+    end: EntryId
+    """The last archived entry."""
+    snapshots: tuple[SnapshotId, ...]
+    log_bytes: int
+    """Total size of the log objects after the newest snapshot."""
+    cluster_id: str = ""
+    """The cluster that wrote the newest snapshot, or empty if there is no snapshot."""
+
+
+@attrs.frozen(slots=True)
+class SnapshotSchedule:
+    """The amount of log, or of time, after which a new snapshot is due."""
+
+    snapshot_bytes: int
+    snapshot_interval_ms: int
+
+
+@attrs.define(slots=True)
+class ArchiveCursor:
+    """A writer's position in one history."""
+
+    history_id: HistoryId
+    end: EntryId
+    """The last archived entry or, in a new history, the entry that precedes it."""
+    snapshot: SnapshotId | None
+    """The history's newest complete snapshot."""
+    limits: SnapshotSchedule
+    log_bytes: int = 0
+    """Bytes of log archived since that snapshot."""
+
+    @classmethod
+    def resume(cls, histories: Sequence[HistorySummary], lookup: EntryLookup, limits: SnapshotSchedule) -> ArchiveCursor | None:
+        """Resume the longest history whose last entry is in this node's log. Return ``None`` if a new history is needed."""
+        fitting = [one for one in histories if lookup(one.end.index) == one.end]
+        if not fitting:
+            return None
+        found = max(fitting, key=lambda one: (one.end.index, one.name))
+        return cls(found.name, found.end, max(found.snapshots, default=None), limits, found.log_bytes)
+
+    def follows(self, first_index: LogIndex) -> bool:
+        """Return whether a log that starts at ``first_index`` still has the next entry. If not, the history cannot continue."""
+        return self.end.index + 1 >= first_index
+
+    def stored(self, end: EntryId, size: int) -> None:
+        """Advance past a newly archived log object whose last entry is ``end``."""
+        assert end.index > self.end.index
+        self.end = end
+        self.log_bytes += size
+
+    def snapshot_is_due(self, timestamp_ms: int, applied_index: LogIndex) -> bool:
+        """Return whether a snapshot should be uploaded now."""
+        if self.snapshot is None:
+            return True
+        if applied_index <= self.snapshot.index:
+            return False
+        made_ms = max(self.snapshot.timestamp_ms, self.history_id.began_ms)  # the first entries of a log may have no timestamp
+        return self.log_bytes >= self.limits.snapshot_bytes or timestamp_ms - made_ms >= self.limits.snapshot_interval_ms
+
+    def snapshot_stored(self, snapshot: SnapshotId, log_bytes_before: int) -> None:
+        """Record a completed snapshot. ``log_bytes_before`` is the value that ``log_bytes`` had when it was started."""
+        if self.snapshot is None or snapshot.index > self.snapshot.index:
+            self.snapshot = snapshot
+            self.log_bytes = max(0, self.log_bytes - log_bytes_before)

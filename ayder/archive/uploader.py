@@ -1,0 +1,154 @@
+"""Uploads snapshots while log archiving continues, and prunes the archive after each one.
+
+A snapshot's files stay pinned until its upload completes, so deleted segments use disk space in the meantime. They are
+released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses the segments that were already uploaded.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import trio
+
+from ayder.archive.archived_node import ArchivedNode
+from ayder.archive.bucket import BucketError
+from ayder.archive.copy_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
+from ayder.archive.cursor import ArchiveCursor
+from ayder.archive.layout import HistoryId, SnapshotId
+from ayder.archive.pruner import Pruner
+from ayder.archive.pruning_rules import GRACE_PERIOD_MS
+from ayder.archive.survey import ArchiveCatalog
+from ayder.model.errors import AyderError, CorruptLog
+
+__all__ = ["SnapshotUploader"]
+
+logger = logging.getLogger("ayder.archive")
+
+_LIMIT_S: Final = GRACE_PERIOD_MS / 2000
+"""Maximum duration of an upload, in seconds: half the grace period for which unreferenced chunks are kept."""
+_GIVE_UP_S: Final = 600.0
+_RETRY_S: Final = 5.0
+_PAUSE_S: Final = 60.0
+"""Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
+_PRUNE_INTERVAL_S: Final = 24 * 3600
+_PAUSE_DIVISOR: Final = 4
+"""After each chunk, pause for a quarter of the time that it took."""
+
+
+class SnapshotUploader:
+    """Uploads one node's snapshots, one at a time.
+
+    ``clock_ms`` is the wall clock, and ``new_nonce`` returns 8 random hex digits.
+    """
+
+    def __init__(
+        self,
+        node: ArchivedNode,
+        catalog: ArchiveCatalog,
+        keep_ms: int,
+        *,
+        clock_ms: Callable[[], int],
+        new_nonce: Callable[[], str],
+    ) -> None:
+        self._node = node
+        self._catalog = catalog
+        self._keep_ms = keep_ms
+        self._clock_ms = clock_ms
+        self._new_nonce = new_nonce
+        self._pruner = Pruner(catalog, keep_ms, clock_ms)
+        self._threads = trio.CapacityLimiter(1)
+        self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
+        """A completed snapshot that has not been reported to its cursor yet."""
+        self._unfinished: tuple[float, KnownSegments] = (0.0, {})
+        """The start time of the last upload attempt, and the segments that it uploaded."""
+        self._pruned_at: float | None = None
+        self.busy = False
+        self.problem = ""
+        """The reason that the last upload failed, or empty if it succeeded."""
+
+    @property
+    def unrelated(self) -> list[HistoryId]:
+        return self._pruner.unrelated
+
+    def report_snapshot(self) -> None:
+        """Report a newly completed snapshot to its cursor."""
+        if self._completed is not None:
+            cursor, name, log_bytes = self._completed
+            self._completed = None
+            cursor.snapshot_stored(name, log_bytes)
+
+    async def upload(self, cursor: ArchiveCursor) -> None:
+        """Upload a snapshot to the cursor's history, then prune. Errors are logged, and the snapshot remains due."""
+        try:
+            with trio.fail_after(_LIMIT_S):
+                await self._upload(cursor)
+            self.problem = ""
+        except (AyderError, BucketError, CorruptLog, LookupError, OSError, trio.TooSlowError) as error:
+            self.problem = str(error) or type(error).__name__
+            logger.error("snapshot upload failed and will be retried later", extra={"reason": self.problem})
+            await trio.sleep(_PAUSE_S)
+        finally:
+            self.busy = False
+
+    async def _upload(self, cursor: ArchiveCursor) -> None:
+        began, log_bytes = trio.current_time(), cursor.log_bytes
+        keep = partial(known_segments, self._catalog, self._node.node_id, self._clock_ms(), self._keep_ms)
+        known: KnownSegments = await self._in_thread(keep)
+        if began - self._unfinished[0] < _LIMIT_S:
+            known |= await self._in_thread(partial(intact_segments, self._catalog, self._unfinished[1]))
+        async with self._node.pinned() as (backup, pinned):
+            timestamp_ms = backup.log_time_ms + self._node.position().correction_ms
+            name = SnapshotId(backup.index, timestamp_ms, self._new_nonce())
+            writer = SnapshotWriter(self._catalog, cursor.history_id, name, backup, pinned, known, self._clock_ms)
+            try:
+                is_complete = await self._write(writer)
+            finally:
+                self._unfinished = (began, writer.segments)
+        if is_complete:
+            self._completed = (cursor, name, log_bytes)
+            seconds = round(trio.current_time() - began, 1)
+            logger.info("snapshot archived", extra={"index": name.index, "bytes": writer.written_bytes, "seconds": seconds})
+            await self._prune(cursor)
+
+    async def _write(self, writer: SnapshotWriter) -> bool:
+        """Upload the snapshot. Return ``False`` if this node loses leadership first."""
+        answered = trio.current_time()
+        while self._node.leads:
+            began = trio.current_time()
+            try:
+                if not await self._in_thread(writer.step):
+                    return True
+                answered = trio.current_time()
+                await trio.sleep((answered - began) / _PAUSE_DIVISOR)
+            except BucketError:
+                if trio.current_time() - answered > _GIVE_UP_S:
+                    raise
+                await trio.sleep(_RETRY_S)
+        return False
+
+    def prune_is_due(self) -> bool:
+        """Return whether a day has passed since the last pruning. Objects expire even when nothing is being written."""
+        if self._pruned_at is None:
+            self._pruned_at = trio.current_time()
+        return trio.current_time() - self._pruned_at > _PRUNE_INTERVAL_S
+
+    async def prune(self, cursor: ArchiveCursor) -> None:
+        """Prune the archive without uploading a snapshot."""
+        try:
+            await self._prune(cursor)
+        finally:
+            self.busy = False
+
+    async def _prune(self, cursor: ArchiveCursor) -> None:
+        self._pruned_at = trio.current_time()
+        try:
+            removed = await self._in_thread(partial(self._pruner.prune, cursor.history_id))
+            logger.info("archive pruned", extra={"objects": removed})
+        except BucketError as error:  # pruning is retried after the next snapshot
+            logger.warning("could not prune the archive", extra={"reason": str(error)})
+
+    async def _in_thread(self, call: Callable[[], Any]) -> Any:
+        return await trio.to_thread.run_sync(call, limiter=self._threads, abandon_on_cancel=True)
