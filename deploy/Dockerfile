@@ -1,6 +1,6 @@
-# One node of ayder. Build from the root of the repository:
+# One ayder node. Build from the repository root:
 #   docker build -f deploy/Dockerfile -t ayder:local .
-# No key, token or certificate is in the image: a node makes its token itself, or is given a file.
+# The image contains no secrets: a node generates its token or reads a mounted file.
 ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 
 FROM ${PYTHON_IMAGE} AS build

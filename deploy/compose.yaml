@@ -1,11 +1,11 @@
-# Three nodes, Prometheus and Grafana on one machine. See README.md beside this file.
+# Three nodes, Prometheus and Grafana on one machine. See README.md.
 name: ayder
 
 x-settings: &settings
   # Tokens come from this file; every other setting is an environment variable (AYDER_SECTION__NAME).
   AYDER_CONFIG: /run/ayder/tokens.toml
   AYDER_CLUSTER__NAME: compose
-  # Nodes call each other by service name. http_url is where a redirect sends a client, so it must be an address clients reach.
+  # Peers connect by service name. Clients are redirected to http_url, so they must be able to reach it.
   AYDER_CLUSTER__NODES: >-
     [{"id": "node-1", "host": "node-1", "raft_port": 1108, "http_url": "http://${PUBLIC_HOST:-127.0.0.1}:11101"},
     {"id": "node-2", "host": "node-2", "raft_port": 1108, "http_url": "http://${PUBLIC_HOST:-127.0.0.1}:11102"},
@@ -22,7 +22,7 @@ x-node: &node
     secrets:
       condition: service_completed_successfully
   restart: unless-stopped
-  # A leader hands over first; then open requests are finished.
+  # Allow time to transfer leadership and finish requests.
   stop_grace_period: 30s
   read_only: true
   tmpfs: [/tmp]
@@ -30,7 +30,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
 
 services:
-  # Makes the authority, the nodes' certificates and the token, once; each node sees its own key only.
+  # Creates the CA, peer certificates and token. Each node sees only its own key.
   secrets:
     image: ayder:local
     build:
@@ -95,7 +95,7 @@ services:
     image: grafana/grafana:11.6.0
     restart: unless-stopped
     depends_on: [prometheus]
-    # Everybody who reaches it may look, nobody may change anything: there is no password to leak.
+    # Anonymous read-only access, so there is no password to leak.
     environment:
       GF_AUTH_ANONYMOUS_ENABLED: "true"
       GF_AUTH_ANONYMOUS_ORG_ROLE: Viewer

@@ -1,7 +1,7 @@
-"""Status 0 when the node in this container answers, else 1: ``HEALTHCHECK`` of the image and the liveness probe of Kubernetes.
+"""Exit with status 0 if the node in this container responds, and 1 otherwise.
 
-It asks whether the process lives, not whether it is ready: a node that waits for its peers must not be restarted for it, nor
-one that turns clients away because it has too many.
+This is the image's ``HEALTHCHECK`` and the Kubernetes liveness probe. It checks liveness, not readiness, because a node that
+is waiting for its peers or is at its connection limit must not be restarted.
 """
 
 import http.client
@@ -13,25 +13,25 @@ TIMEOUT_S = 4.0
 
 
 def connection() -> http.client.HTTPConnection:
-    """To the port of ``AYDER_HTTP__PORT`` on loopback, over TLS when the node has a certificate."""
+    """Return a loopback connection to ``AYDER_HTTP__PORT``, using TLS if the node has a certificate."""
     environment = os.environ  # noqa: TID251  (a program of its own)
     port = int(environment.get("AYDER_HTTP__PORT", "1109"))
     if not environment.get("AYDER_HTTP__TLS_CERTIFICATE"):
         return http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
-    # The certificate is for the name that clients use; on loopback there is nobody to be mistaken for.
+    # The certificate is issued for the public name, and loopback needs no verification.
     context = ssl.create_default_context()
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return http.client.HTTPSConnection("127.0.0.1", port, timeout=TIMEOUT_S, context=context)
 
 
 def main() -> str | None:
-    """What is wrong with the node, if anything."""
+    """Return the reason that the node is unhealthy, or None."""
     asked = connection()
     try:
         asked.request("GET", "/health")
         status = asked.getresponse().status
     except (ConnectionResetError, ssl.SSLEOFError):
-        return None  # turned away without a word: that takes a live process
+        return None  # a node at its connection limit disconnects clients, but is alive
     except (OSError, http.client.HTTPException) as exc:
         return f"not healthy: {exc}"
     finally:

@@ -1,12 +1,11 @@
 #!/bin/sh
-# make-secrets.sh DIR NODE...   What the nodes of a cluster need to trust each other, and a token for their clients.
+# make-secrets.sh DIR NODE...   Create a CA, peer certificates and a client token for a cluster.
 #
-#   DIR/authority/   ca-key.pem (signs new nodes; no node needs it), ca.pem, token (in plain text, for you)
+#   DIR/authority/   ca-key.pem (signs certificates; no node needs it), ca.pem, token (plain text)
 #   DIR/NODE/        ca.pem, certificate.pem (its only name is NODE), key.pem, tokens.toml (the token's SHA-256)
 #
-# Run it as often as you like: what is there and valid for another 60 days is kept. CLUSTER_TOKEN sets the token;
-# without it one is made.
-# OWNER=UID:GID gives the nodes' files to the user they run as. Needs openssl.
+# Safe to rerun: certificates valid for 60 more days are kept. CLUSTER_TOKEN sets the token (default: generated).
+# OWNER=UID:GID sets the owner of the nodes' files. Requires openssl.
 set -eu
 umask 077
 [ $# -ge 2 ] || { echo "usage: $0 DIR NODE..." >&2; exit 2; }
@@ -42,11 +41,11 @@ END
     new_key "$work/ca-key.pem"
     openssl req -x509 -new -sha256 -config "$work/ca.cnf" -key "$work/ca-key.pem" -days $CA_DAYS -out "$work/ca.pem"
     mv "$work/ca-key.pem" "$authority/ca-key.pem"
-    mv "$work/ca.pem" "$authority/ca.pem" # last: without it the next run begins again
+    mv "$work/ca.pem" "$authority/ca.pem" # last, so that an interrupted run starts over
     echo "a new authority"
 }
 
-certified() { # NODE: it has a key and a certificate for it, by this authority, for its name, for a while
+certified() { # NODE: has a matching key and a current certificate for its name from this CA
     mine=$dir/$1
     [ -s "$mine/key.pem" ] && [ -s "$mine/certificate.pem" ] || return 1
     openssl x509 -in "$mine/certificate.pem" -noout -checkend $KEEP_S >/dev/null || return 1

@@ -1,11 +1,11 @@
-# The nodes of compose.yaml. /metrics needs no token; /metrics_ha only repeats the consensus part under the predecessor's names.
+# Scrapes the nodes of compose.yaml. /metrics needs no token; /metrics_ha only repeats Raft metrics under legacy names.
 global:
   scrape_interval: 5s
   scrape_timeout: 4s
 
 rule_files: [alerts.yml]
 
-# Alerts are evaluated for each value of the `cluster` label: give the nodes of a second cluster another one.
+# Alerts are evaluated per `cluster` label, so give each cluster its own.
 scrape_configs:
   - job_name: ayder
     metrics_path: /metrics

@@ -1,9 +1,9 @@
 #!/bin/sh
-# make-secret.sh DIR [NODES]   The Secret of the nodes, on standard output: sh make-secret.sh DIR | kubectl apply -f -
+# make-secret.sh DIR [NODES]   Print the nodes' Secret: sh make-secret.sh DIR | kubectl apply -f -
 #
-# The Secret has the SHA-256 of the token, and the certificate and key of each of 3 nodes. DIR keeps the authority's key and the
-# token in plain text, DIR/authority/token, for you: see make-secrets.sh, which makes them. Run it again with the same DIR to
-# renew certificates, to add nodes, or with another CLUSTER_TOKEN.
+# The Secret holds the token's SHA-256 and a certificate and key per node (default: 3). DIR/authority keeps the CA key
+# and the plain-text token; see make-secrets.sh. Rerun with the same DIR to renew certificates, add nodes or set
+# another CLUSTER_TOKEN.
 set -eu
 case ${2:-3} in
     [1-9]) ;;

@@ -1,4 +1,4 @@
-"""docs/operations/archive.md: its configuration is one, and its commands print what it shows."""
+"""The configuration in operations/archive.md is valid, and its examples produce the output shown."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ from tests.system.docs.test_http_api_examples import text_fits
 PAGE = text_of("operations/archive.md")
 
 
-def test_the_configuration_is_one() -> None:
+def test_the_example_configuration_is_valid() -> None:
     (text,) = re.findall(r"```toml\n(.*?)```", PAGE, re.DOTALL)
     config = load_config({}, {"AYDER_ARCHIVE__SECRET_ACCESS_KEY": "x", "AYDER_ARCHIVE__ENCRYPTION_KEY": "0" * 64}, text)
     assert config.archive.url == "s3://backups/ayder"
 
 
-def test_without_the_libraries_a_node_runs_and_an_archive_says_what_it_needs(tmp_path: Path) -> None:
+def test_the_archive_libraries_are_optional_and_named_in_the_error(tmp_path: Path) -> None:
     code = """
 import sys
 import ayder.http.serve
@@ -54,13 +54,13 @@ for name, url in (("cryptography", "file:///x"), ("obstore", "s3://x/y")):
 
 
 def wait_archived(client: Blocking, archive: Path) -> None:
-    """Until the archive has everything. Before the node looked into it, nothing is said to be missing."""
+    """Wait until the archive is up to date. The lag metrics are also zero before the node has first read the archive."""
     while not any(archive.iterdir()) or client.metric("ayder_archive_lag_entries") or client.metric("ayder_archive_lag_seconds"):
         time.sleep(0.05)
 
 
 @pytest.mark.slow
-def test_the_commands_print_what_the_page_shows(tmp_path: Path) -> None:
+def test_examples_produce_the_output_shown(tmp_path: Path) -> None:
     archive, (port,) = tmp_path / "archive", free_ports(1)
     archive.mkdir()
     (tmp_path / "bin").mkdir()

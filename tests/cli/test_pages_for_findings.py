@@ -11,9 +11,9 @@ from ayder.cli.diagnosis import findings
 @pytest.mark.parametrize(
     ("warning", "page", "about"),
     [
-        ("the disk is full: writes are refused, reads and deletions go on", "full-disk", "# Make room on a full disk"),
-        ("the clock of this node is 5 s behind that of the cluster", "time", "# Time"),
-        ("timestamps of new records are 5 s off and cannot be corrected: …", "time", "# Time"),
+        ("the disk is full: writes are refused, reads and deletions go on", "full-disk", "# Recovering from a full disk"),
+        ("the clock of this node is 5 s behind that of the cluster", "time", "# Clocks"),
+        ("timestamps of new records are 5 s off and cannot be corrected: …", "time", "# Clocks"),
         ("this follower is catching up", "operations", "# Operations"),
     ],
 )

@@ -11,31 +11,31 @@ spec:
         - alert: AyderDown
           expr: up{job="ayder"} == 0
           for: 1m
-          annotations: {summary: "{{ $labels.instance }} does not answer"}
+          annotations: {summary: "{{ $labels.instance }} is unreachable"}
         - alert: AyderNotReady
           expr: ayder_ready == 0
           for: 5m
-          annotations: {summary: "{{ $labels.instance }} does not serve: its /ready gives the reasons"}
+          annotations: {summary: "{{ $labels.instance }} is not ready; see its /ready"}
         - alert: AyderNoLeader
           expr: sum by (cluster, namespace, job) (ayder_raft_role == bool 0) == 0
           for: 1m
-          annotations: {summary: "no node leads: nothing can be written"}
+          annotations: {summary: "the cluster has no leader, so writes fail"}
         - alert: AyderPeerAway
           expr: ayder_raft_peer_connected == 0
           for: 5m
-          annotations: {summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}: another failure may cost the majority"}
+          annotations: {summary: "{{ $labels.instance }} cannot reach {{ $labels.peer }}: another failure may break the quorum"}
         - alert: AyderFollowerBehind
           expr: ayder_raft_peer_lag_entries > 1000 and deriv(ayder_raft_peer_lag_entries[10m]) > 0
           for: 10m
-          annotations: {summary: "{{ $labels.peer }} cannot keep up"}
+          annotations: {summary: "replication lag of {{ $labels.peer }} is growing"}
         - alert: AyderDiskDamaged
           expr: ayder_raft_damaged == 1 or ayder_scrub_damaged_files > 0
-          annotations: {summary: "the disk of {{ $labels.instance }} loses bytes: replace it"}
+          annotations: {summary: "the disk of {{ $labels.instance }} has corrupt data; replace it"}
         - alert: AyderArchiveBehind
           expr: ayder_archive_lag_seconds > 60
           for: 1m
-          annotations: {summary: "the archive lacks the last {{ $value }} seconds: /ready of {{ $labels.instance }} gives the reason"}
-        - alert: AyderDiskNearlyFull # from the node exporter: adapt the mount point; in Kubernetes from the kubelet
+          annotations: {summary: "the archive lags by {{ $value }} seconds; see /ready on {{ $labels.instance }}"}
+        - alert: AyderDiskNearlyFull # needs the node exporter (adapt the mount point) or the kubelet
           expr: >-
             node_filesystem_avail_bytes{mountpoint="/var/lib/ayder"} / node_filesystem_size_bytes < 0.1
             or kubelet_volume_stats_available_bytes{persistentvolumeclaim=~"data-ayder-.+"} / kubelet_volume_stats_capacity_bytes < 0.1
@@ -43,24 +43,24 @@ spec:
           annotations: {summary: "the disk of {{ $labels.instance }} is nearly full: writes will be refused"}
         - alert: AyderKeysNearlyFull
           expr: ayder_kv_fill_ratio > 0.8
-          annotations: {summary: "writes of keys are refused at 0.9: raise kv.map_bytes on {{ $labels.instance }}"}
+          annotations: {summary: "the KV store is over 80% full and rejects writes at 90%; raise kv.map_bytes on {{ $labels.instance }}"}
         - alert: AyderCertificateEnds
           expr: ayder_http_certificate_expires_seconds - time() < 14 * 86400 or ayder_peer_certificate_expires_seconds - time() < 14 * 86400
-          annotations: {summary: "a certificate of {{ $labels.instance }} ends within two weeks: replace its files, no restart is needed"}
+          annotations: {summary: "a certificate of {{ $labels.instance }} expires within 14 days; replace its files"}
         - alert: AyderRenewalFails
           expr: ayder_renewals_failing > 0
           for: 5m
-          annotations: {summary: "{{ $labels.instance }} cannot use a new token or certificate: its /ready says why"}
+          annotations: {summary: "{{ $labels.instance }} cannot load a new token or certificate; see its /ready"}
         - alert: AyderRocketMemoryFull
           expr: increase(ayder_rocket_refused_total[5m]) > 0
-          annotations: {summary: "the memory of rocket topics is full on {{ $labels.instance }}"}
+          annotations: {summary: "rocket topic memory is full on {{ $labels.instance }}"}
         - alert: AyderQueryFailed
           expr: ayder_streams_failed > 0
-          annotations: {summary: "a continuous query has stopped: ayder stream ls"}
+          annotations: {summary: "a continuous query has failed; run ayder stream ls"}
         - alert: AyderConsumersBehind
           expr: ayder_group_lag_records > 1000 and deriv(ayder_group_lag_records[30m]) > 0
           for: 30m
-          annotations: {summary: "{{ $labels.group }} falls behind in {{ $labels.topic }}"}
+          annotations: {summary: "consumer lag of {{ $labels.group }} on {{ $labels.topic }} is growing"}
         - alert: AyderDeadLetters
           expr: increase(ayder_queue_dead_records_total[15m]) > 0
-          annotations: {summary: "workers of {{ $labels.group }} gave up on records of {{ $labels.topic }}"}
+          annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}

@@ -1,4 +1,4 @@
-# Has the Prometheus Operator ask each node for /metrics, ready or not. The job is called `ayder`, as the alerts expect.
+# Scrapes /metrics on every node, ready or not. The alerts expect the job name `ayder`.
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:

@@ -1,4 +1,4 @@
-# For clients: a ready node answers.
+# Routes clients to ready nodes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -8,7 +8,7 @@ spec:
   selector: {app.kubernetes.io/name: ayder}
   ports: [{name: http, port: 1109, targetPort: http}]
 ---
-# Gives each node a name of its own. Nodes must find each other before they are ready: they become ready together.
+# Gives each pod a DNS name even before it is ready, because readiness requires its peers.
 apiVersion: v1
 kind: Service
 metadata:

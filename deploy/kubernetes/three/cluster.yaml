@@ -1,18 +1,18 @@
-# What three nodes have that one has not.
+# Patches that turn the standalone node into a cluster of three.
 - {op: replace, path: /spec/replicas, value: 3}
 - op: add
   path: /spec/template/spec/topologySpreadConstraints
   value:
     - maxSkew: 1
       topologyKey: kubernetes.io/hostname
-      whenUnsatisfiable: ScheduleAnyway # DoNotSchedule, where there are three machines
+      whenUnsatisfiable: ScheduleAnyway # use DoNotSchedule with three or more machines
       labelSelector:
         matchLabels: {app.kubernetes.io/name: ayder}
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-# Whole names, because a pod knows its own from its first moment, without asking the DNS. Adapt them where the domain of the
-# Kubernetes cluster is not cluster.local.
+# Fully qualified names, because a pod can resolve its own without DNS. Change them if the Kubernetes cluster
+# domain is not cluster.local.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value:
@@ -30,7 +30,7 @@
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: AYDER_CLUSTER__TLS_KEY, value: /run/ayder/$(AYDER_RAFT__NODE_ID).key.pem}
-# Clients outside cannot follow a redirect to a pod, so the node that the service chose asks the leader for them.
+# External clients cannot follow redirects to pods, so followers forward their requests.
 - op: add
   path: /spec/template/spec/containers/0/env/-
   value: {name: AYDER_CLUSTER__FORWARD, value: "true"}

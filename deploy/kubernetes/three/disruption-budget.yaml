@@ -1,4 +1,4 @@
-# Whoever empties a machine waits until the other two nodes are ready.
+# A drain evicts a node only while the other two are ready.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:

@@ -1,4 +1,4 @@
-# Three nodes, of which one may fail: kubectl apply -k deploy/kubernetes/three. How to use it is in docs/operations/kubernetes.md.
+# A cluster of three nodes: kubectl apply -k deploy/kubernetes/three. See docs/operations/kubernetes.md.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../one, disruption-budget.yaml]

@@ -1,4 +1,4 @@
-"""A pretended ``kubectl``: as much as the manual uses, with the pods of ``deploy/kubernetes/`` as processes on this machine."""
+"""A fake ``kubectl`` that supports the manual's commands and runs the pods of ``deploy/kubernetes/`` as local processes."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ __all__ = ["Kubectl"]
 
 
 class Kubectl:
-    """The cluster that it talks to. ``home`` is where it is called, ``closing`` ends the pods."""
+    """A fake Kubernetes cluster. ``home`` is the working directory of ``kubectl``, and ``closing`` stops the pods."""
 
     def __init__(self, home: Path, folder: Path, ports: tuple[int, int], closing: ExitStack) -> None:
         self._home, self._folder, self._ports, self._closing = home, folder, ports, closing
@@ -31,7 +31,7 @@ class Kubectl:
         }
 
     def run(self, _machine: str, words: Sequence[str]) -> int:
-        """Do what the words say; the exit status."""
+        """Run a ``kubectl`` command and return its exit status."""
         match words:
             case ["apply", "-k", path]:
                 self._start(self._home / path)

@@ -1,10 +1,8 @@
-"""Pretended machines for pages that speak to an operator: ``ssh``, ``systemctl`` and others, with real nodes behind them.
+"""Fake machines for the operations pages, with stubs for ``ssh``, ``systemctl`` and other programs, and real nodes.
 
-Owns: what stands for the machines 10.0.0.1 to 10.0.0.4, called node-1 to node-4, their files, and the service ``ayder`` of each.
-Must not know: the pages.
-
-A block of a page is a shell script. ``Machines.run`` puts addresses, ports and folders of this machine into it
-(``Machines.real``). A service runs the ``ExecStart`` of its unit, and is started again when it fails.
+The machines node-1 to node-4 (10.0.0.1 to 10.0.0.4) each have a directory tree and an ``ayder`` service, which runs its
+unit's ``ExecStart`` and is restarted on failure. ``Machines.run`` executes a page's code block as a shell script, after
+substituting local addresses, ports and directories.
 """
 
 from __future__ import annotations
@@ -36,12 +34,12 @@ NAMES = ("node-1", "node-2", "node-3", "node-4")
 TOKEN = "an-operator-of-the-manual"
 _TOKENS = f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash(TOKEN)}"\n'
 _LOOKS_EVERY_MS = 50
-"""How often services that failed are looked for."""
+"""Interval, in milliseconds, between checks for failed services."""
 
 _PATHS = {
     "/opt/ayder/bin/": "", "/etc/": "$MACHINE_ROOT/etc/", "/var/lib/": "$MACHINE_ROOT/var/lib/", "sleep 1": "sleep 0.1",
 }  # fmt: skip
-"""What stands in a block, and what the shell of a machine gets."""
+"""Path prefixes in a code block, and their replacements in a machine's shell."""
 
 _PROGRAMS = {
     "journalctl": 'cat "$MACHINE_ROOT/log"',
@@ -80,14 +78,14 @@ class Service:
     """The service ``ayder`` of one machine."""
 
     root: Path
-    """Of the machine's files."""
+    """The root directory of the machine's files."""
     address: str
     port: int
     process: Forked | _Installed | None = None
     wanted: bool = False
 
     def start(self) -> None:
-        """Does what systemd does: run ``ExecStart``."""
+        """Run the unit's ``ExecStart``, as systemd would."""
         self.wanted = True
         if self.process is not None and self.process.poll() is None:
             return
@@ -96,7 +94,7 @@ class Service:
         (command,) = re.findall(r"^ExecStart=(.+)$", unit.read_text(), re.MULTILINE)
         words = command.partition(" serve ")[2].split()
         words = [word if word.startswith((f"{self.root}", "-")) else f"{self.root}{word}" for word in words]
-        for file in (self.root / "etc/ayder").glob("*.toml"):  # a path in a quoted text of the page
+        for file in (self.root / "etc/ayder").glob("*.toml"):  # a path inside a quoted string on the page
             file.write_text(file.read_text().replace("$MACHINE_ROOT", str(self.root)))
         environment = {"PATH": os.environ["PATH"], "AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
         with (self.root / "log").open("ab") as log:
@@ -117,11 +115,11 @@ class Service:
 
 
 class Machines:
-    """A context manager: nothing runs after it."""
+    """The fake machines, as a context manager that stops all their processes on exit."""
 
     def __init__(self, folder: Path) -> None:
         self.folder, self.here = folder, "operator"
-        """``here``: the machine on which the commands of the page are typed."""
+        """``here`` is the machine on which the page's commands run."""
         self.machines, self._bin = folder / "machines", folder / "bin"
         peers, clients = free_ports(2)
         self.services = {
@@ -131,7 +129,7 @@ class Machines:
             for path in ("home", "etc/ayder", "etc/systemd/system", "var/lib"):
                 (self.machines / name / path).mkdir(parents=True)
         self.instead = {"10.0.0.": "127.0.0.", "1109": str(clients), "1108": str(peers)}
-        """What stands in a page, and what is put there."""
+        """Addresses and ports on a page, and their local replacements."""
         self.variables = {"AYDER_URL": f"http://127.0.0.1:{clients}", "AYDER_TOKEN": TOKEN}
         self._bin.mkdir()
         for name, text in _PROGRAMS.items():
@@ -143,7 +141,7 @@ class Machines:
         self._supervisor = threading.Thread(target=self._supervise)
         self._ended = False
         self.closing = ExitStack()
-        """Of what a page needs besides."""
+        """Clean-up of additional resources that a page needs."""
 
     def __enter__(self) -> Self:
         self._supervisor.start()
@@ -168,7 +166,7 @@ class Machines:
         path.chmod(0o755)
 
     def program_here(self, name: str, run: Callable[[str, Sequence[str]], int]) -> None:
-        """Put a program there that calls a function of this process, with the machine and its arguments, for its exit status."""
+        """Install a program that calls a function in this process with the machine and arguments, and exits with its result."""
         self._here_run[name] = run
         self.program(name, _ASKS_THIS_PROCESS)
 
@@ -178,7 +176,7 @@ class Machines:
         (self.machines / name / "etc/ayder/ayder.toml").write_text(self.real(text) + _TOKENS)
 
     def start(self, *names: str, more: str = "") -> None:
-        """One node alone, or a cluster of these machines; returns when all are ready."""
+        """Start a standalone node or a cluster on these machines, and wait until all nodes are ready."""
         hosts = {name: f"10.0.0.{NAMES.index(name) + 1}" for name in names}
         members = "".join(f'  {{ id = "{name}", host = "{host}", raft_port = 1108 }},\n' for name, host in hosts.items())
         cluster = f'[cluster]\nname = "orders"\nnodes = [\n{members}]\n\n' if len(names) > 1 else ""
@@ -189,7 +187,7 @@ class Machines:
             self.run(f"until curl -sf -o ready http://{host}:1109/ready; do sleep 1; done")
 
     def _supervise(self) -> None:
-        """Answer programs until the end."""
+        """Serve calls from the stub programs until the context exits."""
         while not self._ended:
             if not select.select([self._asked], [], [], _LOOKS_EVERY_MS / 1000)[0]:
                 for service in self.services.values():
@@ -215,13 +213,13 @@ class Machines:
 
     # -- pages ----------------------------------------------------------------------------------------------------------------
     def real(self, text: str) -> str:
-        """A text of the page with the addresses and ports of this machine."""
+        """Return the text with local addresses and ports substituted."""
         for shown, real in self.instead.items():
             text = text.replace(shown, real)
         return text
 
     def run(self, code: str) -> subprocess.CompletedProcess[str]:
-        """Run a block as the page shows it. What it prints has no folder of this machine in it."""
+        """Run a code block, and remove local directory prefixes from its output."""
         code = self.real(code)
         for shown, real in _PATHS.items():
             code = code.replace(shown, real)

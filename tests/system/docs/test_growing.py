@@ -1,4 +1,4 @@
-"""docs/operations/standalone-to-cluster.md: its blocks run in order, on a node that runs alone and keeps its settings."""
+"""The examples in operations/standalone-to-cluster.md convert a standalone node without changing its settings."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ PAGE = "operations/standalone-to-cluster.md"
 
 
 class Place:
-    """A folder in which the blocks run, with free ports instead of those on the page; ends the nodes that they start."""
+    """A directory in which the examples run, with free ports substituted for those on the page."""
 
     def __init__(self, folder: Path, port: int) -> None:
-        """``port`` is that of the first node."""
+        """``port`` is the first node's client port."""
         self.folder = folder
         self._port = port
         self._peers = free_tens(port // 10)
@@ -41,12 +41,12 @@ class Place:
         program.chmod(0o755)
 
     def with_ports(self, text: str) -> str:
-        """The text with the ports of this place: 7001 … 7003 for peers, 1112 and 1113 for clients of the new nodes."""
+        """Substitute free ports for the peer ports 7001 to 7003 and the new nodes' client ports 1112 and 1113."""
         text = re.sub(r"\b700(?=[123$])", str(self._peers), text)
         return re.sub(r"\b111(?=[23$])", str(self._clients), text).replace("1109", str(self._port))
 
     def run(self, block: Example) -> str:
-        """What a block prints."""
+        """Run a code block and return its output."""
         done = subprocess.run(
             ["sh", "-eu", "-c", self.with_ports(block.code)],
             cwd=self.folder,
@@ -59,7 +59,7 @@ class Place:
         return done.stdout
 
     def end(self) -> None:
-        """End the nodes that were started here, and show what they said."""
+        """Kill the nodes that the examples started, and print their logs."""
         for number in (self.folder / "started").read_text().split():
             subprocess.run(["kill", "-KILL", number], check=False, capture_output=True)
         for log in sorted(self.folder.glob("node-*.log")):
@@ -67,7 +67,7 @@ class Place:
 
 
 def free_tens(*taken: int) -> int:
-    """The first digits of three free ports that end with 1, 2 and 3."""
+    """Return the common prefix of three free ports that end in 1, 2 and 3."""
     while True:
         tens = free_ports(1)[0] // 10
         if tens in taken:
@@ -80,7 +80,7 @@ def free_tens(*taken: int) -> int:
 
 @pytest.fixture
 def first(tmp_path: Path) -> Iterator[Server]:
-    """It has the same command in each life."""
+    """A standalone node that keeps its command line and port across restarts."""
     port = free_ports(1)[0]
 
     def command(data: Path, settings: Mapping[str, str]) -> list[str]:
@@ -91,7 +91,7 @@ def first(tmp_path: Path) -> Iterator[Server]:
         yield server
 
 
-def test_the_page_leads_from_one_node_to_three_and_back(tmp_path: Path, first: Server) -> None:
+def test_the_examples_convert_a_standalone_node_to_a_cluster_and_back(tmp_path: Path, first: Server) -> None:
     place = Place(tmp_path, first.port)
     try:
         blocks = list(examples(text_of(PAGE)))
@@ -106,7 +106,7 @@ def test_the_page_leads_from_one_node_to_three_and_back(tmp_path: Path, first: S
 
 
 def fits_soon(place: Place, block: Example) -> None:
-    """The answers are those of the page; a new node may take a moment for them."""
+    """Check a block's output against the page, retrying while a new node catches up."""
 
     said: list[str] = []
 

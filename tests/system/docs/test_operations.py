@@ -1,4 +1,4 @@
-"""docs/operations/: the blocks of each page run in order, on pretended machines with real nodes, and print what it shows."""
+"""The examples in docs/operations/ run in order on fake machines with real nodes, and produce the output shown."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ pytestmark = pytest.mark.slow
 
 
 def in_line(text: str) -> str:
-    """Columns are as wide as what is in them, and a node may be an entry behind at any moment."""
+    """Normalise column widths and replication lag, which vary between runs."""
     return re.sub(r"(?<= ready )\d+", "0", re.sub(" +", " ", text))
 
 
-# -- what is there before the first block of a page ----------------------------------------------------------------------------
+# -- the initial state for each page --
 def alone(machines: Machines) -> None:
-    """One node, and the operator is logged in on its machine."""
+    """Start a standalone node, on whose machine the commands run."""
     machines.here = "node-1"
     machines.start("node-1")
 
@@ -42,7 +42,7 @@ def nothing(machines: Machines) -> None:
 
 
 def three(machines: Machines) -> None:
-    """A cluster, and the operator is on a machine of his own."""
+    """Start a cluster; the commands run on a separate machine."""
     machines.start("node-1", "node-2", "node-3")
 
 
@@ -53,19 +53,19 @@ def with_prometheus(machines: Machines) -> None:
 
 
 def full(machines: Machines) -> None:
-    """A node that has filled its disk."""
+    """Start a node and fill its disk."""
     small = "".join(f"{name.partition('.')[2]} = {value}\n" for name, value in SMALL.items() if name.startswith("storage."))
     machines.here = "node-1"
     machines.start("node-1", more=f"[storage]\n{small}\n")
     records = "head -c 6000000 /dev/zero | tr '\\0' x | fold -w 2000"
-    for _ in range(20):  # on a slow machine the time of a call may be over before the disk is full
+    for _ in range(20):  # on a slow machine a request may time out before the disk is full
         if "full" in machines.run(f"{records} | ayder produce logs -p 0 --batch 10 --timeout 1s").stderr:
             return
     raise AssertionError("the disk has room for everything")
 
 
 def behind_nginx(machines: Machines) -> None:
-    """nginx runs already, as a service, and has no server for the node yet."""
+    """Start a node, and nginx without a server block for it."""
     if not (NGINX and shutil.which("openssl")):
         pytest.skip("nginx or openssl is not installed")
     alone(machines)
@@ -83,7 +83,7 @@ def behind_nginx(machines: Machines) -> None:
 
 
 def in_kubernetes(machines: Machines) -> None:
-    """The operator is in a checkout."""
+    """Provide a checkout's ``deploy`` directory and a fake ``kubectl``."""
     if not shutil.which("openssl"):
         pytest.skip("openssl is not installed")
     machines.variables.clear()
@@ -106,11 +106,11 @@ PLACES: dict[str, Callable[[Machines], None]] = {
     "deployment": nothing,
     "monitoring": with_prometheus,
 }
-"""The pages that are tried here."""
+"""The pages tested here, with their setup functions."""
 
 
 @pytest.mark.parametrize("page", PLACES)
-def test_a_page_does_what_it_says(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
+def test_examples_produce_the_output_shown(page: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
     blocks = list(examples((DOCS / "operations" / f"{page}.md").read_text(encoding="utf-8")))
     assert blocks
     disk = request.getfixturevalue("small_disk") if page == "full-disk" else None

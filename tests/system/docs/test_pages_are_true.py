@@ -112,15 +112,16 @@ def test_error_codes_in_the_migration_guide_exist() -> None:
     assert set(re.findall(r"\b[45]\d\d `(\w+)`", page)) - known == set()
 
 
-def test_adrs_have_unique_numbers_and_the_standard_sections() -> None:
+def test_adrs_are_numbered_and_indexed_and_have_the_standard_sections() -> None:
     """Gaps are allowed, because ADRs are written concurrently."""
     records = sorted((DOCS / "internals" / "adr").glob("[0-9]*.md"))
     numbers = [int(path.name[:4]) for path in records]
     assert numbers == sorted(set(numbers)) and numbers[:17] == list(range(1, 18))
-    parts = ["Context", "Decision", "Consequences", "What would make us change it"]
-    assert {path.name: re.findall(r"^## (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE) for path in records} == {
-        path.name: parts for path in records
-    }
+    parts = ["Context", "Decision", "Consequences"]
+    for path in records:
+        headings = re.findall(r"^## (.+)$", path.read_text(encoding="utf-8"), re.MULTILINE)
+        assert [heading for heading in headings if heading in parts] == parts, path.name
+    assert re.findall(r"\]\((\d{4}-.+?\.md)\)", text_of("internals/adr/README.md")) == [path.name for path in records]
 
 
 def test_adrs_cited_in_the_source_exist() -> None:

@@ -34,7 +34,7 @@ def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("importlib.metadata.entry_points", entry_points)
 
 
-async def test_a_node_runs_with_the_package_of_the_page(tmp_path: Path) -> None:
+async def test_a_node_uses_the_example_plug_ins(tmp_path: Path) -> None:
     source = {"topic": "sales", "partition": 0, "decode": {"type": "csv", "schema_text": "name,price"}}
     async with running(storage__log="timed", storage__data_dir=tmp_path) as client:
         assert type(client.node.broker.store) is log_store_backend("timed").store

@@ -1,6 +1,6 @@
-"""The blocks of operations/credential-rotation.md and troubleshooting.md run in order on a node with TLS.
+"""The examples in operations/credential-rotation.md and troubleshooting.md run in order on a node with TLS.
 
-Where a page waits a second, SIGHUP has the node look at its files at once.
+Each ``sleep 1`` is replaced by SIGHUP, which reloads the credentials immediately.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ def issue(folder: Path, authority: trustme.CA, days: int) -> None:
 
 @pytest.fixture
 def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
-    """The environment of a shell on the machine of a node. It has a certificate that ends soon where the page renews it."""
+    """Start a node and yield a shell environment for it. For the rotation page, its certificate is about to expire."""
     etc, home, authority, (port,) = tmp_path / "etc/ayder", tmp_path / "home", trustme.CA(), free_ports(1)
     issue(etc, authority, days=5 if page == "credential-rotation" else 90)
     issue(home / "renewed", authority, days=90)
@@ -82,7 +82,7 @@ def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
 
 
 @pytest.mark.parametrize("page", ["credential-rotation", "troubleshooting"])
-def test_the_page_does_what_it_says(page: str, machine: dict[str, str]) -> None:
+def test_examples_produce_the_output_shown(page: str, machine: dict[str, str]) -> None:
     kept: dict[str, str] = {}
     for block in examples(text_of(f"operations/{page}.md")):
         code = block.code.replace("sleep 1", "kill -HUP $NODE; sleep 0.1")
@@ -97,6 +97,6 @@ def test_the_page_does_what_it_says(page: str, machine: dict[str, str]) -> None:
             assert fits(documents(block.shown), documents(done.stdout)), f"{where} printed\n{done.stdout}"
         elif block.shown_as:
             assert text_fits(block.shown, done.stdout), f"{where} printed\n{done.stdout}{done.stderr}"
-        for name, value in re.findall(r'^export (\w+)="\$\((.+)\)"$', block.code, re.MULTILINE):  # the shell of a page goes on
+        for name, value in re.findall(r'^export (\w+)="\$\((.+)\)"$', block.code, re.MULTILINE):  # keep exports for later blocks
             found = subprocess.run(["sh", "-c", value], env=machine, capture_output=True, text=True, check=True)
             kept[name] = found.stdout.strip()

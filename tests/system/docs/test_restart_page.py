@@ -1,4 +1,4 @@
-"""docs/operations/rolling-restart.md: its blocks run in order on three nodes, each a service on a "machine" of its own."""
+"""The examples in operations/rolling-restart.md run in order on three nodes, each a service on a fake machine."""
 
 from __future__ import annotations
 
@@ -37,13 +37,13 @@ echo $! > "$1.pid"
 
 @attrs.frozen
 class Machines:
-    """The nodes, and the folder with the programs of the page. ``urls``: what is real for each address of the page."""
+    """The nodes and the directory of stub programs. ``urls`` maps each address on the page to a real one."""
 
     folder: Path
     urls: dict[str, str]
 
     def run(self, code: str) -> str:
-        """What a block prints, with the addresses of the page."""
+        """Run a code block and return its output, with the page's addresses."""
         for shown, real in self.urls.items():
             code = code.replace(shown, real)
         path = f"{self.folder / 'bin'}:{os.environ['PATH']}"
@@ -76,7 +76,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
         (tmp_path / "bin" / name).chmod(0o755)
     for member in members:
         flags = [flag.replace(" ", "") for flag in serve_flags(member, members, str(tmp_path))]
-        flags += ["--set", "raft.election_timeout_ms=3000"]  # on a busy machine nodes are silent for longer than usual
+        flags += ["--set", "raft.election_timeout_ms=3000"]  # avoid spurious elections on a busy machine
         (tmp_path / f"{member.id}.flags").write_text(" ".join(flags))
     found = Machines(tmp_path, {f"http://10.0.0.{number}:1109": one.client_url for number, one in enumerate(members, 1)})
     try:
@@ -109,7 +109,7 @@ def _until_second_leads(port: int) -> None:
 
 
 @pytest.mark.skipif(shutil.which("nohup") is None, reason="the services are started with nohup")
-def test_nodes_are_restarted_as_the_page_says(machines: Machines) -> None:
+def test_examples_produce_the_output_shown(machines: Machines) -> None:
     prelude, *blocks = examples(text_of("operations/rolling-restart.md"))
     assert len(blocks) == 3
     for block in blocks:
