@@ -124,7 +124,7 @@ def test_a_page_is_printed_unchanged(name: str, file: str, cli: Cli) -> None:
     [
         ("kv-stoer", "did you mean guides/kv-store"),
         ("kesy", "did you mean guides/kv-store"),
-        ("ayder", "did you mean deploy/grafana/"),
+        ("ayder", " or deploy/grafana/"),
         ("../README", "`ayder docs` lists all"),
         ("zookeeper", "ayder docs --search"),
     ],

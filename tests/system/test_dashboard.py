@@ -56,7 +56,7 @@ def test_no_alert_aggregates_across_clusters() -> None:
 def test_a_healthy_cluster_does_not_hide_one_without_a_leader(tmp_path: Path) -> None:
     roles = {"east": 0, "west": 1}
     series = [{"series": f'ayder_raft_role{{cluster="{name}"}}', "values": f"{role}x5"} for name, role in roles.items()]
-    alert = {"exp_labels": {"cluster": "west"}, "exp_annotations": {"summary": "no node leads: nothing can be written"}}
+    alert = {"exp_labels": {"cluster": "west"}, "exp_annotations": {"summary": "the cluster has no leader, so writes fail"}}
     check = {"eval_time": "3m", "alertname": "AyderNoLeader", "exp_alerts": [alert]}
     test = {"interval": "1m", "input_series": series, "alert_rule_test": [check]}
     (tmp_path / "test.yml").write_text(json.dumps({"rule_files": [str(DEPLOY / "alerts.yml")], "tests": [test]}))
