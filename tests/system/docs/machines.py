@@ -226,9 +226,16 @@ class Machines:
         root = self.machines / self.here
         path = f"{self._bin}:{os.environ['PATH']}"
         environment = {"PATH": path, "HOME": str(root / "home"), "MACHINE": self.here, "MACHINE_ROOT": str(root)}
-        done = subprocess.run(
-            [shutil.which("sh") or "sh", "-eu", "-c", code],
-            cwd=root / "home", env=environment | self.variables, capture_output=True, text=True, timeout=120, check=False,
-        )  # fmt: skip
+        command = [shutil.which("sh") or "sh", "-eu", "-c", code]
+        with subprocess.Popen(
+            command, cwd=root / "home", env=environment | self.variables, text=True, process_group=0,
+            stdout=subprocess.PIPE, stderr=subprocess.PIPE,
+        ) as shell:  # fmt: skip
+            try:
+                stdout, stderr = shell.communicate(timeout=120)
+            except subprocess.TimeoutExpired:
+                os.killpg(shell.pid, signal.SIGKILL)  # the shell's children would otherwise keep polling
+                raise
+        done = subprocess.CompletedProcess(command, shell.returncode, stdout, stderr)
         done.stdout = re.sub(rf"{re.escape(str(self.machines))}/[\w-]+(?=/)", "", done.stdout)
         return done
