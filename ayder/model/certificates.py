@@ -1,9 +1,7 @@
-"""When X.509 certificates begin and end to be valid, from PEM or DER.
+"""Read the validity period of X.509 certificates in PEM or DER form.
 
-Must not know: files, keys, who signed what: TLS itself checks those. Python's standard library reads the dates only of a
-certificate that a peer has sent and that was verified.
-
-Source: RFC 5280 section 4.1 (the order of the fields), section 4.1.2.5 (the two forms of a time).
+The standard library exposes these dates only for a verified peer certificate. Keys and signatures are left to TLS. See RFC
+5280 section 4.1 (field order) and section 4.1.2.5 (the two time formats).
 """
 
 from __future__ import annotations
@@ -22,29 +20,32 @@ _VERSION: Final = 0xA0
 _UTC_TIME: Final = 0x17
 _GENERALIZED_TIME: Final = 0x18
 _BEFORE_VALIDITY: Final = 3
-"""Fields between the version and the validity: serial number, algorithm, issuer."""
+"""Number of fields between the version and the validity: serial number, signature algorithm and issuer."""
 
 
 class Validity(NamedTuple):
-    """Seconds since 1970."""
+    """A validity period, in seconds since the Unix epoch."""
 
     begins_s: int
     ends_s: int
 
 
 def common_validity(pem: str) -> Validity:
-    """When all certificates of a PEM file are valid. Raises ``ValueError`` where it has none, or one that cannot be read."""
+    """Return the period in which all certificates in a PEM file are valid.
+
+    Raises ``ValueError`` if the file has no certificate or a malformed one.
+    """
     try:
         found = [validity_of_der(base64.b64decode(one)) for one in _PEM.findall(pem)]
     except binascii.Error as error:
-        raise ValueError(f"a certificate is no base64: {error}") from error
+        raise ValueError(f"a certificate is not valid base64: {error}") from error
     if not found:
-        raise ValueError("there is no certificate in it")
+        raise ValueError("the file contains no certificate")
     return Validity(max(one.begins_s for one in found), min(one.ends_s for one in found))
 
 
 def validity_of_der(der: bytes) -> Validity:
-    """When one certificate is valid. Raises ``ValueError``."""
+    """Return the validity period of a DER certificate. Raises ``ValueError`` if it is malformed."""
     try:
         certificate, _ = _element(der, 0, _SEQUENCE)
         fields, _ = _element(certificate, 0, _SEQUENCE)
@@ -55,19 +56,19 @@ def validity_of_der(der: bytes) -> Validity:
         begins, after = _time(validity, 0)
         return Validity(begins, _time(validity, after)[0])
     except (IndexError, UnicodeDecodeError) as error:
-        raise ValueError("a certificate is cut short or damaged") from error
+        raise ValueError("a certificate is truncated or corrupt") from error
 
 
 def _element(data: bytes, at: int, tag: int | None = None) -> tuple[bytes, int]:
-    """The content of the element at this place, and the place behind it."""
+    """Return the content of the DER element at position ``at``, and the position after the element."""
     if tag is not None and data[at] != tag:
-        raise ValueError("this is no certificate")
+        raise ValueError("the data is not an X.509 certificate")
     length, start = data[at + 1], at + 2
     if length & 0x80:
         size = length & 0x7F
         length, start = int.from_bytes(data[start : start + size], "big"), start + size
     if start + length > len(data):
-        raise ValueError("a certificate is cut short")
+        raise ValueError("a certificate is truncated")
     return data[start : start + length], start + length
 
 
@@ -77,5 +78,5 @@ def _time(data: bytes, at: int) -> tuple[int, int]:
     if data[at] == _UTC_TIME:
         written = ("19" if written[:2] >= "50" else "20") + written
     elif data[at] != _GENERALIZED_TIME:
-        raise ValueError("a certificate says no time where its validity should be")
+        raise ValueError("a certificate's validity field does not contain a time")
     return int(datetime.strptime(written, "%Y%m%d%H%M%SZ").replace(tzinfo=UTC).timestamp()), after

@@ -1,18 +1,13 @@
-"""The clock of log entries, and wake-up times that periodic tasks share.
+"""The clock that timestamps log entries, and aligned wake-up times for periodic tasks.
 
-Owns: how log time passes, from where it goes on after a start, the rounding of wake-up times. Must not know: what is stamped,
-which tasks wake, files. The clocks are arguments.
+**Log time** (``LogClock``) drives record retention and key expiry, so it must advance with real time and ignore changes to
+the wall clock. It continues from the time of the newest entry, using a clock that never jumps. When the time elapsed since
+that entry is unknown, log time runs late rather than early. Between two readings, log time advances by exactly the elapsed
+time, unless the clock is paused, ``advance`` is called or the leader sets it (guarantees TTL-1 and TTL-5; ADR 0031).
 
-**Wake-up times** (``next_wake``). Each wake of an idle process costs 60 to 300 µs, and tasks that wake at the same moment share
-one. So a periodic task sleeps *until* the next multiple of its interval on Trio's clock, not *for* its interval. Intervals are
-multiples of each other.
-
-**Log time** (``LogClock``). Records age and keys expire by it, so it passes as time does and follows no clock that people set: it
-counts on from the time of the newest entry with a clock that never jumps. Where the time since that entry is not known, log time
-is late rather than early.
-
-Invariant: between two readings that are ``elapsed`` apart, log time moves by ``elapsed``, unless the clock is paused, ``advance``
-was called or a leader was heard. Source: guarantees TTL-1 and TTL-5; ADR 0031.
+**Wake-up times** (``next_wake``). Waking an idle process costs 60 to 300 µs, and tasks that wake at the same moment share
+that cost. A periodic task therefore sleeps *until* the next multiple of its interval on Trio's clock, not *for* its interval,
+and the intervals are multiples of each other.
 """
 
 from __future__ import annotations
@@ -27,52 +22,52 @@ __all__ = ["ClockReading", "LogClock", "log_time_at_start", "next_wake"]
 
 _NS_PER_MS: Final = 1_000_000
 _BELIEVED_MS: Final = 86_400_000
-"""So far beyond the newest entry the wall clock is believed where nothing else tells how much time has passed."""
+"""How far past the newest entry the wall clock is trusted when there is no other measure of the elapsed time."""
 _MAX_SKEW_MS: Final = 1_000
 _MAX_DRIFT: Final = 0.0002
 """Two clocks of one machine agree if they differ by less than the skew plus this fraction of the measured interval."""
 
 
 class LogClock:
-    """The clock of log entries. ``boot_ns`` counts the nanoseconds since the machine was started, sleep included."""
+    """The source of log time. ``boot_ns`` returns the nanoseconds since the machine booted, including time spent suspended."""
 
     def __init__(self, boot_ns: Callable[[], int], log_time_ms: int, *, paused: bool = False) -> None:
-        """``log_time_ms`` is log time now. A ``paused`` clock stands still, unless a leader sets it."""
+        """Start the clock at ``log_time_ms``. A ``paused`` clock does not advance unless a leader sets it."""
         self.paused = paused
         self._boot_ns: Callable[[], int] = (lambda: 0) if paused else boot_ns
         self._offset_ns = log_time_ms * _NS_PER_MS - self._boot_ns()
 
     def now_ms(self) -> int:
-        """The log time of an entry that is made now."""
+        """Return the current log time in milliseconds."""
         return (self._boot_ns() + self._offset_ns) // _NS_PER_MS
 
     def entry_received(self, log_time_ms: int) -> None:
-        """An entry of the leader has this time. It may have been stamped long ago, so this clock never goes back to it."""
+        """Catch up with the time of an entry from the leader. The entry may be old, so this never moves the clock backwards."""
         if log_time_ms > self.now_ms():
             self.follow(log_time_ms)
 
     def follow(self, log_time_ms: int) -> None:
-        """This is log time now, the leader says."""
+        """Set the clock to the leader's current log time."""
         self._offset_ns = log_time_ms * _NS_PER_MS - self._boot_ns()
 
     def advance(self, elapsed_ms: int) -> None:
-        """So much more time has passed than this clock knew of."""
+        """Move the clock forward by time that passed without being counted."""
         assert elapsed_ms >= 0, elapsed_ms
         self._offset_ns += elapsed_ms * _NS_PER_MS
 
 
 @attrs.frozen(slots=True)
 class ClockReading:
-    """Log time together with the boot clock, which counts since the machine booted. ``boot_id`` is empty where it is unknown.
+    """A simultaneous reading of log time and the boot clock. ``boot_id`` is empty if it is unknown.
 
-    ``log_time_ms`` is 0 while the log has no entry, because log time is then only what a wall clock says.
+    ``log_time_ms`` is 0 while the log is empty, because log time is then just the wall clock.
     """
 
     boot_id: str
     boot_ns: int
     log_time_ms: int
     wall_ms: int = 0
-    """The wall clock; 0 in the readings of release 0.2.0."""
+    """The wall-clock time, or 0 in readings saved by release 0.2.0."""
     resuming: bool = False
     """Whether log time was stopped on purpose, by a restore or a pause, and timestamps have not been corrected for that yet."""
     explained_until_ms: int = 0
@@ -80,14 +75,14 @@ class ClockReading:
 
     @classmethod
     def stopped_at(cls, log_time_ms: int) -> ClockReading:
-        """A reading from which the next start continues at ``log_time_ms``, however much time passes until then."""
+        """Return a reading that makes the next start continue at ``log_time_ms``, however much time passes until then."""
         return cls("", 0, log_time_ms, resuming=True)
 
     def elapsed_ms(self, now: ClockReading, wall_ms: int) -> int | None:
-        """The time from this reading to ``now``; ``None`` if the boot clock cannot tell, as after a reboot.
+        """Return the time from this reading to ``now``, or ``None`` if the boot clock cannot tell, as after a reboot.
 
-        Without two boot ids to compare, the boot clock is trusted if the wall clock has advanced by the same amount. A reboot or
-        a move to another machine shifts only one of the two, and so does setting the wall clock.
+        Without two boot ids to compare, the boot clock is trusted if the wall clock has advanced by the same amount. A reboot
+        or a move to another machine shifts only one of the two, and so does setting the wall clock.
         """
         if self.boot_ns > now.boot_ns or not (self.boot_id or self.boot_ns):
             return None
@@ -99,10 +94,11 @@ class ClockReading:
 
 
 def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entry_ms: int, wall_ms: int) -> tuple[int, bool]:
-    """Log time when a node starts, and whether it counts all time that has passed.
+    """Return the log time at which a node starts, and whether it accounts for all the time that has passed.
 
-    ``saved`` is the last reading of an earlier run. It is ``None`` for a new directory and for one of release 0.1.0, whose log
-    time was the wall clock. ``newest_entry_ms`` is 0 for an empty log. Of ``now``, only the boot clock is used.
+    ``saved`` is the last reading from a previous run. It is ``None`` for a new directory and for one written by release
+    0.1.0, whose log time was the wall clock. ``newest_entry_ms`` is 0 for an empty log. Only the boot clock of ``now`` is
+    used.
     """
     if not newest_entry_ms and (saved is None or not saved.log_time_ms):
         return wall_ms, True
@@ -116,9 +112,9 @@ def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entr
 
 
 _SHORTEST_SLEEP = 0.1
-"""Of an interval: a multiple that is nearer than this is passed over."""
+"""Minimum sleep, as a fraction of the interval. A wake-up time closer than this is skipped."""
 
 
 def next_wake(now: float, interval_s: float) -> float:
-    """The next multiple of ``interval_s``, so that tasks with such intervals wake together; times in seconds of one clock."""
+    """Return the next multiple of ``interval_s`` after ``now``, in seconds, so that periodic tasks wake together."""
     return math.floor(now / interval_s + 1 + _SHORTEST_SLEEP) * interval_s

@@ -1,15 +1,12 @@
-"""The replicated commands, and the block that carries many of them as one log entry.
-
-Owns: the commands, their versioned binary form, the block layout. Must not know: what applying a command does
-(``broker/state/machine.py``), where it comes from.
+"""The replicated commands and their binary encoding, and the block that packs many commands into one log entry.
 
 A block is ``u8 version, 3 zero bytes, u32 command count``, followed by the commands: ``u8 tag, u8 version, u16 0, u32 body
-length, body``. The body of a RUN is a run as ``runs.py`` lays it out: the producer's bytes are copied into the block once, and
-are read from there. The same holds for the commands of the key-value store (``kv/commands.py``). All other bodies are small and
-rare, and are MessagePack arrays.
+length, body``. The body of a RUN is a run in the layout of ``runs.py``: the producer's bytes are copied into the block once
+and are read from there. KV commands (``kv/commands.py``) and queue operations are also read in place. All other bodies are
+small and infrequent, and are MessagePack arrays. ``broker/state/machine.py`` applies the commands.
 
-Invariants: a tag or version that this release does not know stops the node (``CorruptLog``); if it were skipped, two nodes could
-disagree. The encoding depends on the command alone.
+An unknown tag or version stops the node with ``CorruptLog``, because skipping it could make two nodes diverge. A command's
+encoding depends only on the command.
 """
 
 from __future__ import annotations
@@ -96,7 +93,7 @@ BLOCK_VERSION: Final = 1
 COMMAND_VERSION: Final = 1
 RUN: Final = 1
 QUEUE_STEPS: Final = 25
-"""What workers of one queue did (``queue_steps.py``)."""
+"""Tag of the command that holds a batch of operations on one queue (``queue_steps.py``)."""
 
 _BLOCK = struct.Struct("<B3xI")
 _COMMAND = struct.Struct("<BBHI")
@@ -105,7 +102,7 @@ COMMAND_HEADER_BYTES: Final = _COMMAND.size
 
 
 class Retention(msgspec.Struct, array_like=True, frozen=True):
-    """How long records are kept. ``None`` leaves it to the next wider scope (partition, topic, ``*``); 0 is no limit."""
+    """A retention policy. ``None`` inherits from the next wider scope (partition, topic, ``*``), and 0 means no limit."""
 
     ttl_ms: int | None = None
     max_bytes: int | None = None
@@ -127,9 +124,9 @@ class CreateTopic(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TopicSchema(msgspec.Struct, array_like=True, frozen=True):
-    """The schema that the values of a topic must have, and how they are encoded.
+    """The schema that a topic's values must match, and their encoding.
 
-    ``version`` 0: the latest there is; ``encoding``: json or binary; ``framing``: none or confluent.
+    ``version`` 0 means the latest version. ``encoding`` is "json" or "binary", and ``framing`` is "none" or "confluent".
     """
 
     name: str
@@ -139,20 +136,20 @@ class TopicSchema(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CreateCheckedTopic(CreateTopic, array_like=True, frozen=True):
-    """Create a topic with a schema, or give an existing topic with these settings this schema; ``None``: no schema."""
+    """Create a topic with a schema, or set the schema of an existing topic with the same settings. ``None`` means no schema."""
 
     schema: TopicSchema | None
 
 
 class SetTopicSchema(msgspec.Struct, array_like=True, frozen=True):
-    """Check the values of a topic against a schema from now on; ``None``: no longer. Existing records stay as they are."""
+    """Validate a topic's new values against a schema, or stop validating if it is ``None``. Existing records are unaffected."""
 
     topic: str
     schema: TopicSchema | None
 
 
 class GrowTopic(msgspec.Struct, array_like=True, frozen=True):
-    """Give a topic so many partitions: the new ones are empty, and the others stay as they are. Fewer are refused."""
+    """Increase a topic's partition count. New partitions are empty and existing ones are unchanged. A decrease is rejected."""
 
     topic_id: int
     partitions: int
@@ -165,7 +162,7 @@ class DeleteTopic(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CommitOffset(msgspec.Struct, array_like=True, frozen=True):
-    """The last offset that a consumer group has processed; -1, with ``reset``: none."""
+    """The last offset that a consumer group has processed. An offset of -1 with ``reset`` means that it has processed none."""
 
     topic_id: int
     partition: int
@@ -181,9 +178,9 @@ class CommitOffsets(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SetRetention(msgspec.Struct, array_like=True, frozen=True):
-    """Change the fields of a retention policy that are not ``None``.
+    """Update the fields of a retention policy that are not ``None``.
 
-    The policy is that of a partition, of a topic, or of ``*``, from which all topics inherit.
+    The policy belongs to a partition, to a topic, or to ``*``, from which all topics inherit.
     """
 
     topic: str
@@ -192,7 +189,7 @@ class SetRetention(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TrimPartition(msgspec.Struct, array_like=True, frozen=True):
-    """The new start of a partition; ``bytes_before`` counts the record bytes it had taken before that offset."""
+    """A partition's new log start offset. ``bytes_before`` is the total of record bytes appended before that offset."""
 
     uid: int
     log_start_offset: int
@@ -200,7 +197,7 @@ class TrimPartition(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TrimPartitions(msgspec.Struct, array_like=True, frozen=True):
-    """Move the starts of partitions up (retention, delete-before); a lower start changes nothing."""
+    """Advance log start offsets, for retention or delete-before. An offset below the current start is ignored."""
 
     trims: tuple[TrimPartition, ...]
 
@@ -217,9 +214,9 @@ class BatchHead(msgspec.Struct, array_like=True, frozen=True):
 
 
 class PutStream(msgspec.Struct, array_like=True, frozen=True):
-    """Create a continuous query; if it exists with this text, nothing changes.
+    """Create a continuous query. Nothing changes if it already exists with the same spec.
 
-    ``incarnation`` tells it from earlier queries of the same name.
+    ``incarnation`` distinguishes the query from earlier ones with the same name.
     """
 
     name: str
@@ -228,13 +225,13 @@ class PutStream(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DeleteStream(msgspec.Struct, array_like=True, frozen=True):
-    """Delete a continuous query. Its output stays."""
+    """Delete a continuous query but keep its output."""
 
     name: str
 
 
 class SetStreamState(msgspec.Struct, array_like=True, frozen=True):
-    """Set the state of a continuous query: running, paused, or failed with a reason. ``incarnation`` 0 stands for any."""
+    """Set a continuous query's state to running, paused, or failed with a reason. ``incarnation`` 0 matches any."""
 
     name: str
     incarnation: int
@@ -243,10 +240,11 @@ class SetStreamState(msgspec.Struct, array_like=True, frozen=True):
 
 
 class StreamStep(msgspec.Struct, array_like=True, frozen=True):
-    """Make the next ``guarded`` commands of the block one step of a continuous query: they take effect only if the step does.
+    """Make the block's next ``guarded`` commands one step of a continuous query. They take effect only if the step is accepted.
 
-    A step does if the query runs and this is the next one of its incarnation (``fence.py``). ``next_offsets`` has the positions
-    of the sources that were read; ``facts`` is the state of the operators, opaque here.
+    A step is accepted if the query is running and ``seq`` is the next number in its incarnation (``fence.py``).
+    ``next_offsets`` holds the positions of the sources that were read. ``facts`` is the operators' metadata, which is opaque
+    here.
     """
 
     name: str
@@ -258,11 +256,11 @@ class StreamStep(msgspec.Struct, array_like=True, frozen=True):
 
 
 class ErasingStep(StreamStep, array_like=True, frozen=True):
-    """A step that deletes what was erased from the state of a continuous query. It takes effect though the query does not run."""
+    """A step that removes erased data from a continuous query's state. It is accepted even if the query is not running."""
 
 
 class RaiseLevel(msgspec.Struct, array_like=True, frozen=True):
-    """From here on the log may hold the commands of ``level``: nodes that do not know them can no longer be members."""
+    """Raise the feature level. Later entries may use the commands of ``level``, so all members must support them."""
 
     level: int
 
@@ -280,10 +278,10 @@ class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
 
 
 class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
-    """Records from this entry on have their log time plus ``correction_ms`` as their timestamp.
+    """From this entry on, a record's timestamp is its log time plus ``correction_ms``.
 
-    ``uncounted_ms`` of it may be time that passed while no node could count it; ``None``: all time was counted. No record is
-    older than ``forget_before_ms``, so corrections that ended before are needed no more.
+    Up to ``uncounted_ms`` of the correction may be time that passed while no node could count it; ``None`` means that all
+    time was counted. No record is older than ``forget_before_ms``, so corrections that ended before then can be dropped.
     """
 
     correction_ms: int
@@ -292,12 +290,11 @@ class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Erase(msgspec.Struct, array_like=True, frozen=True):
-    """Erase the records with these keys that the topics have before this entry.
+    """Erase the records with the given keys that were appended to the topics before this entry.
 
-    ``digests``: ``erasing.digest_of`` each key, and ``digest_of_stored`` each key of the key-value store.
-
-    ``deleted``: the files of the key-value store shall let go of deleted keys too. Of erasures up to ``forget_until`` no member
-    has anything left, so they need not be remembered.
+    ``digests`` holds ``digest_of`` each record key and ``digest_of_stored`` each KV key. If ``deleted`` is true, deleted keys
+    are also purged from the KV store's files. Erasures up to log index ``forget_until`` are complete on every member and can
+    be dropped.
     """
 
     topic_ids: tuple[int, ...]
@@ -308,18 +305,18 @@ class Erase(msgspec.Struct, array_like=True, frozen=True):
 
 
 class QueueSettings(msgspec.Struct, array_like=True, frozen=True):
-    """How a queue gives out records. ``max_attempts`` 0: for ever."""
+    """A queue's delivery settings. A ``max_attempts`` of 0 means no limit."""
 
     order: str = "none"
     max_attempts: int = 0
     dead_letter: str = ""
-    """The topic that takes a record after its last attempt."""
+    """The topic to which a record is moved after its last attempt, or empty for none."""
     backoff_ms: tuple[int, ...] = ()
-    """How long a record waits after its first, second, … attempt; the last one counts for all further attempts."""
+    """The redelivery delays after a record's first, second and later attempts. The last value applies to all further attempts."""
 
 
 class PutQueue(msgspec.Struct, array_like=True, frozen=True):
-    """Have a consumer group share a topic as a queue with these settings; ``None``: with those it has, else the usual ones."""
+    """Create or update a consumer group's queue on a topic. ``None`` keeps the settings, or uses ``QueueSettings()`` if new."""
 
     topic_id: int
     group: str
@@ -327,13 +324,13 @@ class PutQueue(msgspec.Struct, array_like=True, frozen=True):
 
 
 class DeleteQueue(msgspec.Struct, array_like=True, frozen=True):
-    """Forget a queue: its settings, and who has which record. The committed offsets of its group stay."""
+    """Delete a queue's settings and leases, but keep its group's committed offsets."""
 
     queue_id: int
 
 
 class ClaimPartitions(msgspec.Struct, array_like=True, frozen=True):
-    """Partitions of a queue belong to this worker from now on. The leases of another worker there end."""
+    """Assign partitions of a queue to a worker, ending any other worker's leases on them."""
 
     queue_id: int
     partitions: tuple[int, ...]
@@ -341,14 +338,14 @@ class ClaimPartitions(msgspec.Struct, array_like=True, frozen=True):
 
 
 class EndsAt(msgspec.Struct, array_like=True, frozen=True, tag=1):
-    """The partition exists, and this is the next offset that it assigns; ``None``: whatever that is."""
+    """Condition that the partition exists and that its next offset is ``offset``. ``None`` matches any offset."""
 
     uid: int
     offset: int | None = None
 
 
 class CommittedAt(msgspec.Struct, array_like=True, frozen=True, tag=2):
-    """The group has committed this offset in the partition; ``None``: it has committed none there."""
+    """Condition that the group's committed offset in the partition is ``offset``. ``None`` requires that there is none."""
 
     uid: int
     group: str
@@ -356,20 +353,21 @@ class CommittedAt(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class LeasesHeld(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Records of a queue belong to these leases still: (partition, first offset, count, lease) each."""
+    """Condition that each (partition, first offset, count, lease) range of a queue is still held by its lease."""
 
     queue_id: int
     ranges: tuple[tuple[int, int, int, int], ...]
 
 
 Condition = EndsAt | CommittedAt | LeasesHeld
-"""What can be judged by the state of topics, groups and queues alone (ADR 0033). A tag never changes its meaning."""
+"""A condition that depends only on the state of topics, groups and queues (ADR 0033). A tag never changes its meaning."""
 
 
 class Guard(msgspec.Struct, array_like=True, frozen=True):
-    """Make the next ``guarded`` commands of the block one group: they take effect only if all conditions hold.
+    """Make the block's next ``guarded`` commands take effect only if all conditions hold.
 
-    None of them may be a command of the key-value store: after a restart that may replay the block without this state.
+    KV commands cannot be guarded: after a restart, the KV store may replay the block without the state that the conditions
+    need.
     """
 
     conditions: tuple[Condition, ...]
@@ -384,21 +382,21 @@ QueueCommand = PutQueue | DeleteQueue | ClaimPartitions
 Command = CreateTopic | GrowTopic | DeleteTopic | RecordCommand | StreamCommand | SchemaCommand | NodeCommand | QueueCommand
 
 CLOCK_LEVEL: Final = 1
-"""The level from which the log may hold ``CorrectClock``. Release 0.1.0 knows level 0."""
+"""Feature level required for ``CorrectClock``. Release 0.1.0 supports only level 0."""
 GROUPS_LEVEL: Final = 1
-"""The level from which a group that is reset to the start stays known."""
+"""Feature level from which a group that is reset to the start continues to exist."""
 GUARD_LEVEL: Final = 1
-"""The level from which the log may hold ``Guard``."""
+"""Feature level required for ``Guard``."""
 TRANSACTIONS_LEVEL: Final = 1
-"""The level from which the log may hold ``KV_TRANSACTION``."""
+"""Feature level required for ``KV_TRANSACTION``."""
 PARTITIONS_LEVEL: Final = 1
-"""The level from which the log may hold ``GrowTopic``."""
+"""Feature level required for ``GrowTopic``."""
 QUEUES_LEVEL: Final = 1
-"""The level from which the log may hold the commands of queues."""
+"""Feature level required for queue commands."""
 ERASE_LEVEL: Final = 1
-"""The level from which the log may hold ``Erase`` and ``ErasingStep``."""
+"""Feature level required for ``Erase`` and ``ErasingStep``."""
 IDEMPOTENCY_LEVEL: Final = 2
-"""The level from which the log may hold ``SetIdempotencyPolicy``, ``KV_FORGET`` and KV idempotency keys with a minimum."""
+"""Feature level required for ``SetIdempotencyPolicy``, ``KV_FORGET`` and KV idempotency keys with a minimum lifetime."""
 
 _TAGS: Final[dict[type[Command], int]] = {
     CreateTopic: 2,
@@ -433,12 +431,12 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 def encode_command(command: Command) -> tuple[int, bytes]:
-    """The tag and the body of a command."""
+    """Return a command's tag and encoded body."""
     return _TAGS[type(command)], _encoder.encode(command)
 
 
 def encode_block(commands: Sequence[tuple[int, bytes | bytearray]]) -> bytes:
-    """One log entry's payload from (tag, body) pairs."""
+    """Encode (tag, body) pairs as the payload of one log entry."""
     parts: list[bytes | bytearray] = [_BLOCK.pack(BLOCK_VERSION, len(commands))]
     for tag, body in commands:
         parts.append(_COMMAND.pack(tag, COMMAND_VERSION, 0, len(body)))
@@ -449,12 +447,11 @@ def encode_block(commands: Sequence[tuple[int, bytes | bytearray]]) -> bytes:
 def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None]]:
     """Iterate over the commands of a block as (tag, body position, body length, command).
 
-    The command is ``None`` for a RUN, for steps of a queue and for commands of the key-value store: they are read from the body.
-
-    Raises ``CorruptLog`` for a version, tag or length that this release cannot read.
+    The command is ``None`` for runs, queue operations and KV commands, which the caller reads from the body. Raises
+    ``CorruptLog`` for a version, tag or length that this release cannot read.
     """
     if len(payload) < BLOCK_HEADER_BYTES:
-        raise CorruptLog(f"a block of {len(payload)} bytes has no room for its header")
+        raise CorruptLog(f"a block of {len(payload)} bytes is too short to contain its header")
     version, count = _BLOCK.unpack_from(payload)
     if version != BLOCK_VERSION:
         raise CorruptLog(f"block version {version}: this release reads version {BLOCK_VERSION}")
@@ -468,7 +465,7 @@ def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None
         if command_version != COMMAND_VERSION or end > size:
             raise CorruptLog(f"command tag {tag} version {command_version} of {length} bytes cannot be read by this release")
         if length < RUN_HEADER_BYTES and tag == RUN:
-            raise CorruptLog(f"a run of {length} bytes has no room for its header")
+            raise CorruptLog(f"a run of {length} bytes is too short to contain its header")
         yield tag, start, length, None if tag in _RAW else _decode(tag, payload[start:end])
 
 
@@ -489,9 +486,9 @@ class ResultWaiter(Protocol):
     done: bool
 
     def applied(self, result: Any, log_index: int) -> None:
-        """The command was applied, and this is its result."""
+        """Called with the command's result when it has been applied."""
         ...
 
     def failed(self, error: AyderError) -> None:
-        """The command was refused, or its outcome is unknown; the error code says which."""
+        """Called when the command was rejected or its outcome is unknown. The error code says which."""
         ...

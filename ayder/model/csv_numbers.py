@@ -1,9 +1,7 @@
-"""Numbers in the cells of CSV files: finds out whether a comma or a point is the decimal sign, and writes them as JSON does.
+"""Detect the decimal separator of a CSV file, and convert its numbers to JSON syntax.
 
-Owns: how people and spreadsheets spell numbers. Must not know: delimiters and quotes, what a row becomes.
-
-``12,50`` says that the sign is a comma, ``12.50`` that it is a point; ``1,250`` and ``1.250`` may be either. A file has one sign.
-Where it does not tell which, it is refused, because a wrong guess would be off by a factor of 1000.
+``12,50`` implies a decimal comma and ``12.50`` a decimal point, while ``1,250`` and ``1.250`` are ambiguous. A file uses one
+separator throughout. An ambiguous file is rejected, because a wrong guess would be off by a factor of 1000.
 """
 
 from __future__ import annotations
@@ -15,32 +13,32 @@ from typing import Final, Literal, get_args
 __all__ = ["DECIMALS", "Decimals", "number_reader"]
 
 Decimals = Literal["point", "comma", "json"]
-"""How numbers are written: ``1,250.50``, ``1.250,50``, or only as in JSON, where everything else is text."""
+"""The number format: ``1,250.50``, ``1.250,50``, or strict JSON numbers with everything else treated as text."""
 DECIMALS: Final[tuple[Decimals, ...]] = get_args(Decimals)
 
 _MAX_NUMBER_CHARACTERS: Final = 64
 _JSON: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-][0-9]{1,3})?", re.ASCII)
-"""An exponent has a sign, as programs write it: ``7e10`` may be the name of something."""
+"""A JSON number. The exponent must have a sign, as programs write it, because ``7e10`` may be an identifier."""
 _GROUPED: Final = "-?[1-9][0-9]{{0,2}}(?:(?:{0}[0-9]{{3}}){{1,2}}|(?:{0}[0-9]{{3}})+{1}[0-9]+)"
-"""With signs between thousands. More than two of them need a fraction: 192.168.100.200 is no number."""
+"""A number with thousands separators. More than two separators require a fraction, so 192.168.100.200 is not a number."""
 _PLAIN: Final = "-?(?:0|[1-9][0-9]*){1}[0-9]+(?:[eE][+-][0-9]{{1,3}})?"
 _SIGNS: Final[dict[str, tuple[str, str]]] = {"point": (",", r"\."), "comma": (r"\.", ",")}
-"""Between thousands, before the fraction."""
+"""Patterns for the thousands separator and the decimal separator of each format."""
 _SPELLINGS: Final = {
     name: re.compile(f"{_GROUPED.format(*signs)}|{_PLAIN.format(*signs)}", re.ASCII) for name, signs in _SIGNS.items()
 }
 _THOUSANDS: Final = {"point": ",", "comma": "."}
 _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?![0-9]))")
-"""Between thousands in French and Swiss files. A plain space may be part of a text."""
+"""Thousands separators in French and Swiss files. An ordinary space is excluded because it may be part of a string."""
 _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u2019][0-9]{3})+(?:[.,][0-9]+)?", re.ASCII)
 
 
 def number_reader(
     rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str, decimals: Decimals | None
 ) -> Callable[[str], str | None]:
-    """A function that gives the JSON number a cell is, or ``None`` for a text.
+    """Return a function that converts a cell to a JSON number, or to ``None`` if the cell is text.
 
-    Raises ``ValueError`` where neither ``decimals`` nor the rows say what a comma or a point means.
+    Raises ``ValueError`` if neither ``decimals`` nor the rows determine the decimal separator.
     """
     spelling = decimals or _spelling(rows, names, delimiter)
     if spelling == "json":
@@ -68,7 +66,7 @@ def _without_spaces(cell: str) -> str:
 
 
 def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
-    """What the cells that can be read in one way only say about the others."""
+    """Infer the number format from the cells that are unambiguous."""
     first: dict[str, str] = {}
     for line, row in rows:
         for name, cell in zip(names, row, strict=False):
@@ -77,7 +75,7 @@ def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], d
             number = _without_spaces(cell)
             is_point, is_comma = (bool(_SPELLINGS[one].fullmatch(number)) for one in ("point", "comma"))
             if is_point and is_comma and delimiter == "," and "." in number:
-                is_comma = False  # what programs write; where the sign is a comma, spreadsheets choose another delimiter
+                is_comma = False  # Spreadsheets that use a decimal comma choose another delimiter.
             if is_point or is_comma:
                 kind = "either" if is_point and is_comma else "point" if is_point else "comma"
                 if kind not in first:
@@ -93,5 +91,6 @@ def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], d
     else:
         what = first.get("comma") or first["either"]
     raise ValueError(
-        f"{what}. Say which sign begins a fraction: decimal=comma or decimal=point; or decimal=json, if that is text"
+        f"{what}. The decimal separator is ambiguous: pass decimal=comma or decimal=point, or decimal=json to treat "
+        "such cells as text"
     )

@@ -1,13 +1,12 @@
-"""CSV files as spreadsheets save them: recognises their lines, and makes a JSON object of each row.
+"""Detect CSV files as spreadsheets export them, and convert each row to a JSON object.
 
-Owns: delimiters, the header, which cells are numbers. Must not know: where the objects go, how numbers are spelled
-(``csv_numbers.py``).
+The first row names the fields, and a row that does not match it is rejected. A numeric cell becomes a number, an empty cell
+``null``, and any other cell a string. In a column that contains codes such as ``007`` or ``A12``, integers also remain
+strings; otherwise only some of the codes would equal those from a JSON source. A column that contains only true and false
+becomes boolean.
 
-The first row names the fields. A cell that is a number becomes one, an empty one ``null``, any other a text. In a column with
-codes such as ``007`` or ``A12`` whole numbers are codes too, and stay text: otherwise only some would be equal to those of a JSON
-source. A column with nothing but true and false has booleans. A row that does not fit the header is refused.
-The file is read twice, first to check it and to find the column types, so only a few rows are in memory at a time.
-Source: RFC 4180; semicolons, tabs and the line ``sep=;`` are what Excel writes where the decimal sign is a comma.
+The file is read twice, first to validate it and infer the column types, so only a few rows are in memory at a time. The
+format is RFC 4180, plus the semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
 """
 
 from __future__ import annotations
@@ -30,29 +29,29 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 __all__ = ["csv_objects", "delimiter_of"]
 
 _DELIMITERS: Final = "\t|;,"
-"""The rarer one is in texts, the sooner it is meant."""
+"""Candidate delimiters in order of preference. Those that are rarer in ordinary text come first."""
 _BLANKS: Final = " \t\u00a0"
-"""What programs put around cells, to align them."""
+"""Padding that is stripped from cells."""
 _CELL: Final = "x"
-"""Stands for a quoted one while delimiters are counted."""
+"""Placeholder for a quoted cell while delimiters are counted."""
 _QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
 _SEPARATOR_LINE: Final = re.compile(r"sep=(.)\r?\n", re.IGNORECASE)
 _LOOKED_AT_CHARACTERS: Final = 1 << 16
 _LOOKED_AT_LINES: Final = 10
-"""To find the delimiter."""
+"""Number of lines sampled to detect the delimiter."""
 _MAX_COLUMNS: Final = 100_000
 _BLOCK_CHARACTERS: Final = 16 << 10
 _MAX_CELL_CHARACTERS: Final = 1 << 20
-"""Including quotes and leading spaces. The ``csv`` module has a lower limit for the content of a cell."""
+"""Maximum cell length, including quotes and leading spaces. The ``csv`` module has a lower limit for a cell's content."""
 _CELLS_AT_ONCE: Final = 1024
 _CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
 _BOOLEANS: Final = {"true": True, "false": False, "": None}
-"""Excel writes TRUE, Python True."""
+"""Boolean cells in lower case. Excel writes TRUE and Python writes True."""
 _encode: Final = msgspec.json.Encoder().encode
 
 
 def delimiter_of(lines: Sequence[bytes]) -> str | None:
-    """The delimiter of lines that look like rows of one CSV file: there are several, and each has it as often as the others."""
+    """Return the delimiter that occurs equally often in each of two or more lines, or ``None`` if they do not look like CSV."""
     if any(len(line) > _LOOKED_AT_CHARACTERS for line in lines):
         return None
     texts = [_QUOTED.sub(_CELL, line.decode("utf-8", "replace")).strip() for line in lines]
@@ -62,9 +61,9 @@ def delimiter_of(lines: Sequence[bytes]) -> str | None:
 
 
 def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED) -> Iterator[bytes]:
-    """The rows behind the header as JSON objects, at most ``max_rows`` of them. ``decimals`` says how numbers are written.
+    """Return up to ``max_rows`` data rows as JSON objects. ``decimals`` selects the number format.
 
-    Raises ``ValueError``, before it returns the iterator, with a sentence that says what is wrong and in which line.
+    Raises ``ValueError``, which describes the problem and its line, before returning the iterator.
     """
     text = decode_text(data)
     meter.allocate(sys.getsizeof(text))
@@ -85,7 +84,7 @@ def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, me
 
 
 def _delimiter(text: str) -> str:
-    """That of the header. Where it has several, one that all lines have as often goes before those in their texts."""
+    """Detect the header's delimiter. If there are several candidates, prefer one that occurs equally often in every line."""
     lines = list(islice(filter(str.strip, _QUOTED.sub(_CELL, text[:_LOOKED_AT_CHARACTERS]).splitlines()), _LOOKED_AT_LINES))
     found = [one for one in _DELIMITERS if lines and one in lines[0]]
     if not found:  # a table of one column, or a title above the table
@@ -110,7 +109,7 @@ class _Rows:
 
     @property
     def line(self) -> int:
-        """The number of the line read last."""
+        """The number of the line that was read most recently."""
         return self._reader.line_num + self._line_shift
 
     def _blocks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
@@ -147,7 +146,8 @@ class _Rows:
             cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
             if len(cells) > _MAX_COLUMNS:
                 raise ValueError(
-                    f"it has more than {_MAX_COLUMNS} columns; curl -d removes the line feeds, --data-binary @FILE keeps them"
+                    f"the row has more than {_MAX_COLUMNS} columns; curl -d removes the line feeds, --data-binary "
+                    "@FILE keeps them"
                 )
             if not self._is_partial:
                 if any(map(str.strip, cells)):
@@ -156,7 +156,7 @@ class _Rows:
 
 
 def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[tuple[int, list[str]]]]:
-    """The column names, and the rows after them, each with the number of its last line."""
+    """Return the column names, and an iterator over the data rows with the number of each row's last line."""
 
     def checked() -> Iterator[tuple[int, list[str]]]:
         names = list[str]()
@@ -192,9 +192,9 @@ def _demand_fit(names: list[str], row: list[str]) -> None:
         return
     if len(names) == 1:
         raise ValueError(
-            f"it has {len(row)} values, and the first line only {names[0]!r}: remove what is above the names of the columns"
+            f"the row has {len(row)} values, but the first line has only {names[0]!r}; remove any lines above the column names"
         )
-    raise ValueError(f"it has {len(row)} values, and the first line names {len(names)} columns")
+    raise ValueError(f"the row has {len(row)} values, but the first line names {len(names)} columns")
 
 
 class _ColumnTypes:
@@ -206,7 +206,7 @@ class _ColumnTypes:
         self._has_codes = [False] * count
 
     def observe(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, list[str]]]:
-        """Pass the rows through, and examine them on the way."""
+        """Yield the rows unchanged while recording the types of their cells."""
         count = len(self._has_codes)
         while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(count, 1))):
             for at, column in zip(range(count), zip(*(row for _, row in block), strict=False), strict=False):
@@ -216,7 +216,7 @@ class _ColumnTypes:
             yield from block
 
     def readers(self, number: Callable[[str], str | None]) -> list[Callable[[str], Any]]:
-        """For each column, a function that returns the value of a cell."""
+        """Return one function per column that converts a cell to its value."""
 
         def boolean(cell: str) -> Any:
             return _BOOLEANS[cell.lower()]

@@ -1,7 +1,6 @@
-"""Log entries, terms, and the term and vote that a node keeps on disk.
+"""The values that Raft, the log store and the driver exchange: log entries, terms and the persistent vote.
 
-Owns: the values that consensus, log store and driver exchange. Must not know: what is inside a payload.
-Source: Raft (extended version) figure 2; thesis section 3.
+See figure 2 of the extended Raft paper, and section 3 of the Raft thesis.
 """
 
 from __future__ import annotations
@@ -19,14 +18,14 @@ LogIndex = int
 
 
 class EntryKind(enum.IntEnum):
-    """The kind of an entry's payload. The numbers are on disk."""
+    """The kind of an entry's payload. The numeric values are stored on disk."""
 
     BLOCK = 1
     """A block of commands for the state machine (``commands.py``)."""
     NOOP = 2
     """A new leader's first entry, empty; committing it commits everything before it (thesis 6.4)."""
     MEMBERSHIP = 3
-    """A configuration of the cluster (thesis 4)."""
+    """A cluster membership configuration (thesis 4)."""
 
 
 @attrs.frozen(slots=True)
@@ -42,7 +41,7 @@ class LogEntry:
 
 @attrs.frozen(slots=True)
 class HardState:
-    """Term and vote, which are on disk before any message that depends on them leaves (thesis 3.8)."""
+    """The current term and vote, which must be on disk before any message that depends on them is sent (thesis 3.8)."""
 
     term: Term = 0
     voted_for: NodeId | None = None
@@ -50,7 +49,7 @@ class HardState:
 
 @attrs.frozen(slots=True)
 class Placement:
-    """Where the payload of an appended entry begins: at byte ``position`` of segment ``segment_id``."""
+    """The location of an appended entry's payload: byte ``position`` of segment ``segment_id``."""
 
     segment_id: int
     position: int

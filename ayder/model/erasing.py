@@ -1,10 +1,8 @@
-"""Erased records: which ones are meant, without their key in the clear, and what remains of them.
+"""Identify erased records without storing their keys, and define what an erased record looks like.
 
-An erasure names keys by a keyed hash, and for each partition the offset before which it counts. A record that it means keeps its
-offset and timestamp, and becomes an empty record with the header ``ayder-erased``. Readers see it so from the moment the erasure
-is applied, and the files are written anew later: both use ``Mask``.
-
-Owns: the hash, the rule, the form of an erased record. Must not know: files, the replicated state.
+An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
+offset and timestamp, and becomes an empty record with the header ``ayder-erased``. Readers see that form as soon as the
+erasure is applied, and the files are rewritten later. Both use ``Mask``.
 """
 
 from __future__ import annotations
@@ -42,54 +40,56 @@ _Counts = Callable[[Mapping[int, int], int], bool]
 
 
 def digest_of(salt: bytes, key: bytes) -> bytes:
-    """What the log keeps of an erased key."""
+    """Return the keyed hash that the log stores in place of an erased key."""
     return hashlib.blake2b(key, key=salt, digest_size=DIGEST_BYTES).digest()
 
 
 def digest_of_stored(salt: bytes, key: bytes, deleted_at: LogIndex) -> bytes:
-    """What the log keeps of an erased key of the key-value store: its digest, and the entry that deleted it.
+    """Return the log's representation of an erased KV key: its digest, followed by the index of the entry that deleted it.
 
-    It is longer than the digest of a record's key, so no record is ever taken for it.
+    The result is longer than the digest of a record key, so it never matches a record.
     """
     return digest_of(salt, key) + deleted_at.to_bytes(_INDEX_BYTES, "little")
 
 
 def deleted_keys(digests: Iterable[bytes]) -> dict[bytes, LogIndex]:
-    """By digest, the entries that deleted the stored keys among these."""
+    """Pick out the KV keys among ``digests``, and map each key's digest to the index of the entry that deleted it."""
     return {one[:DIGEST_BYTES]: int.from_bytes(one[DIGEST_BYTES:], "little") for one in digests if len(one) > DIGEST_BYTES}
 
 
 class Erasure(msgspec.Struct, array_like=True, frozen=True):
-    """Records with these keys are erased, below the offset of ``ends`` that their partition has."""
+    """An erasure of the records with these key digests, below each partition's offset in ``ends``."""
 
     index: LogIndex
-    """That of its log entry, by which it is also named."""
+    """Index of the erasure's log entry, which also serves as its id."""
     log_time_ms: int
     salt: bytes
     digests: tuple[bytes, ...]
     ends: dict[int, int]
-    """By partition uid; the partitions that ever held records."""
+    """Exclusive end offsets, keyed by partition uid. Partitions that never held a record are omitted."""
     deleted: bool = False
-    """Whether the files of the key-value store let go of deleted keys too: those that a user named, or the state of queries."""
+    """Whether deleted keys are also purged from the KV store's files: keys that a user named, or the state of queries."""
 
     @property
     def topic_ids(self) -> set[int]:
-        """The topics of these partitions."""
+        """The ids of the topics that have a partition in ``ends``."""
         return set(map(topic_of, self.ends))
 
 
 class Mask:
-    """Several erasures at once. It never changes, so threads may share it."""
+    """A set of erasures that can be applied to runs. It is immutable, so threads may share it."""
 
     __slots__ = ("_by_salt", "_ends", "deleted")
 
     def __init__(self, erasures: Iterable[Erasure] = ()) -> None:
         self.deleted = False
-        """Whether any of them concerns deleted keys of the key-value store: commands that may name them must go."""
+        """Whether any of the erasures covers deleted KV keys, in which case commands that may contain those keys must be
+        removed.
+        """
         self._ends: dict[int, int] = {}
-        """By partition, where the last erasure ends."""
+        """The highest end offset of any erasure, keyed by partition uid."""
         self._by_salt: dict[bytes, dict[bytes, list[Mapping[int, int]]]] = {}
-        """For each salt and digest the ends of the erasures that name it. All erasures of a cluster have one salt, mostly."""
+        """The ``ends`` of the matching erasures, keyed by salt and digest. A cluster's erasures usually share one salt."""
         for erasure in erasures:
             self.deleted = self.deleted or erasure.deleted
             for uid, end in erasure.ends.items():
@@ -102,13 +102,13 @@ class Mask:
         return bool(self._ends)
 
     def means(self, uid: int, base_offset: int, run: Run) -> list[int]:
-        """The places of the records in a run that are erased."""
+        """Return the indexes of the erased records in ``run``."""
         if not run.flags & KEYS or self._ends.get(uid, 0) <= base_offset:
             return []
         return self._named(run, lambda ends, place: base_offset + place < ends.get(uid, 0))
 
     def names(self, run: Run) -> bool:
-        """Whether a run has any key that is erased somewhere."""
+        """Return whether ``run`` contains a key that is erased in any partition, at any offset."""
         return bool(run.flags & KEYS and self._named(run, lambda _ends, _place: True))
 
     def _named(self, run: Run, counts: _Counts) -> list[int]:
@@ -121,9 +121,9 @@ class Mask:
         return found
 
     def applied(self, uid: int, base_offset: int, data: bytes) -> bytes:
-        """An encoded run without what is erased; the same object when it has nothing of that.
+        """Return an encoded run with its erased records emptied, or ``data`` itself if it has none.
 
-        The idempotency key of a changed run goes too: it stands beside a digest of the values.
+        A modified run also loses its idempotency key, because that is stored together with a digest of the values.
         """
         if self._ends.get(uid, 0) <= base_offset:
             return data
@@ -133,9 +133,9 @@ class Mask:
 
 
 def emptied(run: Run, erased: set[int]) -> bytes:
-    """A run without what is erased, for an entry that will be applied again.
+    """Return ``run`` with the records at the ``erased`` indexes emptied, for a log entry that will be replayed.
 
-    The idempotency key stays, by which a repetition behind it is known, and so does the number of bytes that the run counts for.
+    The run keeps its idempotency key, so that a later retry is still detected, and its original ``record_bytes``.
     """
     return run_counting(_without(run, erased, run.producer), run.record_bytes)
 

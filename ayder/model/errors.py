@@ -1,10 +1,8 @@
-"""The error codes of ayder, and what each says about the operation that failed.
+"""Error codes, the exception that carries them, and the exceptions for unusable storage.
 
-Owns: the closed set of codes, the exception that carries one, the exceptions for storage that cannot be used. Must not know: HTTP
-statuses (``http/errors.py`` has that table).
-
-Clients build their retries on the *outcome*: ``NOT_APPLIED`` promises that the operation did not happen and never will;
-``UNKNOWN`` says that it may have happened (retry with the same idempotency key).
+Clients decide whether to retry from a code's *outcome*. ``NOT_APPLIED`` guarantees that the operation did not happen and
+never will. ``UNKNOWN`` means that it may have happened, so a retry should use the same idempotency key. ``http/errors.py``
+maps the codes to HTTP statuses.
 """
 
 from __future__ import annotations
@@ -16,16 +14,16 @@ __all__ = ["AyderError", "CorruptLog", "ErrorCode", "LostBytes", "NewerFormat", 
 
 
 class Outcome(enum.Enum):
-    """What an error says about the operation it answers."""
+    """Whether the operation that failed may still have taken effect."""
 
     NOT_APPLIED = "not_applied"
     UNKNOWN = "unknown"
 
 
 class ErrorCode(enum.Enum):
-    """A code and its outcome. Two members share one code on the wire where it is answered with two statuses."""
+    """An error code and its outcome. Members share a wire code when the same code is used for different errors or statuses."""
 
-    # code on the wire, outcome, and where a code is used twice, a text that makes the values different
+    # Each value is (wire code, outcome). A third item keeps members with the same wire code from becoming enum aliases.
     INVALID_REQUEST = ("invalid_request", Outcome.NOT_APPLIED)
     INVALID_JSON = ("invalid_json", Outcome.NOT_APPLIED)
     MISSING_FIELDS = ("missing_fields", Outcome.NOT_APPLIED)
@@ -82,19 +80,19 @@ class ErrorCode(enum.Enum):
 
     @property
     def wire(self) -> str:
-        """The string in the ``error`` field of an answer."""
+        """The string in the ``error`` field of a response."""
         return str(self.value[0])
 
     @property
     def outcome(self) -> Outcome:
-        """What the code says about the operation."""
+        """Whether the operation may still have taken effect."""
         outcome = self.value[1]
         assert isinstance(outcome, Outcome)
         return outcome
 
 
 class AyderError(Exception):
-    """An error that is answered to a client: a code, a message for people, and facts for programs (JSON values)."""
+    """An error that is reported to a client: a code, a human-readable message, and machine-readable details (JSON values)."""
 
     def __init__(self, code: ErrorCode, message: str, **facts: Any) -> None:
         super().__init__(message)
@@ -107,16 +105,16 @@ class AyderError(Exception):
 
 
 class StoragePoisoned(Exception):
-    """A write or a sync failed, so what the disk holds is unknown: the store takes nothing more, and the node must exit."""
+    """A write or sync failed, so the disk's contents are unknown. The store accepts no more writes, and the node must exit."""
 
 
 class CorruptLog(Exception):
-    """What is on disk cannot be used: it fails its checksum, is incomplete, or belongs to another node."""
+    """Stored data is unusable: it fails its checksum, is incomplete, or belongs to another node."""
 
 
 class NewerFormat(CorruptLog):
-    """Data of a later release. It is whole, so nothing is skipped and no older copy is used instead."""
+    """The data was written by a newer release. It is intact, so it must not be skipped or replaced by an older copy."""
 
 
 class LostBytes(CorruptLog):
-    """Bytes that had been synced are lost. A member of a cluster cuts its log there and gets them from the other nodes."""
+    """Data that had been synced is missing. A cluster member truncates its log there and fetches the rest from its peers."""

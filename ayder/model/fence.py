@@ -1,10 +1,8 @@
-"""Decides which steps of a continuous query count, by a fence of the query's incarnation and its last step.
+"""Fence the commands of a continuous query by its incarnation and its last step number.
 
-Owns: the fence, and the rule that accepts or refuses a command by it. Must not know: what a step does, where the fence is kept.
-
-A step of a deposed leader, or one that is repeated, does not continue the number in the fence, so every step takes effect once.
-The replicated state and the key-value store each keep a fence: after a restart they may stand at different entries of the log.
-Both call ``judge``, so they cannot disagree.
+A duplicate step, or one from a deposed leader, does not have the next sequence number, so each step takes effect only once.
+The replicated state and the KV store each keep their own fence, because they may be at different log indexes after a restart.
+Both call ``check_fence``, so they reach the same decisions.
 """
 
 from __future__ import annotations
@@ -21,16 +19,16 @@ FAILED: Final = "failed"
 
 
 class Fence(NamedTuple):
-    """The state of a continuous query that decides about its next command."""
+    """The part of a continuous query's state that determines whether its next command is accepted."""
 
     incarnation: int
     seq: int
-    """Number of the last step that counted."""
+    """Sequence number of the last accepted step."""
     running: bool
 
 
 def judge(fence: Fence | None, command: StreamCommand) -> tuple[bool, Fence | None]:
-    """Whether the command takes effect, and the fence after it; ``None`` stands for a query that does not exist."""
+    """Return whether the command is accepted, and the resulting fence. A fence of ``None`` means the query does not exist."""
     match command:
         case PutStream():
             return (True, Fence(command.incarnation, 0, True)) if fence is None else (False, fence)

@@ -1,10 +1,7 @@
-"""The limit on how deeply arrays and objects of JSON texts nest, and its check.
+"""The nesting limit for JSON in request bodies, queried values, validated values and schemas.
 
-Owns: this one limit, for request bodies, values in queries, values checked by a schema, and schema texts. Must not know: what the
-texts mean.
-
-Parsers have limits of their own, which differ between Python versions and with the calls that are under way. The nodes of a
-cluster may run different versions and must still read the same values, so this limit is below all of those.
+Parsers have their own limits, which vary with the Python version and the depth of the call stack. A cluster's nodes may run
+different versions and must still accept the same values, so this limit is lower than all of those.
 """
 
 from __future__ import annotations
@@ -15,18 +12,18 @@ from typing import Final
 __all__ = ["MAX_JSON_DEPTH", "TOO_DEEP", "nests_too_deeply"]
 
 MAX_JSON_DEPTH: Final = 900
-"""Levels. Python 3.11 parses 1000, less the calls under way."""
+"""Maximum nesting depth. Python 3.11 parses 1000 levels minus the depth of the call stack."""
 TOO_DEEP: Final = f"it nests deeper than {MAX_JSON_DEPTH} levels"
-"""Why a text is refused, for error messages."""
+"""The reason given in error messages when JSON exceeds the limit."""
 _OTHER_BYTES: Final = bytes(byte for byte in range(256) if byte not in b'[]{}"')
 _STEPS: Final = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
-"""What each bracket adds to the depth, as signed bytes."""
+"""Translation table from each bracket to its change in depth, as a signed byte."""
 _SLICE_BYTES: Final = 64 << 10
 """The text is scanned in slices, so that a worker thread releases the GIL every few milliseconds."""
 
 
 def nests_too_deeply(text: bytes) -> bool:
-    """Whether arrays and objects nest deeper than ``MAX_JSON_DEPTH`` levels. The text may be malformed."""
+    """Return whether arrays and objects nest deeper than ``MAX_JSON_DEPTH`` levels. The text may be malformed."""
     if len(text) <= MAX_JSON_DEPTH or text.count(b"[") + text.count(b"{") <= MAX_JSON_DEPTH:
         return False
     depth, carried = 0, b""

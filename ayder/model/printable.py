@@ -1,7 +1,4 @@
-"""Escapes text for a line that people read: line breaks, control characters, and marks that change the direction of text.
-
-Must not know: where the text comes from, where it is printed.
-"""
+"""Escape line breaks, control characters and bidirectional marks, so that text can be shown safely on one line."""
 
 from __future__ import annotations
 
@@ -9,7 +6,7 @@ __all__ = ["printable"]
 
 
 def printable(text: str) -> str:
-    """``text`` in one line, without characters that move a cursor: they are written as in Python, ``\\n`` or ``\\x1b``."""
+    r"""Return ``text`` with unprintable characters replaced by Python escapes such as ``\n`` or ``\x1b``."""
     if text.isprintable():
         return text
     return "".join(char if char.isprintable() else char.encode("unicode_escape").decode("ascii") for char in text)

@@ -1,17 +1,16 @@
-"""The steps of queues, and the receipts of leased records: a packed form for both.
+"""The binary encoding of queue operations, and the receipts of leased records.
 
-One command (``QUEUE_STEPS``) carries all that the workers of one queue did while the block before it was being written: leases,
-acknowledgements, records given back. So a lease of 100 records costs as much as one of a single record, and 64 workers cost one
-command a block.
+One ``QUEUE_OPS`` command carries all the leases, acknowledgements and nacks that a queue's workers submitted while the
+previous block was being written. A lease of 100 records therefore costs as much as a lease of one, and 64 workers cost one
+command per block. ``broker/state/queues.py`` applies the operations.
 
-Owns: this byte layout. Must not know: what a step does (``broker/state/queues.py``).
+The body is ``u64 queue id`` followed by the operations, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64
+first | u64 lease | i64 milliseconds``. With flag 1, ``count`` 64-bit hashes of the records' keys follow. With flag 2, each
+record has its own lease, numbered upwards from ``lease``, so that workers that receive one record each can share an
+operation.
 
-The body is ``u64 queue id`` and the steps, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64 first | u64
-lease | i64 milliseconds``. With flag 1, ``count`` numbers of 64 bits follow that stand for the records' keys. With flag 2 each
-record has a lease of its own, numbered upwards from ``lease``: so workers that take one record each share a step.
-
-A receipt is 32 hexadecimal digits: the offset (16), the partition (4) and the number of the lease (12). No lease number is ever
-used twice, so a receipt of an earlier lease is recognised without a table.
+A receipt is 32 hexadecimal digits: the offset (16), the partition (4) and the lease number (12). Lease numbers are never
+reused, so a stale receipt is detected without a lookup table.
 """
 
 from __future__ import annotations
@@ -42,58 +41,58 @@ __all__ = [
 QUEUE_HEAD: Final = struct.Struct("<Q")
 _STEP: Final = struct.Struct("<BBHIQQq")
 STEP_BYTES: Final = _STEP.size
-"""Length of a step without keys."""
+"""Size of an encoded operation, excluding key hashes."""
 _COUNT: Final = struct.Struct("<I")
 _COUNT_AT: Final = 4
 _HAS_KEYS: Final = 1
 _IS_EACH: Final = 2
 _RECEIPT_CHARACTERS: Final = 32
 LEASE_BITS: Final = 48
-"""Of a receipt: those below the partition."""
+"""Width of the lease number in a receipt. The partition number occupies the bits above it."""
 _LEASE_MASK: Final = (1 << LEASE_BITS) - 1
 BACKOFF_MS: Final = -1
-"""As the delay of a record that is given back: the one that the queue sets for this attempt."""
+"""Special nack delay that selects the queue's configured backoff for the current attempt."""
 
 
 class StepKind(enum.IntEnum):
-    """What happens to a range of records of one partition."""
+    """The action that an operation performs on a range of records. The numeric values are stored in the log."""
 
     LEASE = 1
-    """They belong to a worker for ``ms``."""
+    """Lease the records to a worker for ``ms`` milliseconds."""
     PARK = 2
-    """They were read and are not given out before log time ``ms``, or before those of their key that come first."""
+    """Mark the records as read, but withhold them until log time ``ms`` and until earlier records with their key are finished."""
     PASS = 3
-    """They were read, and are not for this queue."""
+    """Skip records that are meant for another group."""
     ACK = 4
     NACK = 5
-    """They are given back, and wait for ``ms``."""
+    """Release the records for redelivery after ``ms`` milliseconds."""
     EXTEND = 6
-    """Their lease ends ``ms`` from now."""
+    """Make the records' lease expire ``ms`` milliseconds from now."""
     BURY = 7
-    """They were tried for the last time: a dead letter of each follows in the same entry."""
+    """Remove records after their last attempt. Their dead letters are appended in the same log entry."""
 
 
 class Step(NamedTuple):
-    """One step, of the records ``first`` to ``first + count - 1``."""
+    """An operation on the records ``first`` to ``first + count - 1`` of one partition."""
 
     kind: int
     partition: int
     first: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     lease: int
-    """The lease that they must belong to; 0 for records that belong to none."""
+    """The lease that must hold the records, or 0 if the operation does not require one."""
     ms: int
     keys: array[int] | None = None
-    """For queues ordered by key: a number for each record's key, 0 for none."""
+    """A hash of each record's key (0 for no key). Set only in queues that are ordered by key."""
     is_each: bool = False
-    """Whether each record has a lease of its own; ``lease`` is that of the first one. Of ``LEASE`` and ``ACK`` only."""
+    """Whether each record has its own lease, numbered upwards from ``lease``. Valid only for ``LEASE`` and ``ACK``."""
 
 
 _EACH_KINDS: Final = (StepKind.LEASE, StepKind.ACK)
 
 
 def encode_step(step: Step) -> bytes:
-    """A step as part of a command's body."""
+    """Encode an operation for a command's body."""
     kind, partition, first, count, lease, ms, keys, is_each = step
     if keys is None:
         return _STEP.pack(kind, _IS_EACH if is_each else 0, partition, count, first, lease, ms)
@@ -102,40 +101,40 @@ def encode_step(step: Step) -> bytes:
 
 
 def lengthen_step(body: bytearray, at: int, count: int) -> None:
-    """Have the step at this place stand for ``count`` records."""
+    """Overwrite the record count of the encoded operation at byte position ``at``."""
     _COUNT.pack_into(body, at + _COUNT_AT, count)
 
 
 def decode_steps(payload: bytes, position: int, length: int) -> Iterator[Step]:
-    """The steps of a body. Raises ``CorruptLog`` where it ends inside of one."""
+    """Iterate over the operations in a command's body. Raises ``CorruptLog`` if the body is truncated or has unknown flags."""
     at, end = position + QUEUE_HEAD.size, position + length
     while at < end:
         if at + _STEP.size > end:
-            raise CorruptLog("the steps of a queue end inside a step")
+            raise CorruptLog("a queue command is truncated inside an operation")
         kind, flags, partition, count, first, lease, ms = _STEP.unpack_from(payload, at)
         at += _STEP.size
         keys = None
         if flags == _HAS_KEYS:
             if at + 8 * count > end:
-                raise CorruptLog("the steps of a queue end inside its keys")
+                raise CorruptLog("a queue command is truncated inside an operation's keys")
             keys = array("Q", payload[at : at + 8 * count])
             at += 8 * count
         elif flags and (flags != _IS_EACH or kind not in _EACH_KINDS):
-            raise CorruptLog(f"a step of a queue of kind {kind} has the flags {flags}, which this release does not know")
+            raise CorruptLog(f"a queue operation of kind {kind} has flags {flags}, which this release does not support")
         yield Step(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH)
 
 
 # -- receipts -----------------------------------------------------------------------------------------------------
 def write_receipts(partition: int, first: int, count: int, lease: int) -> list[bytes]:
-    """The receipts of consecutive records of one lease."""
+    """Return the receipts for consecutive records of one lease."""
     tail = b"%016x" % (partition << LEASE_BITS | lease)
     return [b"%016x%b" % (offset, tail) for offset in range(first, first + count)]
 
 
 def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
-    """What receipts stand for, as (partition, first offset, count, lease), in the order of the receipts.
+    """Parse receipts into (partition, first offset, count, lease) ranges, preserving their order.
 
-    Raises ``ValueError`` for one that no queue gave out.
+    Raises ``ValueError``, with the receipt as its message, if one is malformed.
     """
     for receipt in receipts if set(map(len, receipts)) != {_RECEIPT_CHARACTERS} else ():
         if len(receipt) != _RECEIPT_CHARACTERS:
@@ -144,7 +143,7 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
         data = bytes.fromhex("".join(receipts))
     except ValueError:
         raise ValueError(next(filter(_is_foreign, receipts))) from None
-    if len(data) != len(receipts) * _RECEIPT_CHARACTERS // 2:  # ``fromhex`` passes over spaces
+    if len(data) != len(receipts) * _RECEIPT_CHARACTERS // 2:  # ``fromhex`` ignores whitespace
         raise ValueError(next(filter(_is_foreign, receipts)))
     numbers = struct.unpack(f">{2 * len(receipts)}Q", data)
     offsets, tails = numbers[::2], numbers[1::2]
@@ -162,7 +161,7 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
 
 
 def coalesced(ranges: Sequence[tuple[int, int, int, int]]) -> list[tuple[int, int, int, int]]:
-    """The same records by partition and offset, with adjacent ranges of one lease joined. Duplicates are kept."""
+    """Sort ranges by partition and offset, and merge adjacent ranges of the same lease. Duplicates are kept."""
     joined: list[tuple[int, int, int, int]] = []
     for one in sorted(ranges):
         partition, first, count, lease = one

@@ -1,7 +1,4 @@
-"""Topics, partitions, offsets and records: their numbers, their names, and a record on its way in.
-
-Owns: the meaning of these words, which is Kafka's. Must not know: how any of them is stored or sent.
-"""
+"""Identifiers and naming rules for topics, partitions and offsets, and the record type. The terms follow Kafka's."""
 
 from __future__ import annotations
 
@@ -35,45 +32,45 @@ __all__ = [
 Offset = int
 """Position of a record in its partition: 0, 1, 2, … without gaps or reuse."""
 TopicId = NewType("TopicId", int)
-"""Number of a topic. A topic that is deleted and created again gets another one."""
+"""A topic's numeric id. A topic that is deleted and recreated gets a new one."""
 PartitionUid = NewType("PartitionUid", int)
-"""Number of a partition, unique among all topics there ever were: ``topic_id << 16 | partition``."""
+"""A partition's id, unique across all past and present topics: ``topic_id << 16 | partition``."""
 
 MAX_PARTITIONS = 1024
 NO_OFFSET = -1
 NO_PARTITION = -1
-"""In a request: none is named. Clients of the C program send it back, because that program answers it where none was given."""
+"""Means "no partition specified" in a request. The C implementation returns this value, and its clients send it back."""
 
 TOPIC_NAME: Final = "[A-Za-z0-9_][A-Za-z0-9._:-]{0,127}"
-"""The pattern of the names of topics and groups."""
+"""Pattern for topic and group names."""
 NAME: Final = "[A-Za-z0-9][A-Za-z0-9._:-]{0,127}"
-"""The pattern of all other names. Namespaces of keys that begin with an underscore are internal: clients must not reach them."""
+"""Pattern for all other names. It excludes a leading underscore, which is reserved for internal KV namespaces."""
 _name = re.compile(NAME)
 _PATTERNS: Final = dict.fromkeys(("topic", "group"), re.compile(TOPIC_NAME))
 
 
 def partition_uid(topic_id: int, partition: int) -> PartitionUid:
-    """The ``PartitionUid`` of a partition."""
+    """Return the uid of a topic's partition."""
     return PartitionUid(topic_id << 16 | partition)
 
 
 def topic_of(uid: int) -> TopicId:
-    """The id of the topic that a partition belongs to."""
+    """Return the id of the topic that a partition belongs to."""
     return TopicId(uid >> 16)
 
 
 def whole_topic(uid: int) -> int:
-    """A number that stands for all partitions of the topic with this partition; no partition has it."""
+    """Return a pseudo-uid that stands for all partitions of this partition's topic. No real partition has it."""
     return uid | 0xFFFF
 
 
 def partition_of(uid: int) -> int:
-    """The number of a partition inside its topic."""
+    """Return a partition's number within its topic."""
     return uid & 0xFFFF
 
 
 def check_name(what: str, name: object) -> str:
-    """Return ``name`` if it may name a ``what``: a topic, a group, a namespace, a schema, a stream.
+    """Return ``name`` if it is a valid name for ``what``: a topic, group, namespace, schema or stream.
 
     Raises ``AyderError`` (invalid_request) otherwise.
     """
@@ -85,18 +82,18 @@ def check_name(what: str, name: object) -> str:
 
 @attrs.frozen(slots=True)
 class TopicPosition:
-    """Where a reader of a whole topic stands: the next offset of each partition, and the one that the next page begins with."""
+    """A whole-topic reader's position: the next offset in each partition, and the partition (``turn``) to read first."""
 
     offsets: tuple[int, ...]
-    """Partitions that were added since are missing: they begin at 0."""
+    """Partitions that were added later are absent, and are read from offset 0."""
     turn: int = 0
 
     def within(self, partitions: int) -> list[int]:
-        """The next offset of each of so many partitions."""
+        """Return the next offsets, padded with zeros to ``partitions`` items."""
         return [*self.offsets, *[0] * (partitions - len(self.offsets))]
 
     def is_before(self, ends: tuple[int, ...]) -> bool:
-        """Whether there are records behind it, where the partitions end at ``ends``."""
+        """Return whether there are records after this position, given the partitions' end offsets."""
         return self.offsets != ends and any(map(lt, chain(self.offsets, repeat(0)), ends))
 
 
@@ -107,6 +104,6 @@ class Record:
     value: bytes
     key: bytes = b""
     headers: tuple[tuple[str, bytes], ...] | bytes = ()
-    """Bytes: encoded already, as ``runs.encode_headers`` does."""
+    """(name, value) pairs, or bytes that were already encoded with ``runs.encode_headers``."""
     timestamp_ms: int | None = None
-    """Set by the producer, milliseconds since 1970; ``None``: the log time of the entry counts."""
+    """The producer's timestamp in milliseconds since the Unix epoch, or ``None`` to use the time of the log entry."""

@@ -1,7 +1,7 @@
-"""Parser of RFC 3339 times, for every place where a client may write one.
+"""Parse the RFC 3339 times that clients send.
 
-Owns: the forms that are accepted: those of section 5.6 with ``t`` and ``z`` in either case, a space instead of the ``T``, any
-number of decimals and leap seconds; also the other forms of ISO 8601 that Python reads. Must not know: what a time is for.
+Accepts the forms in section 5.6, with ``t`` and ``z`` in either case, a space instead of the ``T``, any number of decimals,
+and leap seconds. The other ISO 8601 forms that Python parses are accepted too.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ _LEAP_SECOND: Final = re.compile(r"(?<=:59):60(?![0-9])")
 
 
 def parse_time(text: str, *, default_zone: datetime.tzinfo | None = None) -> int:
-    """Milliseconds since 1970, rounded down. A leap second is the second that follows it, as in Unix time.
+    """Return milliseconds since the Unix epoch, rounded down. As in Unix time, a leap second equals the following second.
 
-    Raises ``ValueError`` for a text that is no time, or has no zone and there is no ``default_zone``.
+    Raises ``ValueError`` if the text is not a time, or if it has no time zone and ``default_zone`` is not given.
     """
     regular, leap_seconds = _LEAP_SECOND.subn(":59", text.upper(), count=1)
     moment = datetime.datetime.fromisoformat(regular)

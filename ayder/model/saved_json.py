@@ -1,10 +1,8 @@
-"""JSON as programs save and send it: what strict parsers refuse although it can be read, what is wrong with the rest, and where.
+"""Repair JSON that strict parsers reject but that is still readable, and describe the errors in JSON that is not.
 
-Owns: encodings, halves of surrogate pairs, ``NaN``; the place of the first fault. Must not know: what the JSON is for, who
-decodes it.
-
-JavaScript counts a character beyond U+FFFF, such as an emoji, as two surrogates. A program that cuts a text between them writes
-the escape of one alone, which no UTF-8 text can hold.
+The repairs cover other encodings, ``NaN`` and ``Infinity``, and lone surrogates. JavaScript represents a character beyond
+U+FFFF, such as an emoji, as two surrogates. A program that truncates a string between them writes an escape for just one,
+which UTF-8 cannot represent.
 """
 
 from __future__ import annotations
@@ -27,20 +25,20 @@ _UTF16: Final = (
 _HIGH: Final = 0xD800 >> 10
 _LOW: Final = 0xDC00 >> 10
 _BEGINNING: Final = re.compile(rb"[\[{\"\-0-9]|(?:true|false|null)\b")
-"""Of a JSON value."""
+"""Matches the start of a JSON value."""
 _PLACE: Final = re.compile(r"\(byte ([0-9]+)\)$")
 _ANY_PLACE: Final = re.compile(r"\(byte ([0-9]+)\)")
 _HABITS: Final = (
-    (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON has no NaN and no Infinity: write null"),
-    (re.compile(rb"'"), "JSON has double quotes only"),
-    (re.compile(rb"[\0-\x1f]"), "a line feed or tab within a text is written \\n or \\t"),
+    (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON does not allow NaN or Infinity: use null"),
+    (re.compile(rb"'"), "JSON strings need double quotes"),
+    (re.compile(rb"[\0-\x1f]"), "a line feed or tab inside a string must be written as \\n or \\t"),
     (re.compile(rb"True\b|False\b|None\b"), "JSON writes true, false and null"),
 )
-"""By what is at the place of the fault."""
+"""Hints for common mistakes, selected by the bytes at the position of the error."""
 _SHOWN_BYTES: Final = 40
 _ESCAPE: Final = re.compile(rb"\\(?:u([0-9a-fA-F]{4})|.)", re.DOTALL)
 _MAX_SEARCHED_BYTES: Final = 64 << 10
-"""Halves of characters and ``NaN`` are looked for up to here: a search through more would hold the event loop."""
+"""Limit on the search for lone surrogates and ``NaN``. Searching further would block the event loop."""
 _REPLACEMENT: Final = rb"\ufffd"
 _NOT_FINITE: Final = re.compile(rb'"(?:[^"\\]|\\.)*+"?|(-?(?:NaN|Infinity))\b', re.DOTALL)
 """A string, or a non-finite number as Python writes it. An unterminated string matches too: otherwise the search would start
@@ -48,14 +46,14 @@ again at each of its escaped quotes, which takes quadratic time."""
 
 
 def as_utf8(data: bytes) -> bytes:
-    """JSON in UTF-8 without a byte-order mark; the same object if it is so already.
+    """Convert JSON to UTF-8 without a byte-order mark. Returns ``data`` itself if no conversion is needed.
 
-    Raises ``ValueError`` with a sentence that says what does not fit the encoding, and where.
+    Raises ``ValueError``, which describes the problem and its position, if the data does not match its encoding.
     """
     if data.startswith(_MARKS):
         if data.startswith(_UTF16_MARKS) and b"\0" not in data:
             raise ValueError(
-                "it says that it is UTF-16, and has no zero bytes: curl -d removes them, --data-binary @FILE keeps them"
+                "it has a UTF-16 byte-order mark but no zero bytes: curl -d removes them, --data-binary @FILE keeps them"
             )
         return decode_text(data).encode()
     if b"\0" in data[:4]:
@@ -66,7 +64,7 @@ def as_utf8(data: bytes) -> bytes:
 
 
 def _halves(data: bytes) -> list[tuple[int, int]]:
-    """Where the escapes of surrogates without their other half begin and end."""
+    """Return the (start, end) positions of the escapes of lone surrogates."""
     found: list[tuple[int, int]] = []
     high: tuple[int, int] | None = None
     for escape in _ESCAPE.finditer(data, 0, _MAX_SEARCHED_BYTES):
@@ -81,7 +79,7 @@ def _halves(data: bytes) -> list[tuple[int, int]]:
 
 
 def whole_characters(data: bytes) -> bytes:
-    """JSON with U+FFFD for every surrogate that has no other half; the same object if there is none."""
+    """Replace each lone surrogate in JSON with U+FFFD. Returns ``data`` itself if there is none."""
     if rb"\ud" not in data and rb"\uD" not in data:
         return data
     pieces, at = [], 0
@@ -92,7 +90,7 @@ def whole_characters(data: bytes) -> bytes:
 
 
 def _finite(data: bytes, *, quoted: bool) -> bytes:
-    """JSON without the numbers ``NaN`` and ``Infinity``; the same object if there is none."""
+    """Replace ``NaN`` and ``Infinity`` with ``null``, or with strings if ``quoted``. Returns ``data`` itself if there is none."""
     if (b"NaN" not in data and b"Infinity" not in data) or len(data) > _MAX_SEARCHED_BYTES:
         return data
     found = _NOT_FINITE.sub(lambda one: one[0] if one[1] is None else b'"%b"' % one[1] if quoted else b"null", data)
@@ -100,22 +98,22 @@ def _finite(data: bytes, *, quoted: bool) -> bytes:
 
 
 def readable(data: bytes, *, quoted: bool = False) -> bytes:
-    """JSON that every parser can read: in UTF-8, with whole characters and finite numbers; the same object if it is so already.
+    """Convert JSON to UTF-8 with no lone surrogates or non-finite numbers. Returns ``data`` itself if nothing has to change.
 
-    ``NaN`` and ``Infinity`` become ``null``, or if ``quoted`` texts. Raises ``ValueError`` as ``as_utf8``.
+    ``NaN`` and ``Infinity`` become ``null``, or strings if ``quoted`` is true. Raises ``ValueError`` as ``as_utf8`` does.
     """
     return _finite(whole_characters(as_utf8(data)), quoted=quoted)
 
 
 def _habit(data: bytes, error: Exception) -> str:
-    """What to write instead of something that other languages allow, if that is at the byte that the parser names."""
+    """Return a hint if the parser stopped at syntax that other languages allow, or an empty string otherwise."""
     place = _PLACE.search(str(error))
     at = int(place[1]) if place is not None else len(data)
     return next((f"; {said}" for habit, said in _HABITS if habit.match(data, at)), "")
 
 
 def value_fault(data: bytes, error: Exception) -> str:
-    """``json_fault`` of a stored value, which may also be a text that was never meant to be JSON."""
+    """Like ``describe_json_error``, but for a stored value, which may be plain text that was never meant to be JSON."""
     text = data.lstrip()
     if not text or _BEGINNING.match(text) or not text.isascii():
         return json_fault(data, error)
@@ -123,7 +121,7 @@ def value_fault(data: bytes, error: Exception) -> str:
 
 
 def with_line(said: str, data: bytes) -> str:
-    """What is wrong with JSON of several lines, its place as an editor has it: line and byte, counted from 1."""
+    """For multi-line JSON, replace the byte position in an error message with a line and a byte number, counted from 1."""
     place = _ANY_PLACE.search(said)
     if place is None or b"\n" not in data:
         return said
@@ -133,7 +131,7 @@ def with_line(said: str, data: bytes) -> str:
 
 
 def json_fault(data: bytes, error: Exception) -> str:
-    """What is wrong with JSON that a parser refused with this error, and at which byte, counted from 1."""
+    """Explain why a parser rejected ``data`` with ``error``, including the byte position, counted from 1."""
     if data.startswith(_MARKS):
         return "it begins with a byte-order mark: save it as UTF-8 without one"
     try:
@@ -143,5 +141,5 @@ def json_fault(data: bytes, error: Exception) -> str:
     halves = _halves(data) if rb"\ud" in data or rb"\uD" in data else []
     if halves:
         first, last = halves[0]
-        return f"byte {first + 1}: {data[first:last].decode()} is half of a character, a surrogate without the other one"
+        return f"byte {first + 1}: {data[first:last].decode()} is half of a character (a lone surrogate)"
     return str(error) + _habit(data, error)

@@ -1,6 +1,6 @@
-"""Decodes text files as editors and shells save them: UTF-8 with or without a byte-order mark, UTF-16 with one.
+"""Decode text files as editors and shells save them: UTF-8, or UTF-16 or UTF-32 with a byte-order mark.
 
-Must not know: what the text means. Text in another encoding is refused with the place of the first byte that is wrong.
+Text in any other encoding is rejected, with the position of the first invalid byte.
 """
 
 from __future__ import annotations
@@ -12,24 +12,24 @@ __all__ = ["decode_text"]
 
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
-    (codecs.BOM_UTF32_LE, "utf-32-le"),  # begins with the mark of UTF-16
+    (codecs.BOM_UTF32_LE, "utf-32-le"),  # checked first because it starts with the UTF-16 mark
     (codecs.BOM_UTF32_BE, "utf-32-be"),
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
 _OTHER_FILES: Final = (
     (b"PK\x03\x04", "a workbook (.xlsx, .ods) or another zip file"),
-    (b"\xd0\xcf\x11\xe0", "a workbook of an old Excel (.xls)"),
-    (b"\x1f\x8b", "packed with gzip"),
+    (b"\xd0\xcf\x11\xe0", "a legacy Excel workbook (.xls)"),
+    (b"\x1f\x8b", "compressed with gzip"),
 )
-"""How files begin that are no text, and what they are."""
+"""Magic numbers of common binary files, with a description for error messages."""
 
 
 def decode_text(data: bytes) -> str:
-    """The text without its byte-order mark. Raises ``ValueError`` with a sentence that says what is wrong, and where."""
+    """Decode ``data`` and strip its byte-order mark. Raises ``ValueError``, which describes the problem and its position."""
     other = next((what for beginning, what in _OTHER_FILES if data.startswith(beginning)), None)
     if other is not None:
-        raise ValueError(f"it is {other}: save it as text, a table as CSV")
+        raise ValueError(f"it is {other}: save it as text, or as CSV if it is a table")
     mark, encoding = next(((mark, encoding) for mark, encoding in _MARKS if data.startswith(mark)), (b"", "utf-8"))
     try:
         text = data[len(mark) :].decode(encoding)
@@ -37,7 +37,8 @@ def decode_text(data: bytes) -> str:
         before = data[: len(mark) + error.start]
         if encoding != "utf-8":
             raise ValueError(
-                f"it says that it is {encoding.upper()}, and byte {len(before)} does not fit: save it as UTF-8"
+                f"it has a {encoding.upper()} byte-order mark, but byte {len(before)} is invalid in that encoding: "
+                "save it as UTF-8"
             ) from None
         line = before.count(b"\n") + 1
         column = len(before) - before.rfind(b"\n")

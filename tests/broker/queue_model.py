@@ -1,4 +1,4 @@
-"""The rules of queues once more, slowly, a record at a time: what the tests compare the packed state with."""
+"""A simple record-by-record reference model of queues, against which the tests compare the real state."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ayder.model.queue_steps import BACKOFF_MS, Step, StepKind
 
 @attrs.define
 class ModelRecord:
-    """One record that was read and is not finished."""
+    """A record that has been read but not finished."""
 
     until: int
     lease: int
@@ -33,7 +33,7 @@ class ModelQueue:
     dead: int = 0
 
     def take(self, step: Step, end: int, now: int) -> Any:
-        """The outcome of a step; ``end``: how many records the partition has."""
+        """Apply an operation and return its outcome. ``end`` is the number of records in the partition."""
         if step.is_each:
             return self.take_each(step, end, now)
         offsets = range(step.first, step.first + step.count)
@@ -66,7 +66,7 @@ class ModelQueue:
         return tuple(refused)
 
     def take_each(self, step: Step, end: int, now: int) -> Any:
-        """As many steps of one record; but the leases count together or not at all."""
+        """Apply one operation per record, except that the leases are granted either all together or not at all."""
         singles = [
             Step(step.kind, step.partition, step.first + nth, 1, step.lease + nth if step.lease else 0, step.ms)
             for nth in range(step.count)
@@ -129,7 +129,7 @@ class ModelQueue:
 
 
 def assert_same(queue: Queue, uid: int, model: ModelQueue) -> None:
-    """The packed state says what the model says, and its tables fit together."""
+    """Check that the real state matches the model and is internally consistent."""
     ledger = queue.ledgers[uid]
     found = {
         offset: ModelRecord(until, lease, attempts, key)

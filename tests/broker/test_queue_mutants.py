@@ -1,4 +1,4 @@
-"""The tests of queues notice when a rule is broken: each rule is broken here, on purpose, and a test against the model fails."""
+"""Mutation tests for queues: each mutant breaks one rule, and a model-based test must then fail."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Patch:
-    """Put what ``make`` makes of a function in its place."""
+    """Return a patch that replaces a function with ``make(function)``."""
     return lambda patch: patch.setattr(owner, name, make(getattr(owner, name)))
 
 
@@ -71,10 +71,10 @@ SHELF = {
         *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHELF.items()),
     ],
 )
-def test_a_broken_rule_is_noticed(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "CHUNK_RECORDS", 8)
     monkeypatch.setattr(ledger, "_SPARSE_RECORDS", 3)
     patch(monkeypatch)
     quick = settings(drawn(3000, stateful_step_count=50), phases=[Phase.generate], database=None, report_multiple_bugs=False)
-    with pytest.raises(Exception, match=r"(?s).*"):  # what fails first depends on the mistake
+    with pytest.raises(Exception, match=r"(?s).*"):  # the first failure depends on the mutant
         run_state_machine_as_test(machine, settings=quick)

@@ -1,4 +1,4 @@
-"""What the leader gives out next: nothing twice, nothing forgotten, one record of a key at a time."""
+"""Record selection in a shared partition: no record is leased twice or lost, and each key has one record leased at a time."""
 
 from __future__ import annotations
 
@@ -28,16 +28,16 @@ def small_chunks() -> Any:
 
 
 class Machine(RuleBasedStateMachine):
-    """Workers of one partition. What the shelf proposes is applied later, in order, as the log does."""
+    """Simulates the workers of one partition. Proposed operations are applied later and in order, as the log would."""
 
     def __init__(self) -> None:
         super().__init__()
         self.now = 0
         self.records: list[tuple[bytes, int]] = []
-        """The key of each, and when it may be delivered."""
+        """Each record's key and earliest delivery time."""
         self.done: set[int] = set()
         self.held: dict[int, int] = {}
-        """The newest lease of each record that a worker has."""
+        """The latest lease of each record that a worker holds."""
         self.proposed: list[Step] = []
         self.lease = 0
         self.woken = 0
@@ -57,7 +57,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(most=st.integers(1, 5))
     def ask(self, most: int) -> None:
-        """A worker gets what is free, else what is new."""
+        """A worker receives available in-flight records first, and unread records otherwise."""
         free = self.shelf.free_range(self.now, most)
         if free is not None:
             first, count = free
@@ -70,7 +70,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def apply(self) -> None:
-        """The log has everything that was proposed: nothing of it may be refused."""
+        """Apply all proposed operations. None of them may be rejected."""
         proposed, self.proposed = self.proposed, []
         for step in proposed:
             offsets = range(step.first, step.first + step.count)
@@ -100,13 +100,13 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.held)
     @rule(data=st.data(), what=st.sampled_from(["ack", "ack", "ack", "nack", "extend"]))
     def settle(self, data: st.DataObject, what: str) -> None:
-        """A worker may be late: its lease counts as long as nobody else has one."""
+        """A worker may be late: an expired lease stays valid until the record is leased again."""
         offset = data.draw(st.sampled_from(sorted(self.held)))
         if not self.is_held(offset):
             del self.held[offset]
             return
         if any(step.first <= offset < step.first + step.count for step in self.proposed):
-            return  # whoever is first in the log wins; the other is refused, which the state machine's test covers
+            return  # The first operation in the log wins and the other is rejected, which the state machine's test covers.
         if what == "extend":
             self.ledger.extend(offset, 1, self.now + LEASE_MS)
             return
@@ -123,18 +123,18 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def another_leader(self) -> None:
-        """It knows the ledger and nothing else."""
+        """A new leader starts from the in-flight records alone."""
         self.apply()
         self.shelf = Shelf(self.ledger, 0, self.wake)
         while not self.shelf.is_complete:
             self.shelf.look_on()
-            for offset in list(self.held)[:1]:  # workers go on meanwhile
+            for offset in list(self.held)[:1]:  # workers continue during the scan
                 if self.is_held(offset):
                     self.ledger.finish(offset, 1)
                     self.done.add(offset)
 
     def teardown(self) -> None:
-        """Workers that finish everything get everything."""
+        """Workers that acknowledge everything eventually receive every record."""
         if not hasattr(self, "ledger"):
             return
         self.apply()
@@ -158,7 +158,7 @@ Machine.TestCase.settings = drawn(150, stateful_step_count=50)
 TestShelf = Machine.TestCase
 
 
-def test_a_heap_of_leases_that_were_acknowledged_is_cleared() -> None:
+def test_heap_entries_of_acknowledged_leases_are_dropped() -> None:
     ledger = Ledger(0)
     shelf = Shelf(ledger, 0, lambda: None)
     for number in range(20_000):

@@ -1,4 +1,4 @@
-"""The replicated state of queues against a model, over checkpoints and restarts."""
+"""The replicated queue state, compared with a model across checkpoints and restarts."""
 
 from __future__ import annotations
 
@@ -44,15 +44,15 @@ times = st.sampled_from([1, 5, 20, 100])
 
 @pytest.fixture(autouse=True, scope="module")
 def small_chunks() -> Any:
-    """So that a few records fill several."""
+    """Use small chunks, so that a few records fill several of them."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(ledger, "CHUNK_RECORDS", 8)
         patch.setattr(ledger, "_SPARSE_RECORDS", 3)
         yield
 
 
-def test_a_queue_that_was_created_without_settings_keeps_those_of_its_time() -> None:
-    """Every node, and every restart, makes the same state of an entry."""
+def test_a_queue_created_without_settings_keeps_the_original_defaults() -> None:
+    """An entry must produce the same state on every node and after every restart."""
     state = StateMachine(Sink())
     commands = (RaiseLevel(1), CreateTopic("t", 1, "sealed", Retention(), None, 3, 50), PutQueue(1, "g", None))
     state.apply(LogEntry(1, 1, EntryKind.BLOCK, 0, encode_block(list(map(encode_command, commands)))), Placement(1, 0))
@@ -60,7 +60,7 @@ def test_a_queue_that_was_created_without_settings_keeps_those_of_its_time() -> 
 
 
 class Machine(RuleBasedStateMachine):
-    """One queue on partition 0 of a topic; every command is an entry of its own."""
+    """One queue on partition 0 of a topic. Each command gets its own log entry."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -113,7 +113,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(skipped=st.sampled_from([0, 0, 0, 1]), count=counts, ms=times)
     def lease_each(self, skipped: int, count: int, ms: int) -> None:
-        """Workers that take one record each share a step."""
+        """Workers that receive one record each share an operation."""
         if self.order != "key":
             self.steps(Step(StepKind.LEASE, 0, max(0, self.model.frontier - skipped), count, 0, ms, is_each=True))
 
@@ -129,7 +129,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(data=st.data(), kind=st.sampled_from([StepKind.ACK, StepKind.ACK, StepKind.NACK, StepKind.EXTEND, StepKind.BURY]))
     def settle(self, data: st.DataObject, kind: StepKind) -> None:
-        """Whole leases, parts of them, and what never was one."""
+        """Settle whole leases, parts of leases, and ranges that were never leased."""
         first, count, lease = data.draw(st.sampled_from(self.leases or [(0, 1, 1)]))
         skipped = data.draw(st.integers(0, count - 1))
         ms = data.draw(st.sampled_from([0, 30, BACKOFF_MS] if kind == StepKind.NACK else [30]))
@@ -176,7 +176,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """A checkpoint is encoded after more has happened, and holds what was."""
+        """A snapshot keeps the state from when it was taken, even if it is encoded after further changes."""
         snapshot = self.state.snapshot()
         image = self.state.capture()
         if self.end > self.model.frontier:

@@ -1,4 +1,4 @@
-"""Log time passes as time does, whatever the wall clock says, and goes on over restarts (TTL-1, TTL-5)."""
+"""Log time follows elapsed time regardless of the wall clock, and continues across restarts (TTL-1, TTL-5)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def reading(boot_id: str = "this", after_ms: int = 0, log_time_ms: int = NEWEST_
 
 
 @given(st.lists(st.integers(0, 10**12), max_size=20))
-def test_log_time_moves_by_exactly_what_has_passed(elapsed_ns: list[int]) -> None:
+def test_log_time_advances_by_exactly_the_elapsed_time(elapsed_ns: list[int]) -> None:
     now_ns = BOOT_NS
     clock = LogClock(lambda: now_ns, NEWEST_MS)
     for each in elapsed_ns:
@@ -26,7 +26,7 @@ def test_log_time_moves_by_exactly_what_has_passed(elapsed_ns: list[int]) -> Non
         assert clock.now_ms() == NEWEST_MS + (now_ns - BOOT_NS) // 1_000_000
 
 
-def test_an_old_entry_does_not_set_the_clock_back_and_the_leader_does() -> None:
+def test_the_leader_can_set_the_clock_back_but_an_old_entry_cannot() -> None:
     now_ns = BOOT_NS
     clock = LogClock(lambda: now_ns, NEWEST_MS)
     now_ns += 60_000_000_000
@@ -58,7 +58,9 @@ WALL_MS = NEWEST_MS + 3_600_000
         "a reboot or a clock that was set", "a machine with a longer uptime", "a restored directory",
     ],
 )  # fmt: skip
-def test_without_a_boot_id_the_boot_clock_counts_if_the_wall_clock_agrees(saved, boot_id, after_ms, wall_ms, expected) -> None:
+def test_without_a_boot_id_the_boot_clock_is_trusted_if_the_wall_clock_agrees(
+    saved, boot_id, after_ms, wall_ms, expected
+) -> None:
     assert log_time_at_start(saved, reading(boot_id, after_ms), NEWEST_MS, wall_ms) == expected
 
 
@@ -87,7 +89,5 @@ def test_without_a_boot_id_the_boot_clock_counts_if_the_wall_clock_agrees(saved,
         "nothing goes on from a wall clock", "an empty log still begins with it",
     ],
 )  # fmt: skip
-def test_where_log_time_goes_on_at_a_start(
-    saved: ClockReading | None, newest_ms: int, wall_ms: int, expected: tuple[int, bool]
-) -> None:
+def test_log_time_at_startup(saved: ClockReading | None, newest_ms: int, wall_ms: int, expected: tuple[int, bool]) -> None:
     assert log_time_at_start(saved, reading(after_ms=5_000), newest_ms, wall_ms) == expected

@@ -1,4 +1,4 @@
-"""Commands and blocks: version 1 is what it was, a block walks back to what went in, nothing unknown is skipped."""
+"""Commands and blocks: the version 1 encoding is stable, blocks round-trip, and unknown content is never skipped."""
 
 from pathlib import Path
 
@@ -88,7 +88,7 @@ TAGS = {
 
 
 @pytest.mark.parametrize("name", COMMANDS)
-def test_version_1_of_every_command_is_what_it_was(name: str) -> None:
+def test_version_1_of_every_command_matches_its_golden_file(name: str) -> None:
     stored = bytes.fromhex((GOLDEN / f"command-{name}.hex").read_text())
     tag, body = encode_command(COMMANDS[name])
     assert (tag, body) == (stored[0], stored[1:])
@@ -103,7 +103,7 @@ def test_every_command_has_a_golden_file() -> None:
     assert {type(command) for command in COMMANDS.values()} == set(typing.get_args(Command)) == set(TAGS)
 
 
-def test_the_block_is_what_it_was() -> None:
+def test_the_block_encoding_matches_its_golden_file() -> None:
     block = encode_block([(RUN, encode_values(1, 0, [b"a", b"bc"])), encode_command(DeleteTopic("orders"))])
     assert block == bytes.fromhex((GOLDEN / "block.hex").read_text())
 
@@ -129,7 +129,7 @@ slots = st.lists(commands | st.lists(st.binary(max_size=9), min_size=1, max_size
 
 @drawn(80)
 @given(slots)
-def test_a_block_walks_back_to_what_went_in(parts: list[Command | list[bytes]]) -> None:
+def test_a_block_round_trips(parts: list[Command | list[bytes]]) -> None:
     block = encode_block([(RUN, encode_values(1, 2, p)) if isinstance(p, list) else encode_command(p) for p in parts])
     found: list[Command | list[bytes]] = []
     end = BLOCK_HEADER_BYTES
@@ -152,7 +152,7 @@ def refused(block: bytes) -> str:
     return str(caught.value)
 
 
-def test_what_this_release_does_not_know_stops_it() -> None:
+def test_an_unknown_tag_or_version_is_rejected() -> None:
     known = encode_block([encode_command(DeleteTopic("t"))])
     assert "block version 2" in refused(b"\2" + known[1:])
     assert "tag 99 is unknown" in refused(encode_block([(99, b"\x90")]))
@@ -162,17 +162,17 @@ def test_what_this_release_does_not_know_stops_it() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"\x90", b"\x91\x01", b"\x91\xa1\xff", b"\xc1", b"\x91" * 5000])
-def test_a_body_that_is_no_such_command_stops_it(body: bytes) -> None:
+def test_a_malformed_command_body_is_rejected(body: bytes) -> None:
     assert "command tag 3" in refused(encode_block([(3, body)]))
 
 
-def test_a_block_cut_anywhere_is_refused() -> None:
+def test_a_truncated_block_is_rejected() -> None:
     block = encode_block([(RUN, encode_values(1, 0, [b"abc"])), encode_command(DeleteTopic("orders"))])
     for length in range(len(block)):
         refused(block[:length])
 
 
-def test_a_run_without_room_for_its_header_is_refused() -> None:
-    """Its facts would be read from the command behind it."""
+def test_a_run_shorter_than_its_header_is_rejected() -> None:
+    """Otherwise its header fields would be read from the next command."""
     for length in (0, 1, 39):
         refused(encode_block([(RUN, bytes(length)), encode_command(DeleteTopic("a-name-long-enough-to-be-read-as-a-run"))]))

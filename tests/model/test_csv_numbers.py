@@ -26,7 +26,7 @@ def prices(text: str, decimals: Decimals | None = None) -> list[object]:
     ],
     ids=["English", "German", "French", "German with commas", "Swiss"],
 )
-def test_the_file_says_which_sign_begins_a_fraction(text: str) -> None:
+def test_the_decimal_separator_is_detected(text: str) -> None:
     assert prices(text) == [Decimal("12.50"), 1250, 1250000, -3]
 
 
@@ -39,12 +39,12 @@ def test_the_file_says_which_sign_begins_a_fraction(text: str) -> None:
         ("release;price\n2.5;3\n2.6;12,50\n", 3),
     ],
 )
-def test_a_number_that_may_be_two_is_refused_until_somebody_says_which(text: str, line: int) -> None:
+def test_an_ambiguous_number_is_rejected_unless_the_separator_is_given(text: str, line: int) -> None:
     with pytest.raises(ValueError, match=rf"^line {line}: 'price' is .* decimal=comma or decimal=point"):
         prices(text)
 
 
-def test_what_is_said_counts() -> None:
+def test_an_explicit_decimal_format_overrides_detection() -> None:
     text = "item;price\na;1.250\nb;1,250\nc;7.25\nd;7,25\n"
     assert prices(text, "comma") == [1250, Decimal("1.250"), "7.25", Decimal("7.25")]
     assert prices(text, "point") == [Decimal("1.250"), 1250, Decimal("7.25"), "7,25"]
@@ -52,7 +52,7 @@ def test_what_is_said_counts() -> None:
 
 
 @pytest.mark.parametrize("cell", ["007", "192.168.100.200", "01.03.2026", "7e10", "1E5", "+49", "12 345", "12,50 €", "1.", "٣"])
-def test_what_only_looks_like_a_number_stays_text(cell: str) -> None:
+def test_cells_that_only_resemble_numbers_stay_strings(cell: str) -> None:
     assert prices(f"price;n\n{cell};1,5\n") == [cell]
 
 

@@ -1,4 +1,4 @@
-"""CSV files as spreadsheets save them, as JSON objects."""
+"""Conversion of CSV files, as spreadsheets export them, to JSON objects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_one_table_saved_in_many_ways(data: bytes) -> None:
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", "|"])
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
-def test_the_delimiter_is_found_beside_those_in_texts(delimiter: str, quoting: Any) -> None:
+def test_the_delimiter_is_detected_despite_other_delimiters_in_cells(delimiter: str, quoting: Any) -> None:
     table = [["Betrag, EUR", "tax; rate", "note"], ["5 EUR", "a, b", 'say "hi"'], ["two\nlines", "x;y", "tab\there"]]
     file = io.StringIO(newline="")
     csv.writer(file, delimiter=delimiter, quoting=quoting).writerows(table)
@@ -63,7 +63,7 @@ def test_true_and_false_as_excel_and_python_write_them() -> None:
 
 
 def test_codes_of_one_column_have_one_type() -> None:
-    """A post code, and an article: as numbers, some of them would find no partner in a join with the same codes in JSON."""
+    """Postcodes and article numbers: if some became numbers, they would not match the same codes from JSON in a join."""
     data = b"zip,article,n,at,size\n01067,4711,3,2026-03-01,12\n80331,TEE-1,,7,12 kg\n,,1.5,,n/a\n"
     assert list(csv_objects(data, 10)) == [
         b'{"zip":"01067","article":"4711","n":3,"at":"2026-03-01","size":12}',
@@ -84,7 +84,7 @@ def test_codes_of_one_column_have_one_type() -> None:
         (b"a,b\nM\xfcller,1\n", r"line 2, byte 2 \(0xfc\) is not UTF-8"),
     ],
 )
-def test_a_mistake_is_named_with_its_line(data: bytes, said: str) -> None:
+def test_an_error_names_its_line(data: bytes, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         list(csv_objects(data, 10))
 

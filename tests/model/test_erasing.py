@@ -1,4 +1,4 @@
-"""The rule of erasures: the records that are meant become empty, all others stay as they are."""
+"""Erasure empties the matching records and leaves all others unchanged."""
 
 from __future__ import annotations
 
@@ -51,11 +51,11 @@ def check(given_records: list[Record], base: int, several: list[Erasure]) -> Non
 
 @drawn(200)
 @given(st.lists(records, min_size=1, max_size=6), st.integers(0, 9), st.lists(erasures, max_size=3))
-def test_exactly_what_is_meant_becomes_empty(given_records: list[Record], base: int, several: list[Erasure]) -> None:
+def test_exactly_the_matching_records_are_emptied(given_records: list[Record], base: int, several: list[Erasure]) -> None:
     check(given_records, base, several)
 
 
-def test_a_rule_that_forgets_the_end_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mask_that_ignores_the_end_offset_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasing.Mask, "means", lambda self, uid, base, run: self._named(run, lambda ends, place: uid in ends))
     later = [Record(b"v", b"a"), Record(b"w", b"a")]
     with pytest.raises(AssertionError):
@@ -68,6 +68,6 @@ def test_nothing_of_the_key_or_value_is_left_in_the_bytes() -> None:
     assert b"customer" not in left and b"elm" not in left and b"d" * 16 not in left
 
 
-def test_runs_without_keys_are_not_looked_at() -> None:
+def test_runs_without_keys_are_not_scanned() -> None:
     data = encode_values(1, 2, [b"a", b"b"])
     assert Mask([Erasure(9, 0, SALTS[0], (digest_of(SALTS[0], b"a"),), {UID: 9})]).applied(UID, 0, data) is data

@@ -1,4 +1,4 @@
-"""The limit on nested JSON: what counts, and that every parser in use reads what it lets through."""
+"""The JSON nesting limit: how depth is counted, and that every parser in use accepts JSON within the limit."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ def nested(levels: int, opening: bytes = b"[", closing: bytes = b"]") -> bytes:
 
 
 @pytest.mark.parametrize("pair", [(b"[", b"]"), (b'{"a":', b"}"), (b'[{"a[":', b"}]")])
-def test_the_limit_is_one_number_and_parsers_reach_it(pair: tuple[bytes, bytes]) -> None:
+def test_parsers_accept_the_maximum_depth(pair: tuple[bytes, bytes]) -> None:
     per_pair = pair[0].translate(None, b'"a:').count(b"{") + pair[0].startswith(b"[")
     text = nested(MAX_JSON_DEPTH // per_pair, *pair)
     assert not nests_too_deeply(text)
@@ -39,7 +39,7 @@ def test_the_limit_is_one_number_and_parsers_reach_it(pair: tuple[bytes, bytes])
     ],
     ids=["text", "siblings", "escaped-backslash", "escaped-quote", "unfinished", "unfinished-text", "closing", "empty"],
 )
-def test_only_levels_count(text: bytes, too_deep: bool) -> None:
+def test_only_nesting_counts_towards_the_limit(text: bytes, too_deep: bool) -> None:
     assert nests_too_deeply(text) is too_deep
 
 

@@ -1,4 +1,4 @@
-"""Where a mistake in JSON is: editors show lines."""
+"""JSON errors are reported by line, as editors show them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from ayder.model.saved_json import json_fault, with_line
         (b'{"a": 1,}', "byte 8"),
     ],
 )
-def test_the_place_of_a_mistake(text: bytes, place: str) -> None:
+def test_the_position_of_a_json_error(text: bytes, place: str) -> None:
     with pytest.raises(msgspec.DecodeError) as refused:
         msgspec.json.decode(text)
     assert f"({place})" in with_line(json_fault(text, refused.value), text)

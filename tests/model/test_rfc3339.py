@@ -1,4 +1,4 @@
-"""Times as clients write them."""
+"""Parsing of RFC 3339 times."""
 
 from __future__ import annotations
 
@@ -35,11 +35,11 @@ def test_every_form_that_rfc_3339_allows(text: str, expected: int) -> None:
 @pytest.mark.parametrize(
     "text", ["", "yesterday", "2026-01-01T12:00:61Z", "2026-01-01T12:00:60Z", "2026-13-01T12:00:00Z", "2026-01-01T12:00:00"]
 )
-def test_what_is_no_time_or_has_no_zone_is_refused(text: str) -> None:
+def test_an_invalid_time_or_a_missing_zone_is_rejected(text: str) -> None:
     with pytest.raises(ValueError, match=r"."):
         parse_time(text)
 
 
-def test_a_zone_can_be_assumed() -> None:
+def test_a_default_zone_can_be_given() -> None:
     assert parse_time("2026-01-01T12:00:00", default_zone=datetime.UTC) == NOON
     assert parse_time("2026-01-01T13:00:00+01:00", default_zone=datetime.UTC) == NOON

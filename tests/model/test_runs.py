@@ -1,4 +1,4 @@
-"""Runs: what goes in comes out, by every way of reading it; damage never goes unnoticed; version 1 is what it was."""
+"""Runs round-trip through every accessor, corruption is always detected, and the version 1 encoding is stable."""
 
 import struct
 from itertools import accumulate
@@ -49,7 +49,7 @@ producers = st.just(b"") | st.binary(min_size=17, max_size=40)
 
 
 def gapped(lines: list[bytes]) -> bytes:
-    """Lines as one run that kept the LF between them."""
+    """Encode lines as one run that keeps the LFs between them."""
     ends = [end + i for i, end in enumerate(accumulate(map(len, lines)))]
     return encode_run(3, 2, len(lines), struct.pack(f"<{len(ends)}I", *ends), b"\n".join(lines), gap=1)
 
@@ -66,7 +66,7 @@ def test_all_encoders_produce_the_same_bytes(given_records: list[Record], produc
 
 
 def assert_holds(run: Run, records: list[Record]) -> None:
-    """Every reader of the run agrees with the list, for every slice of it."""
+    """Check that every accessor of the run agrees with the list of records, for every slice."""
     run.verify()
     assert (run.count, run_length(run.data)) == (len(records), len(run.data))
     assert run.record_bytes == sum(len(r.value) + len(r.key) for r in records)
@@ -95,7 +95,7 @@ def assert_columns_hold(run: Run, first: int, last: int, part: list[Record]) -> 
 
 
 def cut(ends: memoryview, blob: memoryview, start: int, gap: int) -> list[bytes]:
-    """A column read the way the module doc of ``http/page_formats.py`` tells a client to."""
+    """Read a column as the docstring of ``http/page_formats.py`` tells clients to."""
     found, at = [], 0
     for end in ends.cast("I"):
         found.append(bytes(blob[at : end - start]))
@@ -113,7 +113,7 @@ def test_bare_values(given_values: list[bytes], producer: bytes) -> None:
 
 @drawn(80)
 @given(record_lists, producers)
-def test_records_with_what_they_carry(records: list[Record], producer: bytes) -> None:
+def test_records_with_keys_headers_and_timestamps(records: list[Record], producer: bytes) -> None:
     run = Run(encode_records(3, 2, records, producer=producer))
     assert run.producer == producer
     assert bool(run.flags & KEYS) == any(r.key for r in records)
@@ -145,7 +145,7 @@ SAMPLE = [
 
 
 @pytest.mark.parametrize("data", [encode_records(7, 1023, SAMPLE, producer=b"d" * 16 + b"key"), gapped([b"a", b"", b"ccc"])])
-def test_no_truncation_and_no_flipped_bit_goes_unnoticed(data: bytes) -> None:
+def test_every_truncation_and_bit_flip_is_detected(data: bytes) -> None:
     for length in range(len(data)):
         with pytest.raises(CorruptLog):
             Run(data[:length]).verify()
@@ -167,8 +167,8 @@ GOLDEN_RUNS = {
 
 
 @pytest.mark.parametrize("name", GOLDEN_RUNS)
-def test_version_1_is_what_it_was(name: str) -> None:
-    """These bytes are on people's disks: another layout needs another version number."""
+def test_version_1_matches_the_golden_files(name: str) -> None:
+    """Released versions have written these bytes to disk, so a new layout needs a new version number."""
     stored = (GOLDEN / name).read_bytes()
     assert GOLDEN_RUNS[name] == stored
     Run(stored).verify()
@@ -186,13 +186,13 @@ def test_another_version_is_refused() -> None:
         Run(bytes(data))
 
 
-def test_a_run_of_no_records_is_none() -> None:
+def test_a_run_with_no_records_is_rejected() -> None:
     with pytest.raises(CorruptLog):
         Run(encode_run(1, 0, 0, b"", b""))
     assert len(encode_run(1, 0, 0, b"", b"")) == RUN_HEADER_BYTES
 
 
 def test_the_limits_of_a_header() -> None:
-    """What HTTP lets in (names of 255 bytes, values of 65535) is what the format holds."""
+    """The format can hold the largest header that HTTP accepts: a name of 255 bytes and a value of 65535."""
     record = Record(b"v", headers=(("n" * 255, b"v" * 0xFFFF),))
     assert decode_headers(Run(encode_records(1, 0, [record])).headers(0, 1)[0]) == list(record.headers)

@@ -1,4 +1,4 @@
-"""JSON as programs save it: what is read all the same, and what is said of the rest."""
+"""Lenient JSON reading: which defects are repaired, and how the others are described."""
 
 from __future__ import annotations
 
@@ -27,15 +27,15 @@ def test_json_in_every_encoding(text: str, encoding: str) -> None:
         (b"\xef\xbb\xbf{}\xff", "0xff"),
     ],
 )
-def test_a_text_that_breaks_its_own_encoding_is_refused(data: bytes, said: str) -> None:
+def test_text_that_does_not_match_its_encoding_is_rejected(data: bytes, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         as_utf8(data)
 
 
 @drawn(200)
 @given(st.lists(st.sampled_from(["a", "\\", '"', "\ud83d", "\ude00", "😀", "\n", "ü", "\\ud83d"]), max_size=8).map("".join))
-def test_each_half_of_a_character_becomes_one_replacement(text: str) -> None:
-    """As JavaScript writes it: ``JSON.stringify`` of a text that was cut within an emoji."""
+def test_each_lone_surrogate_becomes_one_replacement_character(text: str) -> None:
+    """``JSON.stringify`` writes a lone surrogate for a string that was truncated inside an emoji."""
     written = json.dumps([text], ensure_ascii=True).encode()
     units = text.encode("utf-16-le", "surrogatepass")
     assert json.loads(readable(written)) == [
@@ -43,14 +43,14 @@ def test_each_half_of_a_character_becomes_one_replacement(text: str) -> None:
     ]
 
 
-def test_numbers_that_only_python_writes_are_none() -> None:
+def test_nan_and_infinity_become_null() -> None:
     value = {"NaN": float("nan"), "a": [float("inf"), -float("inf"), 'NaN" \\', "-Infinity"], "n": 1}
     written = json.dumps(value).encode()
     assert json.loads(readable(written)) == {"NaN": None, "a": [None, None, 'NaN" \\', "-Infinity"], "n": 1}
     assert json.loads(readable(written, quoted=True))["a"][:2] == ["Infinity", "-Infinity"]
 
 
-def test_what_is_whole_stays_the_same_object() -> None:
+def test_valid_json_is_returned_as_the_same_object() -> None:
     for data in (b"", b'{"a":1}', b'"\\ud83d\\ude00 \\\\ud83d"', b"\xff", b"a\0b", b'{"name":"NaN"}'):
         assert readable(data) is data
 
@@ -70,7 +70,7 @@ def test_what_is_whole_stays_the_same_object() -> None:
         (b'{"a":"two\nlines"}', "line feed"),
     ],
 )
-def test_the_fault_and_its_place(data: bytes, said: str) -> None:
+def test_an_error_is_described_with_its_position(data: bytes, said: str) -> None:
     with pytest.raises((msgspec.MsgspecError, UnicodeError)) as caught:
         msgspec.json.decode(data)
     with pytest.raises(ValueError, match=said):
@@ -89,12 +89,12 @@ def test_the_fault_and_its_place(data: bytes, said: str) -> None:
         (b"M\xfcller", "byte 2 (0xfc) is not UTF-8"),
     ],
 )
-def test_a_value_may_be_no_json_at_all(value: bytes, said: str) -> None:
+def test_a_stored_value_may_be_plain_text(value: bytes, said: str) -> None:
     assert value_fault(value, ValueError("wrong")) == said
 
 
-def test_only_so_much_is_searched() -> None:
-    """A search through a megabyte of escapes would hold the event loop."""
+def test_the_search_for_defects_is_bounded() -> None:
+    """Searching a megabyte of escapes would block the event loop."""
     long = b'"' + b"\\u0041" * 20_000 + b'\\ud83d"'
     assert whole_characters(long) is long
 

@@ -1,4 +1,4 @@
-"""Text is read as people save it, or refused with the place."""
+"""Text is decoded from the common encodings, or rejected with the position of the invalid byte."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ TEXT = '[http]\nhost = "zürich 🌍"\n'
         (codecs.BOM_UTF32_BE, "utf-32-be"),
     ],
 )
-def test_a_byte_order_mark_says_how_to_read(mark: bytes, encoding: str) -> None:
+def test_a_byte_order_mark_selects_the_encoding(mark: bytes, encoding: str) -> None:
     assert decode_text(mark + TEXT.encode(encoding)) == TEXT
 
 
@@ -37,7 +37,7 @@ def test_a_byte_order_mark_says_how_to_read(mark: bytes, encoding: str) -> None:
         (b"\x1f\x8b\x08\0", "packed with gzip"),
     ],
 )
-def test_other_text_is_refused_with_the_place(data: bytes, said: str) -> None:
+def test_other_encodings_are_rejected_with_the_position(data: bytes, said: str) -> None:
     with pytest.raises(ValueError, match="save") as refused:
         decode_text(data)
     assert said in str(refused.value)

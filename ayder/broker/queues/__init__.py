@@ -1,1 +1,10 @@
-"""Queues on the leader: which records a worker gets, and how what the workers do becomes commands."""
+"""Leader-side work queues: choosing records for workers, and turning worker requests into log commands.
+
+``QueueCoordinator`` is the entry point. It keeps one ``Dispatcher`` per queue, which selects records from the queue's
+partitions (``SharedPartition``, or ``ExclusivePartition`` when the queue is ordered by partition) and returns them as a
+``LeasedBatch``. ``OpBatcher`` combines the leases, acknowledgements and nacks of many workers into one log command. Other
+modules prefetch records, move them to and from dead-letter topics, and report statistics.
+
+Nothing here is authoritative. The replicated state (``broker/state/queues.py``) validates every operation, and a new leader
+rebuilds the dispatch state from it (ADR 0034).
+"""

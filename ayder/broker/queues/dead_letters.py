@@ -1,7 +1,7 @@
-"""Dead letters: records that were tried for the last time, on their way into another topic, and back.
+"""Move records to a queue's dead-letter topic and back, with headers that record their origin.
 
-Owns: the headers that say where a dead letter comes from, and that a record is never lost and never in both topics: the entry
-that ends the one holds the other (``Guard``, ADR 0033). Must not know: HTTP, when a record was tried for the last time.
+A record is never lost and is never pending in both topics: the log entry that removes it from one queue also appends it to
+the other topic (``Guard``, ADR 0033).
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ _SILENCE: Final = "the lease ended without an answer"
 
 @attrs.frozen(slots=True)
 class Letter:
-    """One record of a topic with dead letters, with the number of the lease by which it is held."""
+    """A leased record that is about to be moved to or from a dead-letter topic."""
 
     partition: int
     offset: int
@@ -55,17 +55,17 @@ class Letter:
 
     @property
     def origin(self) -> Mapping[str, str]:
-        """What its headers say about where it comes from; empty for a record that is no dead letter."""
+        """The ``ayder-dead-*`` headers, which say where a dead letter came from. Empty for any other record."""
         return {name: value.decode("utf-8", "replace") for name, value in self.headers if name in _ORIGIN}
 
     def number(self, name: str) -> int:
-        """A number of its origin; 0 where there is none."""
+        """Return the origin header ``name`` as an integer, or 0 if it is missing or malformed."""
         text = self.origin.get(name, "")
         return int(text) if text.isascii() and text.isdigit() and len(text) <= _MOST_DIGITS else 0
 
 
 def letters(page: Page, lease: int) -> Iterator[Letter]:
-    """The records of a page that is held by a lease."""
+    """Iterate over the records of ``page``, all of which are held by ``lease``."""
     offset, partition = page.start_offset, partition_of(page.uid)
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last
@@ -75,9 +75,10 @@ def letters(page: Page, lease: int) -> Iterator[Letter]:
 
 
 async def bury(broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[Letter, int]], reason: str) -> int:
-    """Dead-letter records, each given with the number of its last attempt. Returns how many were moved, as ``_move`` does.
+    """Move records to the dead-letter topic, and return how many were moved (see ``_move``).
 
-    Raises ``AyderError``. Each record is then in exactly one of the two topics.
+    ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
+    exactly one of the two topics.
     """
     target = broker.topic(queue.settings.dead_letter)
     records = await addressed(queue, origin, target, held, reason)
@@ -87,7 +88,7 @@ async def bury(broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple
 async def addressed(
     queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[Letter, int]], reason: str
 ) -> list[tuple[int, Record]]:
-    """The dead letters of records, given with the number of their last attempt; each with its partition of ``target``."""
+    """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
     records, time_slice = [], TimeSlice()
     for letter, attempts in held:
         facts = {
@@ -106,9 +107,9 @@ async def addressed(
 
 
 async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target: Topic, group: str) -> int:
-    """Give dead letters back to the topic that they come from, for the queue of ``group`` alone; as ``bury``.
+    """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many were moved.
 
-    ``queue`` is the one by which they are held.
+    ``queue`` is the queue on the dead-letter topic that holds their leases.
     """
     records = []
     for letter in chosen:
@@ -142,7 +143,7 @@ async def _move(
 async def _move_atomically(
     broker: Broker, queue: Queue, held: Sequence[Letter], kind: StepKind, target: Topic, records: Sequence[tuple[int, Record]]
 ) -> bool:
-    """End records in a queue and append others to a topic, in one entry, if all leases hold."""
+    """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
     ranges = tuple(_ranges(held))
     steps = [Step(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
     by_partition: dict[int, list[Record]] = {}
@@ -161,7 +162,7 @@ async def _move_atomically(
 
 
 def _ranges(held: Sequence[Letter]) -> Iterator[tuple[int, int, int, int]]:
-    """Consecutive records of one lease as one range: (partition, first offset, count, lease)."""
+    """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges."""
     begin = 0
     for at in range(1, len(held) + 1):
         before = held[at - 1]

@@ -1,7 +1,4 @@
-"""The record headers by which a producer delays delivery to queues, and by which a record is meant for one group only.
-
-Owns: their names and how they are read. Must not know: who waits for a record.
-"""
+"""Record headers that delay delivery to queues or restrict delivery to one group."""
 
 from __future__ import annotations
 
@@ -13,22 +10,23 @@ from ayder.model.runs import decode_headers
 __all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MOST_DELAY_MS", "ONLY_FOR", "Delivery", "delivery_of"]
 
 DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
-"""Milliseconds after the record was appended."""
+"""Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
 DELIVER_AT: Final = "ayder-deliver-at"
-"""A time as RFC 3339 writes it."""
+"""Header that delays delivery until an RFC 3339 time."""
 ONLY_FOR: Final = "ayder-only-for"
-"""The group whose queue gets this record; those of other groups pass over it."""
+"""Header that names the only group whose queue receives the record. Other queues skip the record."""
 MOST_DELAY_MS: Final = 10 * 366 * 86_400_000
 _MOST_DIGITS: Final = 15
 
 Delivery = tuple[int, str]
-"""Log time from which a record may be delivered (0: at once), and the only group that gets it (empty: all do)."""
+"""The earliest delivery time in log time (0 for no delay), and the only group to deliver to (empty for all groups)."""
 
 
 def delivery_of(headers: bytes, log_time_ms: int, correction_ms: int) -> Delivery:
-    """What the encoded headers of a record say. A value that cannot be read delays nothing.
+    """Read the delivery constraints from a record's encoded headers. Malformed delays are ignored.
 
-    ``log_time_ms`` is when the record was appended; a wall time less ``correction_ms`` is log time.
+    ``log_time_ms`` is the time at which the record was appended. Subtracting ``correction_ms`` converts a wall-clock time to
+    log time.
     """
     until_ms, only_for = 0, ""
     for name, value in decode_headers(headers):

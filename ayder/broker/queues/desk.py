@@ -1,9 +1,7 @@
-"""Gives records to the workers of queues and takes them back: what the calls of workers do.
+"""Serve the requests of queue workers: create queues, wait for records, and acknowledge, nack or extend leases.
 
-Owns: creating queues, waiting for records, the lifetime of ``Line``. Must not know: HTTP, how records are chosen.
-
-Invariants: it serves only on the leader; each wait has a deadline; when the leadership changes, everything here is forgotten, and
-the next leader makes it anew from the replicated state.
+Requests are served only on the leader, and every wait has a deadline. All state here is discarded when leadership changes;
+the next leader rebuilds it from the replicated state.
 """
 
 from __future__ import annotations
@@ -30,18 +28,18 @@ from ayder.model.queue_steps import Step
 __all__ = ["USUAL_SETTINGS", "QueueDesk"]
 
 USUAL_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
-"""Of a queue that nobody has set up. With no wait a record that always fails would keep its workers, and the log, busy."""
+"""Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
 _LOOK_S: Final = 1.0
 """Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
 _LEASE_COMMIT_S: Final = 1.0
 """Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
 _FEW_RECORDS: Final = 100
 _SHORT_READ_BYTES: Final = 256 << 10
-"""A page of few records is tried with this size first: reading ``max_bytes`` ahead would evict other partitions."""
+"""Size limit for the first attempt to read a few records, because reading ``max_bytes`` would evict other partitions."""
 
 
 class QueueDesk:
-    """All queues of the topics that this node leads."""
+    """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: CommandLevels) -> None:
         self._broker = broker
@@ -57,22 +55,26 @@ class QueueDesk:
             line.forget_records()
 
     async def run(self) -> None:
-        """Read records before workers ask for them, until cancelled."""
+        """Run the prefetcher until cancelled."""
         await self._ahead.run()
 
     def standing_changed(self) -> None:
-        """The term, the role or the leader changed."""
+        """Discard all dispatchers, because the term, this node's role or the leader has changed."""
         for line in self._lines.values():
             line.close()
         self._lines.clear()
 
     def find(self, topic: Topic, group: str) -> Queue | None:
-        """The queue, if the group shares this topic already."""
+        """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""
         return self._broker.state.queues.by_name.get((topic.topic_id, group))
 
     async def open(self, topic: Topic, group: str, settings: QueueSettings | None = None) -> Queue:
-        """Have the group share the topic, with other settings if they are given. Raises ``AyderError``."""
-        async with self._opening:  # else the usual settings could replace those that another client is just giving
+        """Return the queue of ``group`` on ``topic``, creating it if needed and applying any ``settings``.
+
+        Raises ``AyderError``.
+        """
+        # Without the lock, the default settings could overwrite those that another client is setting concurrently.
+        async with self._opening:
             if settings is None and (queue := self.find(topic, group)) is not None:
                 return queue
             return await self._put(topic, group, settings)
@@ -80,7 +82,11 @@ class QueueDesk:
     async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
         most = self._broker.config.topics.max_groups
         if settings is None and len(self._broker.state.queues.by_id) >= most:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"there are {most} queues already: remove groups first", max_groups=most)
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"cannot create the queue: the limit of {most} queues (topics.max_groups) is reached; delete unused groups first",
+                max_groups=most,
+            )
         self._broker.proposals.put_first(self._levels.demand(QUEUES_LEVEL))
         result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or USUAL_SETTINGS))
         assert isinstance(result, QueueChanged), result
@@ -90,7 +96,7 @@ class QueueDesk:
         return queue
 
     def line(self, queue: Queue, topic: Topic) -> Line:
-        """The queue as this leader serves it."""
+        """Return the queue's dispatcher, creating it on first use."""
         line = self._lines.get(queue.queue_id)
         if line is None or line.queue is not queue:
             known = self._broker.state.queues.by_id
@@ -98,11 +104,12 @@ class QueueDesk:
             line = self._lines[queue.queue_id] = Line(self._broker, self._fetcher, self._ahead, queue, topic)
         return line
 
-    # -- records for workers --------------------------------------------------------------------------------------
+    # -- receiving ------------------------------------------------------------------------------------------------
     def at_once(self, queue: Queue, topic: Topic, wanted: Wanted, before: Settlement | None = None) -> Handout | None:
-        """What can be given out without waiting for anything but the log; ``None``: ask ``receive``. Raises ``AyderError``.
+        """Propose leases for records that are available in memory. Return ``None`` if the caller must use ``receive`` instead.
 
-        ``before``: see ``Line.hand_out``. Where this returns nothing, or raises, it was not submitted.
+        ``settlement`` is submitted together with the leases (see ``Dispatcher.acquire``). It has not been submitted if this
+        returns ``None`` or raises ``AyderError``.
         """
         line = self.line(queue, topic)
         if queue.settings.order == BY_PARTITION or line.exhausted or line.should_read:
@@ -111,7 +118,7 @@ class QueueDesk:
         return handout if handout.count else None
 
     async def receive(self, queue: Queue, topic: Topic, wanted: Wanted, wait_ms: int) -> Handout:
-        """Records for a worker, or none after ``wait_ms``. Raises ``AyderError``."""
+        """Lease records to a worker, waiting up to ``wait_ms`` for some. The batch is empty on timeout. Raises ``AyderError``."""
         deadline = trio.current_time() + wait_ms / 1000
         while True:
             line = self.line(queue, topic)
@@ -130,7 +137,8 @@ class QueueDesk:
                         async with line.turn:
                             handout = await self._look(line, wanted, deadline)
                 if not handout.count and not line.exhausted and trio.current_time() >= deadline:
-                    handout = await self._look(line, wanted, deadline)  # its time may have been over before its turn came
+                    # The deadline may have passed while this worker was waiting for the lock.
+                    handout = await self._look(line, wanted, deadline)
             if handout.count:
                 await self.applied(handout)
             if line.exhausted and not handout.leased:
@@ -143,7 +151,10 @@ class QueueDesk:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
     async def _look(self, line: Line, wanted: Wanted, deadline: float) -> Handout:
-        """Choose records; wait once if there are none."""
+        """Select records.
+
+        If none are available, wait until some might be and return an empty batch, so that the caller retries.
+        """
         look_until = max(deadline, trio.current_time() + _LOOK_S)
         while True:
             grown = self._broker.topic_grown(line.topic.topic_id)
@@ -179,11 +190,14 @@ class QueueDesk:
             return await self._hand_out(line, wanted)
 
     async def _hand_out(self, line: Line, wanted: Wanted) -> Handout:
-        await trio.lowlevel.checkpoint_if_cancelled()  # lease nothing to a worker that has gone or lost its token
+        await trio.lowlevel.checkpoint_if_cancelled()  # do not lease to a worker that has disconnected or lost its token
         return nothing() if line.exhausted else line.hand_out(wanted, self._broker.driver.clock_ms())
 
     async def _warm(self, line: Line) -> None:
-        """Read ``line.cold`` into ``line.warm``, even if this worker gives up. The caller holds ``line.reading``."""
+        """Read the page for ``cache_miss`` into ``loaded_page``, even if cancelled.
+
+        The caller holds the dispatcher's ``read_lock``.
+        """
         cold = line.cold
         if cold is None:
             return
@@ -192,7 +206,7 @@ class QueueDesk:
                 with trio.CancelScope(shield=True):
                     line.warm = await self._read(cold)
         finally:
-            line.cold = None  # only now, because workers that arrive during the read report the same page
+            line.cold = None  # Cleared last, because workers that arrive during the read report the same page.
 
     async def _read(self, cold: Cold) -> Page:
         if cold.count <= _FEW_RECORDS and cold.max_bytes > _SHORT_READ_BYTES:
@@ -202,7 +216,7 @@ class QueueDesk:
         return await self._fetcher.fetch(cold.partition, cold.offset, cold.count, cold.max_bytes)
 
     async def applied(self, handout: Handout) -> None:
-        """Wait until the log has the leases. Raises ``AyderError``."""
+        """Wait until the batch's leases have been applied. Raises ``AyderError``."""
         done, errors = trio.Event(), list[AyderError]()
 
         def tell(error: AyderError | None) -> None:
@@ -220,25 +234,25 @@ class QueueDesk:
             raise errors[0]
 
     async def _claim(self, line: Line, wanted: Wanted) -> None:
-        """Give a worker the partitions that are its share."""
+        """Assign the worker its share of the partitions."""
         claims = line.claims(wanted, self._broker.driver.clock_ms())
         if claims:
             line.steps.close()
             await self._broker.execute(ClaimPartitions(line.queue.queue_id, tuple(claims), wanted.worker))
 
-    # -- records from workers -------------------------------------------------------------------------------------
+    # -- acknowledging, nacking and extending leases --------------------------------------------------------------
     def settle(self, queue: Queue, topic: Topic, steps: Sequence[Step], taker: Taker) -> None:
-        """Acknowledge records, give them back or extend their leases. Raises ``AyderError``, and then nothing happened."""
+        """Submit acknowledgements, nacks or lease extensions. If this raises ``AyderError``, nothing was submitted."""
         self.line(queue, topic).steps.add(steps, taker)
 
     def has_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> bool:
-        """Whether records that are given back were tried for the last time: then ``give_back`` must see to them."""
+        """Return whether any of the records is on its last attempt. Such records must go through ``nack``, not ``settle``."""
         return any(spent for *_, spent in by_attempts(self._broker, queue, ranges))
 
     async def give_back(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> GivenBack:
-        """Give records back, those that were tried for the last time into the topic for dead letters. Raises ``AyderError``."""
+        """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
         return await give_back(self._broker, self._fetcher, self.line(queue, topic), ranges, delay_ms, reason)
 
     async def last_letters(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> LastLetters:
-        """What a transaction needs to give records back of which some were tried for the last time. Raises ``AyderError``."""
+        """Prepare a transactional nack of records, some of which are on their last attempt. Raises ``AyderError``."""
         return await last_letters(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)

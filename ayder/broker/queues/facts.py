@@ -1,7 +1,4 @@
-"""How a queue stands: for people who look at it, and for the metrics.
-
-Must not know: HTTP, names of metrics.
-"""
+"""Queue statistics for the status endpoint and for metrics."""
 
 from __future__ import annotations
 
@@ -23,34 +20,34 @@ __all__ = ["InFlight", "QueueFacts", "facts_of", "records_in_flight", "sample"]
 
 @attrs.frozen(slots=True)
 class QueueFacts:
-    """Counts of records, by what the queue has yet to do with them."""
+    """A queue's record counts by state. The field names are also JSON fields of the status response."""
 
     ready: int
-    """Never read yet."""
+    """Records that the queue has not read yet."""
     in_flight: int
-    """With a worker."""
+    """Records that are leased to a worker."""
     delayed: int
-    """Read, and not with a worker: their delay or backoff lasts, or records of their key come first."""
+    """Records that were read but are not leased: they wait for a delay, a backoff or an earlier record with the same key."""
     dead: int
     removed: int
     oldest_ms: int | None
-    """For how long the oldest unfinished record has been in the topic; ``None``: there is none."""
+    """Age of the oldest unacknowledged record in milliseconds, or ``None`` if there is none."""
 
 
 @attrs.frozen(slots=True)
 class InFlight:
-    """One record that is with a worker, or waits."""
+    """A record that is leased to a worker or is waiting for delivery."""
 
     partition: int
     offset: int
     attempt: int
     leased: bool
     until_ms: int
-    """Log time: when the lease or the delay ends."""
+    """Log time at which the lease or the delay expires."""
 
 
 async def facts_of(broker: Broker, queue: Queue) -> QueueFacts:
-    """The counts, with the age of the oldest record, whose time may have to be read from the disk."""
+    """Return a queue's statistics. Finding the age of the oldest record may require a disk read."""
     state, ready, floors = broker.state, 0, list[tuple[int, int]]()
     for uid, ledger in queue.ledgers.items():
         partition = state.catalogue.partition(uid)
@@ -71,7 +68,7 @@ def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tu
 
 
 def records_in_flight(queue: Queue, most: int) -> list[InFlight]:
-    """The first records of each partition that are with a worker or wait, up to ``most``."""
+    """Return up to ``limit`` leased or waiting records, ordered by partition and offset."""
     return list(islice(_each(queue), most))
 
 
@@ -83,7 +80,7 @@ def _each(queue: Queue) -> Iterator[InFlight]:
 
 
 async def sample(broker: Broker, most: int) -> dict[tuple[str, str], QueueFacts]:
-    """The facts of the first ``most`` queues, by group and topic."""
+    """Return the statistics of the first ``limit`` queues, keyed by group and topic name."""
     found, time_slice = {}, TimeSlice()
     for queue in list(islice(broker.state.queues.by_id.values(), most)):
         topic = broker.state.catalogue.by_id.get(queue.topic_id)

@@ -1,7 +1,4 @@
-"""Records on their way to a worker: read already, and leased as soon as the log has it.
-
-Owns: which step of the command stands for which records. Must not know: how they were chosen, how they are shown.
-"""
+"""The options and the result of a receive request, and helpers for pages of records."""
 
 from __future__ import annotations
 
@@ -25,7 +22,7 @@ _NOT_DELAYED: Final[Delivery] = (0, "")
 
 @attrs.frozen(slots=True)
 class Wanted:
-    """What a worker asks for."""
+    """The parameters of a worker's receive request."""
 
     limit: int
     max_bytes: int
@@ -35,7 +32,10 @@ class Wanted:
 
 @attrs.define(slots=True, eq=False)
 class Leased:
-    """Consecutive records of one partition that belong to a worker. ``attempts``: of each; ``None``: it is the first for all."""
+    """Consecutive records of one partition under one lease.
+
+    ``attempts`` holds each record's attempt number, or is ``None`` if all of them are first deliveries.
+    """
 
     page: Page
     lease: int = 0
@@ -43,25 +43,28 @@ class Leased:
 
 
 class Handout:
-    """What one call of a worker gets. Implements ``Taker``."""
+    """The records selected for one receive request, and the operations that lease them. Implements ``OpWaiter``.
+
+    The records have already been read, but are not leased until the operations have been applied.
+    """
 
     __slots__ = ("_pages", "_settled", "count", "has_old", "leased", "on_done", "steps")
 
     def __init__(self, settled: Callable[[Handout, bool], None]) -> None:
-        """``settled`` is called with whether all steps counted, before ``on_done``."""
+        """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
         self._settled = settled
         self._pages: dict[int, Page] = {}
-        """By the number of its step."""
+        """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
         self.steps: list[Step] = []
         self.count = 0
         self.has_old = False
-        """Whether some of the records were given out before."""
+        """Whether any of the records was read earlier, and so may be a redelivery."""
         self.leased: list[Leased] = []
-        """Filled in once the leases are applied."""
+        """The leases that were granted. Empty until the operations have been applied."""
         self.on_done: Callable[[AyderError | None], None] | None = None
 
     def add(self, step: Step, page: Page | None) -> None:
-        """A step, and the records that it leases."""
+        """Add an operation, together with the records that it leases, if any."""
         if page is not None:
             self._pages[len(self.steps)] = page
             self.count += step.count
@@ -73,7 +76,7 @@ class Handout:
         return [piece for page in self._pages.values() for piece in page.slices]
 
     def taken(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
-        """See ``Taker``. Leases that were refused, because something came in between, are left out."""
+        """Record the leases that were granted, omitting those rejected because of a concurrent change."""
         for number, page in self._pages.items():
             lease = outcomes[number]
             if lease:
@@ -83,28 +86,27 @@ class Handout:
         self._tell(None)
 
     def failed(self, error: AyderError) -> None:
-        """See ``Taker``."""
         self._settled(self, False)
         self._tell(error)
 
     def _tell(self, error: AyderError | None) -> None:
-        """Call ``on_done``, and forget it: who waits refers to this object, and a circle would wait for the garbage collector."""
+        """Call ``on_done`` and clear it. The callback refers back to this batch, so keeping it would leave a reference cycle."""
         on_done, self.on_done = self.on_done, None
         if on_done is not None:
             on_done(error)
 
 
 class Settlement(Taker, Protocol):
-    """What a worker says of the records that it had before."""
+    """Acknowledgements of earlier records, which a worker sends together with its next receive request."""
 
     @property
     def steps(self) -> Sequence[Step]:
-        """One for each lease."""
+        """One operation for each lease."""
         ...
 
 
 class Both:
-    """Divides the outcomes of one request. Implements ``Taker``."""
+    """Splits the outcomes of a combined request between its acknowledgements and its leases. Implements ``OpWaiter``."""
 
     __slots__ = ("_before", "_handout")
 
@@ -113,24 +115,22 @@ class Both:
         self._handout = handout
 
     def taken(self, outcomes: Sequence[Outcome], log_index: int) -> None:
-        """See ``Taker``."""
         count = len(self._before.steps)
         self._before.taken(outcomes[:count], log_index)
         self._handout.taken(outcomes[count:], log_index)
 
     def failed(self, error: AyderError) -> None:
-        """See ``Taker``."""
         self._before.failed(error)
         self._handout.failed(error)
 
 
 def nothing() -> Handout:
-    """What a worker gets when nobody looked."""
+    """Return a batch with no records that belongs to no dispatcher."""
     return Handout(lambda _handout, _all_counted: None)
 
 
 def part_of(page: Page, first: int, count: int) -> Page:
-    """Some consecutive records of a page."""
+    """Return the ``count`` records of ``page`` that start at offset ``first``."""
     if first == page.start_offset and count == page.count:
         return page
     slices = []
@@ -143,7 +143,7 @@ def part_of(page: Page, first: int, count: int) -> Page:
 
 
 def has_headers(page: Page) -> bool:
-    """Whether a record of a page may have headers."""
+    """Return whether any record in ``page`` may have headers."""
     for piece in page.slices:  # noqa: SIM110 - most pages of a worker have one run
         if piece.cached.run.flags & HEADERS:
             return True
@@ -151,12 +151,12 @@ def has_headers(page: Page) -> bool:
 
 
 def weight_of(page: Page) -> int:
-    """The bytes of a page's records."""
+    """Return the size in bytes of the values, keys and headers in ``page``."""
     return sum(piece.cached.run.weight_until(piece.last) - piece.cached.run.weight_until(piece.first) for piece in page.slices)
 
 
 def deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
-    """When each record of a page may be delivered, and to whom; ``correction_ms`` is that of today's timestamps."""
+    """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction."""
     for piece in page.slices:
         cached = piece.cached
         log_time_ms = cached.timestamp_ms - cached.correction_ms

@@ -1,10 +1,4 @@
-"""The next records of one partition that belongs to a single worker.
-
-Owns: that they come in order: a record that waits holds back those behind it. Must not know: which worker it is
-(``workers.py``), requests, clocks.
-
-It looks into the ledger each time, which holds only what one worker has in hand.
-"""
+"""Dispatch state for a partition that is assigned to a single worker."""
 
 from __future__ import annotations
 
@@ -17,36 +11,39 @@ __all__ = ["Lane"]
 
 
 class Lane:
-    """See the module. Implements ``Watcher``. ``on_free`` is called when something may be free earlier than was known."""
+    """Finds the next records of a partition in strict offset order: a waiting record blocks all later ones.
+
+    It scans the in-flight records on every call, which is cheap because they all belong to one worker. Implements
+    ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    """
 
     def __init__(self, ledger: Ledger, on_free: Callable[[], None]) -> None:
         self.ledger = ledger
         self.leasing = False
-        """Whether a lease is not applied yet: until then nobody knows what comes next."""
+        """Whether a lease has been proposed but not applied. The next record is unknown until it is."""
         self.blocked_until_ms = 0
-        """The next record that was never read may not be delivered before."""
+        """Log time before which the next unread record must not be delivered."""
         self._on_free = on_free
         ledger.watcher = self
 
     def waits(self, _first: int, _count: int, _until_ms: int) -> None:
-        """See ``Watcher``."""
         self.leasing = False
         self._on_free()
 
-    def finished(self, _offsets: array[int], _keys: array[int] | None) -> None:
-        """See ``Watcher``."""
+    def finished(self, _offsets: array[int], _keys: array[int] | None) -> None: ...
 
     def due_ms(self, now_ms: int) -> int | None:
-        """The log time at which the next record may become free; ``None``: none waits for time to pass."""
+        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         times = [min(chunk.until) for chunk in self.ledger.chunks]
         if self.blocked_until_ms > now_ms:
             times.append(self.blocked_until_ms)
         return min(times, default=None)
 
     def free_range(self, now_ms: int, most: int) -> tuple[int, int] | None:
-        """The next records to be given out again, as (first offset, count); a count of 0: they wait, and all behind them.
+        """Return the next records to redeliver as (first offset, count). A count of 0 means that a waiting record blocks the
+        rest.
 
-        ``None``: the worker has all that was read, so the next ones are those that never were.
+        Returns ``None`` if every in-flight record is leased, in which case delivery continues with unread records.
         """
         for chunk in self.ledger.chunks:
             for at, (until_ms, lease) in enumerate(zip(chunk.until, chunk.leases, strict=True)):

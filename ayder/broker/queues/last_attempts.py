@@ -1,7 +1,6 @@
-"""Records that were tried for the last time: given back by their worker, or left by one that never answered.
+"""Find and dead-letter records whose last attempt ended with a nack or an expired lease.
 
-Owns: which records these are, and that their worker's reason reaches the dead letter. Must not know: HTTP, what a dead letter
-looks like (``dead_letters.py``).
+The reason that a worker gives in its nack is copied into the dead letter.
 """
 
 from __future__ import annotations
@@ -32,21 +31,21 @@ Range = tuple[int, int, int, int]
 _BATCH_RECORDS = 500
 _BATCH_BYTES = 1 << 20
 _HOLD_MS = 30_000
-"""Records whose worker never answered are held so long while they become dead letters."""
+"""Duration of the lease that protects records while they are dead-lettered, after their last worker's lease has expired."""
 
 
 @attrs.define(slots=True)
 class GivenBack:
-    """What became of records that a worker gave back."""
+    """The result of a nack: how many records await redelivery, how many were dead-lettered, and which were rejected."""
 
     waiting: int = 0
     dead: int = 0
     refused: list[tuple[int, int, Refused]] = attrs.field(factory=list)
-    """Each with the partition and the lease of its receipt."""
+    """The rejected receipts, as (partition, lease, (offset, reason))."""
 
 
 class _Awaited:
-    """Waits for the outcome of steps. Implements ``Taker``."""
+    """An ``OpWaiter`` whose outcomes a task can await."""
 
     def __init__(self) -> None:
         self._done = trio.Event()
@@ -69,23 +68,23 @@ class _Awaited:
 
 
 async def taken(line: Line, steps: Sequence[Step]) -> Sequence[Outcome]:
-    """Submit steps and wait for their outcomes. Raises ``AyderError``."""
+    """Submit operations and wait for their outcomes. Raises ``AyderError``."""
     awaited = _Awaited()
     line.steps.add(steps, awaited)
     return await awaited.outcomes()
 
 
 def by_attempts(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
-    """The ranges, divided where it changes whether their records were tried for the last time."""
+    """Split ranges so that either all or none of the records in each are on their last attempt. Yields (range, is last)."""
     most = queue.settings.max_attempts
     buries = most > 0 and queue.settings.dead_letter in broker.state.catalogue.by_name
     for whole in ranges:
         partition, first, count, lease = whole
         ledger = queue.ledgers.get(partition_uid(queue.topic_id, partition))
         if not buries or ledger is None or not lease:
-            yield whole, False  # the state machine says of each what is wrong
+            yield whole, False  # the state machine reports any invalid receipts
             continue
-        spent = [False] * count  # also for records that the lease no longer holds
+        spent = [False] * count  # stays false for records that the lease no longer holds
         for number, start, end in ledger.pieces(first, count):
             chunk = ledger.chunks[number]
             for at in range(start, end):
@@ -100,7 +99,7 @@ def by_attempts(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterat
 async def give_back(
     broker: Broker, fetcher: Fetcher, line: Line, ranges: Sequence[Range], delay_ms: int, reason: str
 ) -> GivenBack:
-    """See ``QueueDesk.give_back``."""
+    """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
     found, again = GivenBack(), list[Range]()
     for one, was_last in list(by_attempts(broker, line.queue, ranges)):
         partition, first, count, lease = one
@@ -118,9 +117,9 @@ async def give_back(
 
 
 async def _bury(broker: Broker, fetcher: Fetcher, line: Line, held: Range, reason: str, *, uncounted: int = 0) -> int:
-    """Make dead letters of a range, some at a time; returns how many there are when its lease is lost.
+    """Dead-letter a range in batches, and return how many records were moved. Stops early if the lease is lost.
 
-    ``uncounted``: attempts that nobody made.
+    ``uncounted`` is the number of recorded attempts that were not deliveries to a worker.
     """
     partition, first, count, lease = held
     uid = line.topic.partitions[partition].uid
@@ -143,25 +142,26 @@ async def _bury(broker: Broker, fetcher: Fetcher, line: Line, held: Range, reaso
 
 @attrs.define(slots=True)
 class LastLetters:
-    """Records that a transaction gives back, divided by whether they were tried for the last time."""
+    """A transactional nack, split into records to redeliver (``redeliver``) and records to dead-letter (``exhausted``)."""
 
     again: tuple[Range, ...] = ()
     last: tuple[Range, ...] = ()
     records: list[tuple[int, Record]] = attrs.field(factory=list)
-    """A dead letter of each of ``last``, with the uid of its partition."""
+    """The dead letter for each record in ``exhausted``, with the uid of its target partition."""
 
 
 async def last_letters(
     broker: Broker, fetcher: Fetcher, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int
 ) -> LastLetters:
-    """Write dead letters, and leave it to the caller to append them.
+    """Split ranges by last attempt and build the dead letters, which the caller must append.
 
-    Raises ``AyderError``: payload_too_large, topic_not_found.
+    Raises ``AyderError`` (payload_too_large or topic_not_found).
     """
     divided = list(by_attempts(broker, queue, ranges))
     found = LastLetters(tuple([one for one, spent in divided if not spent]), tuple([one for one, spent in divided if spent]))
     if broker.state.queues.refusals(queue.queue_id, found.last):
-        return LastLetters(tuple(ranges))  # lost; or they come again, because the order is that of the partition
+        # Either a lease was lost, or partition ordering requires these records to be redelivered.
+        return LastLetters(tuple(ranges))
     target = broker.topic(queue.settings.dead_letter) if found.last else topic
     header_bytes = 0
     for partition, first, count, lease in found.last:
@@ -175,7 +175,7 @@ async def last_letters(
                 )
             attempts = queue.ledgers[topic.partitions[partition].uid].attempts_of(at, page.count)
             if page.start_offset != at or len(attempts) != page.count:
-                return found  # the lease is lost, and the transaction refused
+                return found  # the lease was lost, so the transaction will be rejected
             held = list(zip(letters(page, lease), attempts, strict=True))
             for number, record in await addressed(queue, topic, target, held, reason):
                 found.records.append((target.partitions[number].uid, record))
@@ -188,7 +188,7 @@ async def last_letters(
 
 
 async def bury_exhausted(broker: Broker, fetcher: Fetcher, line: Line) -> None:
-    """Make dead letters of the records that ``line`` set aside. Raises ``AyderError``."""
+    """Dead-letter the records in ``dispatcher.exhausted``. Raises ``AyderError``."""
     exhausted, line.exhausted = line.exhausted, []
     steps = [Step(StepKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
     try:

@@ -1,10 +1,8 @@
-"""One queue on the leader: chooses the records that a worker gets next, from all its partitions.
+"""Select the records that a queue's workers receive next.
 
-Owns: the turn of the partitions, what one call may look through, the limit of records in flight. Must not know: requests, how
-long a worker waits.
-
-What it gave out is taken at once, before the log has the lease. When a lease is refused after all, because a reset came in
-between, everything is made anew from the state, as soon as no other lease is under way.
+The dispatcher rotates through the partitions, bounds the number of records scanned per call, and enforces
+``topics.max_in_flight``. Selected records count as leased immediately, before the lease is applied. If the state machine then
+rejects a lease, for example because the group was reset, the dispatch state is rebuilt once no other lease is pending.
 """
 
 from __future__ import annotations
@@ -34,15 +32,15 @@ from ayder.model.runs import HEADERS
 __all__ = ["Cold", "Line"]
 
 _MOST_LOOKED_THROUGH = 4_000
-"""Records that one call reads at most, where they wait or belong to others, before it lets the event loop go on."""
+"""Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
 _LEAST_ACTIVE_MS = 1_000
-"""A worker that asks counts as active for so long, however short its leases are."""
+"""Minimum time for which a worker counts as active after a receive, however short its leases are."""
 _NO_PARTITION = 0xFFFF
-"""No topic has one of this number."""
+"""A partition number that no topic uses."""
 
 
 class Cold(Exception):
-    """The page with these bounds must be read from disk first."""
+    """Raised when the page with these bounds must be read from disk first."""
 
     def __init__(self, partition: Partition, offset: int, count: int, max_bytes: int) -> None:
         super().__init__(partition, offset, count, max_bytes)
@@ -50,26 +48,29 @@ class Cold(Exception):
 
 
 class Line:
-    """See the module. It lives as long as this node leads."""
+    """Selects records from a queue's partitions and leases them to workers.
+
+    Exists only on the leader and is discarded when leadership changes.
+    """
 
     def __init__(self, broker: Broker, fetcher: Fetcher, ahead: ReadingAhead, queue: Queue, topic: Topic) -> None:
         self.queue = queue
         self.topic = topic
         self.steps = OpenSteps(broker, queue.queue_id)
         self.turn = trio.Lock()
-        """Held by the worker that looks for records or waits for them, so that a new record wakes one and not all."""
+        """Held by the worker that is selecting or waiting for records, so that a new record wakes only one worker."""
         self.reading = trio.Lock()
-        """Held by the worker for which records are read from the disk."""
+        """Held by the worker that is reading records from disk."""
         self.workers: Workers | None = None
-        """Of a queue ordered by partition."""
+        """Assigns partitions to workers. Used only if the queue is ordered by partition."""
         self.looked_through = 0
-        """Records that the last call read and did not give out."""
+        """Number of records that the last ``acquire`` call examined but did not lease."""
         self.cold: Cold | None = None
-        """The page to read from disk next. After a call that gave out nothing, it is the one that this call needs, if any."""
+        """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
         self.warm: Page | None = None
-        """The page that was read for ``cold``. It is kept here because the caches may be too small to hold it."""
+        """The page that was read for ``cache_miss``. It is kept here because the caches may be too small to hold it."""
         self.exhausted: list[tuple[int, int, int]] = []
-        """Records whose last attempt ended without an answer, as (partition, first offset, count)."""
+        """Records whose last lease expired and that must be dead-lettered, as (partition, first offset, count)."""
         self._broker = broker
         self._fetcher = fetcher
         self._ahead = ahead
@@ -78,49 +79,50 @@ class Line:
         self._stale = False
         self._next = 0
         self._run: CachedRun | None = None
-        """The run of which workers get records now, and (``_run_of``) the uid of its partition."""
+        """The run that records are currently delivered from. ``_run_uid`` is the uid of its partition."""
         self._run_of = 0
         self._room = 0
-        """Records that may be read before those in flight must be counted again."""
+        """Number of records that may be read before the in-flight limit has to be checked again."""
         self.closed = False
-        """Whether the leadership that it belonged to is over."""
+        """Whether leadership has changed since this dispatcher was created."""
 
     @property
     def should_read(self) -> bool:
-        """Whether records must be read from the disk, and nobody does."""
+        """Whether a page must be read from disk and no worker is reading yet."""
         return self.cold is not None and not self.reading.locked()
 
     def free(self) -> None:
-        """Something may be free: wake the worker that waits for the topic."""
+        """Wake the worker that is waiting on the topic, because a record may have become available."""
         self._broker.wake(partition_uid(self.topic.topic_id, _NO_PARTITION))
 
     def distrust(self) -> None:
-        """What was given out is not what the log has: make it anew."""
+        """Mark the dispatch state as stale. It is rebuilt from the replicated state once all pending leases have resolved."""
         self._stale = True
         self.free()
 
     def forget(self) -> None:
-        """Follow the ledgers no more."""
+        """Discard the dispatch state and stop watching the in-flight records."""
         for ledger in self.queue.ledgers.values():
             ledger.watcher = None
         self._shelves.clear()
         self.workers = None
 
     def forget_records(self) -> None:
-        """Records were erased: read again what was not given out yet."""
+        """Drop cached records after an erasure, so that they are read again before delivery."""
         self._run = self.warm = None
 
     def close(self) -> None:
-        """The leadership is over: whoever waits here must look again."""
+        """Stop dispatching after a leadership change, and wake the waiting worker so that it notices."""
         self.closed = True
         self.forget()
         self.free()
 
-    # -- choosing -------------------------------------------------------------------------------------------------
+    # -- selecting records ----------------------------------------------------------------------------------------
     def hand_out(self, wanted: Wanted, now_ms: int, before: Settlement | None = None) -> Handout:
-        """The next records for a worker; none, when there are none in memory now. Raises ``AyderError`` (queue_full).
+        """Select a worker's next records and propose their leases. The batch is empty if none are available in memory.
 
-        ``before``: what the worker had before. It is submitted only if there are records, in the same entry and before them.
+        ``settlement`` is submitted only if records were found, ahead of their leases in the same log entry. Raises
+        ``AyderError`` (queue_full).
         """
         handout = Handout(self._settled)
         self.looked_through = 0
@@ -152,13 +154,15 @@ class Line:
                 break
         self.cold = (earlier or self.cold) if handout.count else (self.cold or being_read)
         if not handout.steps or self._submit(handout, before if handout.count else None):
-            self._next = (self._next + 1) % len(partitions)  # those who ask meanwhile share a partition, which is quick
+            # Rotate once per command: concurrent workers then share a partition, which is faster.
+            self._next = (self._next + 1) % len(partitions)
         return handout
 
     def next_unread(self, now_ms: int) -> tuple[int, int, CachedRun] | None:
-        """The next record, as partition, offset and run, where it was never read and is in memory; ``None``: ``hand_out`` knows.
+        """Return the next record as (partition, offset, run) if it is unread and in memory, without leasing it.
 
-        Most workers that want a single record get theirs so. It is not taken yet (``take_unread``).
+        This is the fast path for single-record receives: follow it with ``lease_unread``. If it returns ``None``, use
+        ``acquire``.
         """
         number = self._next
         shelf = self._shelves.get(number)
@@ -183,7 +187,10 @@ class Line:
         return number, offset, cached
 
     def take_unread(self, lease_ms: int, single: Single) -> None:
-        """Lease the record that ``next_unread`` has just found; tell ``settled_one`` the outcome. Raises ``AyderError``."""
+        """Propose a lease for the record that ``next_unread`` just returned. Raises ``AyderError``.
+
+        ``waiter`` must report the outcome to ``lease_resolved``.
+        """
         number = self._next
         shelf = self._shelves[number]
         assert isinstance(shelf, Shelf)
@@ -198,16 +205,19 @@ class Line:
 
     def _read_up_to(self, offset: int) -> None:
         if self._run is not None and offset == self._run.end_offset:
-            self._run = None  # so that a queue at rest keeps no records in memory
+            self._run = None  # so that an idle queue keeps no records in memory
 
     def settled_one(self, *, counts: bool) -> None:
-        """The lease of a record from ``take_unread`` was applied or refused."""
+        """Record whether a lease proposed by ``lease_unread`` was granted."""
         self._under_way -= 1
         if not counts:
             self.distrust()
 
     def _from_partition(self, handout: Handout, number: int, wanted: Wanted, bytes_left: int, now_ms: int) -> int:
-        """Add records of one partition; returns how many bytes more the worker takes. Raises ``Cold``, ``AyderError``."""
+        """Add records from one partition to the batch, and return the remaining byte budget.
+
+        Raises ``CacheMiss`` or ``AyderError``.
+        """
         if self.queue.settings.order != BY_PARTITION:
             return self._from_shelf(handout, number, wanted, bytes_left, now_ms)
         if self._is_owner(wanted.worker, number):
@@ -215,7 +225,7 @@ class Line:
         return bytes_left
 
     def _submit(self, handout: Handout, before: Settlement | None) -> bool:
-        """Whether it began a command."""
+        """Submit the batch's operations, and return whether they started a new command."""
         self._under_way += 1
         try:
             if before is None:
@@ -227,7 +237,7 @@ class Line:
             raise
 
     def _settled(self, handout: Handout, all_counted: bool) -> None:
-        """The steps of a handout were applied or refused."""
+        """Update the dispatch state after the batch's operations were applied or rejected."""
         self._under_way -= 1
         for leased in handout.leased if handout.has_old else ():
             first, count = leased.page.start_offset, leased.page.count
@@ -236,7 +246,7 @@ class Line:
             self.distrust()
 
     def _page(self, partition: Partition, offset: int, most: int, max_bytes: int) -> Page:
-        """Records from memory. Raises ``Cold``."""
+        """Return a page of records from memory, or raise ``CacheMiss``."""
         warm = self.warm
         if warm is not None and warm.uid == partition.uid:
             self.warm = None
@@ -257,7 +267,7 @@ class Line:
         return page
 
     def _look_ahead(self, shelf: Shelf, partition: Partition, cached: CachedRun) -> None:
-        """Records of a run are given out: have those behind it read, once."""
+        """Prefetch the records after the run that is being delivered, at most once per run."""
         end = cached.end_offset
         if end > shelf.read_to:
             shelf.read_to = end
@@ -265,7 +275,7 @@ class Line:
                 self._ahead.want(partition, end, len(self.topic.partitions))
 
     def _make_room(self, most: int) -> int:
-        """How many records may be read beyond those in flight. Raises ``AyderError`` (queue_full)."""
+        """Reserve in-flight capacity for up to ``limit`` records, and return the amount. Raises ``AyderError`` (queue_full)."""
         if self._room >= most:
             self._room -= most
             return most
@@ -275,16 +285,17 @@ class Line:
         if room <= 0:
             raise AyderError(
                 ErrorCode.QUEUE_FULL,
-                f"{limit} records are with workers or wait, as many as topics.max_in_flight allows: acknowledge some first",
+                f"the queue has reached its limit of {max_in_flight} leased or delayed records (topics.max_in_flight); "
+                "acknowledge some records first",
                 max_in_flight=limit,
             )
         most = min(room, most)
         self._room = room - most
         return most
 
-    # -- partitions that all workers share ------------------------------------------------------------------------
+    # -- shared partitions ----------------------------------------------------------------------------------------
     def _from_shelf(self, handout: Handout, number: int, wanted: Wanted, bytes_left: int, now_ms: int) -> int:
-        """Add records of one partition; returns how many bytes more the worker takes."""
+        """Add records from a shared partition to the batch, redeliveries first, and return the remaining byte budget."""
         partition = self.topic.partitions[number]
         ledger, shelf = self.queue.ledgers[partition.uid], self._shelves.get(number)
         if not isinstance(shelf, Shelf) or shelf.ledger is not ledger:
@@ -314,7 +325,7 @@ class Line:
             handout.has_old = True
             bytes_left -= weight_of(page)
         if shelf.next_unread < ledger.frontier:
-            shelf.next_unread = ledger.frontier  # retention removed what is before it
+            shelf.next_unread = ledger.frontier  # retention removed the earlier records
         while (
             handout.count < wanted.limit
             and bytes_left > 0
@@ -335,7 +346,7 @@ class Line:
         return bytes_left
 
     def _offer(self, handout: Handout, shelf: Shelf, page: Page, wanted: Wanted, now_ms: int) -> int:
-        """Add those of some records that may be given out now; returns their bytes."""
+        """Lease, park or skip each unread record in ``page``, and return the size in bytes of those that were leased."""
         weight = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         found = list(deliveries(page, self._broker.state.timestamps.correction_ms))
@@ -350,21 +361,23 @@ class Line:
         return weight
 
     def _alike(self, ledger: Ledger, first: int, count: int) -> tuple[int, int, bool]:
-        """The first of these records, as many as are alike, and whether they had their last attempt: then they become dead
-        letters."""
+        """Return the longest prefix of a range in which all records, or none, have used up their attempts.
+
+        The result is (first offset, count, whether they must be dead-lettered).
+        """
         settings = self.queue.settings
         if not settings.max_attempts or settings.dead_letter not in self._broker.state.catalogue.by_name:
             return first, count, False
         spent = [attempts >= settings.max_attempts for attempts in ledger.attempts_of(first, count)]
         return first, (spent.index(not spent[0]) if (not spent[0]) in spent else count), spent[0]
 
-    # -- partitions that belong to one worker ---------------------------------------------------------------------
+    # -- exclusive partitions -------------------------------------------------------------------------------------
     def _is_owner(self, worker: str, number: int) -> bool:
         ledger = self.queue.ledgers[self.topic.partitions[number].uid]
         return ledger.owner == worker and (self.workers is None or self.workers.may_read(worker, number))
 
     def claims(self, wanted: Wanted, now_ms: int) -> list[int]:
-        """The partitions that must be given to a worker before it gets records."""
+        """Return the partitions that must be assigned to the worker before it receives records."""
         ledgers = self.queue.ledgers
         owners = {number: ledgers[one.uid].owner for number, one in enumerate(self.topic.partitions)}
         if self.workers is None:
@@ -374,7 +387,7 @@ class Line:
         return self.workers.claims(wanted.worker, owners, now_ms, busy)
 
     def _in_order(self, handout: Handout, number: int, wanted: Wanted, bytes_left: int, now_ms: int) -> int:
-        """Add the next records of one partition; returns how many bytes more the worker takes."""
+        """Add the next records of an exclusive partition to the batch, and return the remaining byte budget."""
         partition, ledger = self.topic.partitions[number], self.queue.ledgers[self.topic.partitions[number].uid]
         lane = self._shelves.get(number)
         if not isinstance(lane, Lane) or lane.ledger is not ledger:
@@ -403,7 +416,9 @@ class Line:
         return bytes_left - weight_of(page)
 
     def _until_delayed(self, handout: Handout, lane: Lane, number: int, page: Page, now_ms: int) -> Page:
-        """The records of a page before the first one that waits. Those for other groups are passed over."""
+        """Return the records of ``page`` up to the first one that cannot be delivered, skipping leading records for other
+        groups.
+        """
         if not has_headers(page):
             return page
         begin = offset = page.start_offset
@@ -421,7 +436,7 @@ class Line:
 
     # -- waiting --------------------------------------------------------------------------------------------------
     def due_ms(self, now_ms: int) -> int | None:
-        """The log time at which the next record may become free; ``None``: none waits for time to pass."""
+        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         times = [one.due_ms() if isinstance(one, Shelf) else one.due_ms(now_ms) for one in self._shelves.values()]
         if self.workers is not None:
             times.append(self.workers.next_change_ms())

@@ -1,9 +1,8 @@
-"""Gathers the steps of many workers in one command, as long as the block that holds it gathers too.
+"""Combine the queue operations of many workers into one command, for as long as its block is open.
 
-Owns: the body of that command while it grows, and which outcome goes to whom. Must not know: what a step does.
-
-With 64 workers on single records, a command for each step would cost more than the step. So would a step for each record: where
-workers take or acknowledge consecutive records one by one, they share a step (``Step.is_each``).
+With 64 workers that each handle single records, a command per operation would cost more than the operation itself, and so
+would an operation per record. Workers that receive or acknowledge consecutive records one at a time therefore share a single
+operation (``QueueOp.is_each``).
 """
 
 from __future__ import annotations
@@ -27,43 +26,43 @@ _ACK: Final = int(StepKind.ACK)
 
 
 class Taker(Protocol):
-    """Told what became of the steps of one request."""
+    """Receives the outcomes of one request's operations."""
 
     def taken(self, outcomes: Sequence[Outcome], log_index: int) -> None:
-        """They were applied; one outcome each."""
+        """Called when the operations have been applied, with one outcome for each."""
         ...
 
     def failed(self, error: AyderError) -> None:
-        """None was applied, or nobody knows: the error says which."""
+        """Called when no operation was applied or the outcome is unknown. The error code says which."""
         ...
 
 
 class Single(Protocol):
-    """Told what became of steps of one record: it was acknowledged, the next one was leased, or both in this order."""
+    """Receives the outcome of a single-record acknowledgement, a single-record lease, or both in that order."""
 
     def acknowledged(self, refusal: str, log_index: int) -> None:
-        """The record is done with; else why its receipt is refused."""
+        """Called when the acknowledgement has been applied. ``refusal`` is the reason if the receipt was rejected, else empty."""
         ...
 
     def leased(self, lease: int) -> None:
-        """The number of the lease; 0: something came in between, and the record was not free."""
+        """Called with the lease number, or with 0 if a concurrent change made the record unavailable."""
         ...
 
     def failed(self, error: AyderError) -> None:
-        """As ``Taker.failed``; once for each step."""
+        """Like ``OpWaiter.failed``, but called once for each operation."""
         ...
 
 
 class _Row:
-    """A step of consecutive records that grows by one for each worker."""
+    """An operation on consecutive records that grows by one record for each worker that joins it."""
 
     __slots__ = ("at", "first", "lease", "ms", "number", "partition", "takers")
 
     def __init__(self, number: int, at: int, partition: int, first: int, lease: int, ms: int) -> None:
         self.number = number
-        """Of its outcome."""
+        """Index of the operation's outcome in the command's result."""
         self.at = at
-        """Its place in the body."""
+        """Byte position of the operation in the command's body."""
         self.partition = partition
         self.first = first
         self.lease = lease
@@ -72,7 +71,7 @@ class _Row:
 
 
 class _Steps:
-    """One command. Implements ``ResultWaiter`` for all whose steps are in it."""
+    """A command under construction or awaiting its result. Implements ``ResultWaiter`` and distributes the outcomes."""
 
     __slots__ = ("acks", "body", "count", "deadline_ns", "done", "finished", "leases", "open_rows", "takers")
 
@@ -82,17 +81,19 @@ class _Steps:
         self.deadline_ns = deadline_ns
         self.done = False
         self.count = 0
-        """Steps so far."""
+        """Number of operations in the command."""
         self.takers: list[tuple[Taker, int, int]] = []
-        """Each with the number of its first step, and of the one behind its last."""
+        """Each waiter with the start and the exclusive end index of its operations."""
         self.acks: list[_Row] = []
         self.leases: list[_Row] = []
         self.open_rows: dict[int, _Row] = {}
-        """By kind, the row that the next record joins if it follows. So a step may come to stand before some that were submitted
-        earlier; but only leases of records that nobody had pass acknowledgements, and the other way round."""
+        """For each kind, the operation that the next consecutive record can join.
+
+        Joining can move a record ahead of operations that were submitted earlier. That is safe because only leases of unread
+        records overtake acknowledgements, or vice versa.
+        """
 
     def applied(self, result: Any, log_index: int) -> None:
-        """See ``ResultWaiter``."""
         assert isinstance(result, StepsTaken), result
         self.finished(self)
         outcomes = result.outcomes
@@ -110,7 +111,6 @@ class _Steps:
                 single.leased(number if lease else 0)
 
     def failed(self, error: AyderError) -> None:
-        """See ``ResultWaiter``."""
         self.finished(self)
         for row in self.acks + self.leases:
             for single in row.takers:
@@ -120,7 +120,7 @@ class _Steps:
 
 
 class OpenSteps:
-    """The steps of one queue on their way into the log."""
+    """Batches one queue's operations into log commands."""
 
     __slots__ = ("_block", "_broker", "_open", "_queue_id")
 
@@ -131,7 +131,7 @@ class OpenSteps:
         self._block: PendingBlock | None = None
 
     def add(self, steps: Sequence[Step], taker: Taker) -> bool:
-        """Submit steps; returns whether they began a command. Raises ``AyderError``, and then none was submitted."""
+        """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""
         more = encode_step(steps[0]) if len(steps) == 1 else b"".join(map(encode_step, steps))
         is_open = self._append(self._broker.proposals.admit(len(more)), more)
         command = self._open
@@ -143,11 +143,11 @@ class OpenSteps:
         return not is_open
 
     def acknowledge_one(self, partition: int, offset: int, lease: int, single: Single) -> None:
-        """Submit that a record is done with. Raises ``AyderError``, and then it was not submitted."""
+        """Submit the acknowledgement of one record. If this raises ``AyderError``, it was not submitted."""
         self._add_one(_ACK, partition, offset, lease, 0, single)
 
     def lease_next(self, partition: int, offset: int, ms: int, single: Single) -> bool:
-        """Submit the lease of a record that was never read; returns whether it began a command. Raises ``AyderError``."""
+        """Submit a lease for one unread record, and return whether it started a new command. Raises ``AyderError``."""
         return self._add_one(_LEASE, partition, offset, 0, ms, single)
 
     def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, single: Single) -> bool:
@@ -172,7 +172,7 @@ class OpenSteps:
         return not is_open
 
     def _append(self, block: PendingBlock, more: bytes) -> bool:
-        """Add encoded steps to the command in this block, or begin one; returns whether there was one."""
+        """Append encoded operations to the open command in ``block``, or start a command. Return whether one was open."""
         broker = self._broker
         if self._open is not None and block is self._block:
             self._open.body += more
@@ -191,5 +191,5 @@ class OpenSteps:
             self.close()
 
     def close(self) -> None:
-        """What is added from now on comes after other commands in the log."""
+        """Close the open command, so that later operations are logged after any other commands submitted in between."""
         self._open = self._block = None

@@ -1,8 +1,7 @@
-"""Reads the next records of queues from the disk before a worker asks for them.
+"""Read queue records from disk before workers request them.
 
-Owns: what is read ahead, one stretch of a partition at a time. Must not know: queues, who gets the records.
-
-Without it the worker that comes to the end of what is in memory would wait for the disk, and all others of its queue soon after.
+Without prefetching, the worker that reaches the end of the cached records would wait for the disk, and soon so would all the
+other workers of its queue.
 """
 
 from __future__ import annotations
@@ -18,30 +17,30 @@ from ayder.model.errors import AyderError
 __all__ = ["ReadingAhead"]
 
 _RECORDS: Final = 64_000
-"""In all partitions of a topic: what is read of one must still be in memory when it has its turn."""
+"""Prefetch budget shared by a topic's partitions. A partition's records must still be cached when the rotation reaches it."""
 _MOST_RECORDS: Final = 4_000
 _BYTES: Final = 256 << 10
 _MOST_PARTITIONS: Final = 64
-"""Beyond that many wait to be read, none is added: who needs their records reads them."""
+"""Maximum number of partitions awaiting a prefetch. Further requests are dropped, and those records are read on demand."""
 
 
 class ReadingAhead:
-    """See the module. Nothing is read unless ``run`` runs."""
+    """Loads upcoming records into the cache, one range at a time. Nothing is read unless ``run`` is running."""
 
     def __init__(self, fetcher: Fetcher) -> None:
         self._fetcher = fetcher
         self.wanted: dict[int, tuple[Partition, int, int]] = {}
-        """Partitions with records that are not in memory yet, by uid; each with the first offset, and how many are read."""
+        """Prefetches that have not completed, as (partition, first offset, count), keyed by partition uid."""
         self._added = trio.Event()
 
     def want(self, partition: Partition, offset: int, partitions: int) -> None:
-        """Have the records from there on read, unless they are in memory; ``partitions``: how many the topic has."""
+        """Schedule a read from ``offset`` unless that record is cached. ``partitions`` is the topic's partition count."""
         if len(self.wanted) < _MOST_PARTITIONS and self._fetcher.run_in_memory(partition, offset) is None:
             self.wanted[partition.uid] = partition, offset, min(_MOST_RECORDS, _RECORDS // partitions)
             self._added.set()
 
     async def run(self) -> None:
-        """Read until cancelled."""
+        """Perform the scheduled reads until cancelled."""
         while True:
             await self._added.wait()
             self._added = trio.Event()
@@ -50,6 +49,6 @@ class ReadingAhead:
                 try:
                     await self._fetcher.fetch(partition, offset, max(1, count), _BYTES)
                 except AyderError:
-                    pass  # the worker who needs these records is told
+                    pass  # the worker that needs these records will get the error
                 finally:
                     del self.wanted[uid]

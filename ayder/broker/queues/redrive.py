@@ -1,9 +1,7 @@
-"""Redrive: dead letters of a queue go back to the topic that they come from.
+"""Redrive: move a queue's dead letters back to their original topic.
 
-Owns: which dead letters one call looks at. Must not know: HTTP, how a letter is moved (``dead_letters.py``).
-
-It is a worker like others, of a group of its own on the topic with the dead letters: what it does not choose it gives back, for
-the next redrive.
+A redrive acts as an ordinary worker on the dead-letter topic, in a group of its own. It nacks the dead letters that it does
+not select, so that they are available to the next redrive.
 """
 
 from __future__ import annotations
@@ -25,7 +23,7 @@ from ayder.broker.state.topics import Topic
 __all__ = ["Redriven", "redrive"]
 
 _MOST_LOOKED_AT: Final = 100_000
-"""Dead letters that one call looks at."""
+"""Maximum number of dead letters that one redrive examines."""
 _BATCH: Final = Wanted(limit=250, max_bytes=4 << 20, lease_ms=60_000)
 """A batch is processed without yielding to the event loop, and each record may have dozens of headers."""
 _GIVE_BACK_S: Final = 5.0
@@ -36,7 +34,7 @@ _MOST_GROUP_CHARACTERS: Final = 128 - len(_SUFFIX)
 
 @attrs.define(slots=True)
 class Redriven:
-    """What one call did. ``more``: there may be others that it did not look at."""
+    """The result of a redrive. ``more`` is true if it stopped at a limit, so that unexamined dead letters may remain."""
 
     redriven: int = 0
     looked_at: int = 0
@@ -46,9 +44,9 @@ class Redriven:
 async def redrive(
     broker: Broker, desk: QueueDesk, queue: Queue, topic: Topic, chosen: Callable[[Letter], bool], most: int
 ) -> Redriven:
-    """Move up to ``most`` dead letters of ``queue`` that are ``chosen`` back to ``topic``. Raises ``AyderError``.
+    """Move up to ``limit`` of the queue's dead letters for which ``chosen`` returns true back to ``topic``.
 
-    What was moved before an error stays moved.
+    Raises ``AyderError``. Records that were moved before the error stay moved.
     """
     dead = broker.topic(queue.settings.dead_letter)
     group = queue.group[:_MOST_GROUP_CHARACTERS] + _SUFFIX
@@ -74,7 +72,8 @@ async def redrive(
         found.more = True
         return found
     finally:
-        if kept:  # also when the client has left: others would have to wait for the end of the leases
+        # Release these even if the client has disconnected, or other redrives would have to wait for the leases to expire.
+        if kept:
             with trio.move_on_after(_GIVE_BACK_S, shield=True):
                 for at in range(0, len(kept), _MAX_RELEASED_PER_ENTRY):
                     await desk.give_back(source, dead, kept[at : at + _MAX_RELEASED_PER_ENTRY], 0, "")

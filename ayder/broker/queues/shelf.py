@@ -1,14 +1,11 @@
-"""The next records of one partition that any worker of a queue may get.
+"""Dispatch state for a partition that all of a queue's workers share.
 
-Owns: the order in which free records are found, and that records of one key follow each other. Must not know: workers, requests,
-clocks (the caller passes log time), how a lease becomes durable.
+The state exists only on the leader. It is built from the partition's in-flight records and follows their changes. Selected
+records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is
+not authoritative: if it were wrong, the state machine would reject the lease.
 
-It is made from the ledger of the partition and follows its changes, on the leader alone. What it gave out counts as taken at
-once, before the lease is applied, so that two workers that ask at the same moment get different records. Were it wrong, the state
-machine would refuse the lease: nothing here decides.
-
-Finding a record costs the same with a million records in flight as with one: what becomes free with time stands in a heap, by
-that time, a whole lease as one entry.
+Finding a record costs about the same with a million records in flight as with one, because expiry times are kept in a heap
+with one entry per lease.
 """
 
 from __future__ import annotations
@@ -29,45 +26,51 @@ __all__ = ["Shelf", "key_number"]
 _SLACK: Final = 1024
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
-"""Chunks of the ledger that are looked through at once: takes some milliseconds."""
+"""Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
 _FREE_AT_ONCE: Final[Delivery] = (0, "")
 
 
 def key_number(key: bytes) -> int:
-    """The number that stands for a key; 0 for no key. Two keys with one number would wait for each other, and no more."""
+    """Return a nonzero 64-bit hash of ``key``, or 0 for no key. A collision only makes two keys wait for each other."""
     return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1 if key else 0
 
 
 class Shelf:
-    """See the module. Implements ``Watcher``. ``on_free`` is called when something may be free earlier than was known."""
+    """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
+
+    Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    """
 
     def __init__(self, ledger: Ledger, partition: int, on_free: Callable[[], None]) -> None:
         self.ledger = ledger
         self.next_unread = ledger.frontier
-        """The first offset that no worker was offered."""
+        """The first offset that has not been offered to any worker."""
         self.read_to = 0
-        """Whether the records behind this offset are in memory was looked at."""
+        """The highest offset at which a prefetch has been considered."""
         self._partition = partition
         self._on_free = on_free
         self._heap: list[tuple[int, int, int, bool]] = []
-        """(log time, first offset, count, whether to look again where some of them become free later)."""
+        """Entries are (due log time, first offset, count, whether to push back records that turn out to be due later)."""
         self._ready: deque[tuple[int, int]] = deque()
-        """Ranges that are free now, as (first offset, count)."""
+        """Ranges that are available now, as (first offset, count)."""
         self._spoken_for: set[int] = set()
-        """Offsets that are in ``_ready``, or in a lease that is not applied yet."""
+        """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
         self._heads: dict[int, int] = {}
-        """The first unfinished record of each key."""
+        """Offset of the first unacknowledged record of each key."""
         self._tails: dict[int, int] = {}
-        """The last one, where there are several."""
+        """Offset of the last unacknowledged record of each key that has more than one."""
         self._following: dict[int, int] = {}
-        """The next record of the same key."""
+        """Maps an offset to the offset of the next record with the same key."""
         self._seen_to = 0
-        """The ledger was looked through up to here."""
+        """Offset at which the initial scan of the in-flight records continues."""
         self.is_complete = not ledger.chunks
         ledger.watcher = self
 
     def look_on(self) -> None:
-        """Look through some more of the ledger, until ``is_complete``: a new leader may find a million records there."""
+        """Continue the initial scan of the in-flight records, and set ``is_complete`` when it is done.
+
+        The scan is incremental because a new leader may find a million records in flight.
+        """
         ledger = self.ledger
         for _ in range(_KEYED_CHUNKS if ledger.keyed else _CHUNKS):
             chunk = ledger.chunk_from(self._seen_to)
@@ -82,14 +85,13 @@ class Shelf:
             self._seen_to = last + 1
 
     def _look_again(self) -> None:
-        """Fill the heap anew, with one entry for each chunk of the ledger."""
+        """Rebuild the heap with one entry for each chunk of in-flight records."""
         self._heap = sorted(
             (min(chunk.until), chunk.offsets[0], chunk.offsets[-1] - chunk.offsets[0] + 1, True) for chunk in self.ledger.chunks
         )
 
     # -- Watcher --------------------------------------------------------------------------------------------------
     def waits(self, first: int, count: int, until_ms: int) -> None:
-        """See ``Watcher``."""
         if self._spoken_for:
             self._spoken_for.difference_update(range(first, first + count))
         self._push(until_ms, first, count, again=False)
@@ -103,7 +105,6 @@ class Shelf:
             self._on_free()
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
-        """See ``Watcher``."""
         if self._spoken_for:
             self._spoken_for.difference_update(offsets)
         if keys is not None:
@@ -113,7 +114,7 @@ class Shelf:
 
     # -- keys -----------------------------------------------------------------------------------------------------
     def _enqueue(self, key: int, offset: int) -> bool:
-        """Add a record to those of its key; whether it is the first one."""
+        """Append a record to its key's list, and return whether it is first in that list."""
         if not key or self._heads.setdefault(key, offset) == offset:
             return True
         self._following[self._tails.get(key, self._heads[key])] = offset
@@ -121,9 +122,9 @@ class Shelf:
         return False
 
     def _dequeue(self, key: int, offset: int) -> None:
-        """The first record of a key is done with: the next one may be free."""
+        """Remove the first record of a key, which may make the key's next record available."""
         if self._heads.get(key) != offset:
-            return  # it was not seen yet
+            return  # the initial scan has not reached this record yet
         following = self._following.pop(offset, None)
         if following is None:
             del self._heads[key]
@@ -133,34 +134,37 @@ class Shelf:
             del self._tails[key]
         self._push(0, following, 1, again=True)
 
-    # -- records that were read before ----------------------------------------------------------------------------
+    # -- in-flight records ----------------------------------------------------------------------------------------
     def due_ms(self) -> int | None:
-        """The log time at which the next record may become free; ``None``: none waits for time to pass."""
+        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         heap = self._heap
-        while heap and next(self.ledger.pieces(*heap[0][1:3]), None) is None:  # all of them are done with
+        while heap and next(self.ledger.pieces(*heap[0][1:3]), None) is None:  # drop entries with no records left in flight
             heappop(heap)
         return 0 if self._ready else heap[0][0] if heap else None
 
     def may_have_free(self, now_ms: int) -> bool:
-        """Whether ``free_range`` may find any."""
+        """Return whether ``available_range`` might find any records."""
         return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
     def free_range(self, now_ms: int, most: int) -> tuple[int, int] | None:
-        """Take consecutive records that went back, or whose delay or lease is over, as (first offset, count)."""
+        """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``."""
         while True:
             self._find_due(now_ms, most)
             if not self._ready:
                 return None
             first, count = self._ready.popleft()
             for begin, length, until_ms in self._runs(first, count, now_ms):
-                if not until_ms:  # else it was acknowledged late, or extended
+                if not until_ms:  # otherwise the lease was extended in the meantime
                     taken = min(length, most)
                     if begin + taken < first + count:
                         self._ready.appendleft((begin + taken, first + count - begin - taken))
                     return begin, taken
 
     def _find_due(self, now_ms: int, most: int) -> None:
-        """Have up to ``most`` free records ready, or a few more: after a long silence a million may be due."""
+        """Move about ``limit`` due records to ``_ready``.
+
+        The limit matters because a million may be due after a long idle period.
+        """
         heap, found = self._heap, self._ready[0][1] if self._ready else 0
         while found < most and heap and heap[0][0] <= now_ms:
             _, first, count, again = heappop(heap)
@@ -171,7 +175,7 @@ class Shelf:
                     heappush(heap, (until_ms, begin, length, False))
 
     def _make_ready(self, first: int, count: int) -> int:
-        """Have those of a range ready that nobody was promised, and that are the first of their key; returns how many."""
+        """Add a range's records to ``_ready`` if they are unreserved and first for their key, and return how many were added."""
         spoken_for, before = self._spoken_for, len(self._spoken_for)
         if count > 1 and not self.ledger.keyed and spoken_for.isdisjoint(range(first, first + count)):
             spoken_for.update(range(first, first + count))
@@ -189,7 +193,7 @@ class Shelf:
         self._ready.append((first, count))
 
     def put_back(self, first: int, count: int) -> None:
-        """Records that ``free_range`` gave are free still."""
+        """Put back records that were taken with ``available_range`` but not leased."""
         self._ready.appendleft((first, count))
 
     def _comes_first(self, offset: int) -> bool:
@@ -199,7 +203,10 @@ class Shelf:
         return not key or self._heads.get(key) == offset
 
     def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
-        """The unfinished records of a range, as (first offset, count, log time from which they are free; 0: they are)."""
+        """Yield a range's in-flight records as (first offset, count, log time when available).
+
+        A time of 0 means available now.
+        """
         for number, begin, end in list(self.ledger.pieces(start, count)):
             chunk = self.ledger.chunks[number]
             offsets, until = chunk.offsets, chunk.until
@@ -214,16 +221,16 @@ class Shelf:
                     at += 1
                 yield offsets[first], at - first, until_ms
 
-    # -- records that were never read -----------------------------------------------------------------------------
+    # -- unread records -------------------------------------------------------------------------------------------
     def offer_plain(self, count: int, lease_ms: int) -> Step:
-        """Take the next ``count`` records, which have neither keys nor headers that matter."""
+        """Return an operation that leases the next ``count`` unread records, which need no key ordering and have no headers."""
         first, self.next_unread = self.next_unread, self.next_unread + count
         return Step(StepKind.LEASE, self._partition, first, count, 0, lease_ms)
 
     def offer(
         self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str
     ) -> Iterator[Step]:
-        """Take the next records, which have these keys and delays: some are leased, some wait, some are for another group."""
+        """Yield operations that lease, park or skip the next unread records, given their keys and delivery constraints."""
         keyed = self.ledger.keyed
         open_step: tuple[int, int] | None = None
         numbers = array("Q")

@@ -1,10 +1,7 @@
-"""Which worker of a queue has which partition, where the order is kept by partition.
+"""Assign partitions to the workers of a queue that is ordered by partition.
 
-Owns: that partitions spread evenly over the workers that ask, stay where they are as long as that holds, and move when their
-worker is silent. Must not know: records, requests, clocks (the caller passes log time).
-
-Who has a partition is replicated state; who was heard when is known to the leader alone, and a new leader takes all owners for
-active at first. A partition moves from an active worker only when that has none of its records in hand.
+Partition ownership is replicated state, but only the leader knows when each worker was last active. A new leader initially
+treats every owner as active.
 """
 
 from __future__ import annotations
@@ -15,32 +12,39 @@ from typing import Final
 __all__ = ["Workers"]
 
 _BENEFIT_OF_DOUBT_MS: Final = 30_000
-"""So long after an election an owner that was not heard yet counts as active."""
+"""Time for which a new leader treats an owner as active without having heard from it."""
 
 
 class Workers:
-    """The workers of one queue."""
+    """Spreads partitions evenly over a queue's active workers.
+
+    A partition moves only to restore the balance or because its owner is inactive. It is taken from an active worker only
+    once that worker holds no leases on it.
+    """
 
     def __init__(self, owners: Mapping[int, str], now_ms: int) -> None:
-        """``owners``: the worker of each partition that has one."""
+        """``owners`` maps each assigned partition to its worker."""
         self._active_until = dict.fromkeys(owners.values(), now_ms + _BENEFIT_OF_DOUBT_MS)
         self._moving: dict[int, str] = {}
-        """Partitions that their worker gets no more records of, and who gets them next."""
+        """Partitions that are being reassigned, with their next owner. The current owner receives no more records from them."""
 
     def heard(self, worker: str, until_ms: int) -> None:
-        """A worker asked for records, or for more time: it is active until then at least."""
+        """Record that ``worker`` counts as active until at least ``until_ms``."""
         self._active_until[worker] = max(self._active_until.get(worker, 0), until_ms)
 
     def next_change_ms(self) -> int | None:
-        """When the next worker counts as silent, if none is heard again."""
+        """Return the log time at which the next worker becomes inactive unless it sends another request."""
         return min(self._active_until.values(), default=None)
 
     def may_read(self, worker: str, partition: int) -> bool:
-        """Whether the owner of a partition gets more of its records."""
+        """Return whether ``worker``, which owns ``partition``, may receive more records from it."""
         return self._moving.get(partition, worker) == worker
 
     def claims(self, worker: str, owners: Mapping[int, str], now_ms: int, busy: Callable[[int], bool]) -> list[int]:
-        """The partitions that should belong to ``worker`` from now on. ``owners`` has every partition, "" for one without."""
+        """Return the partitions to assign to ``worker`` now.
+
+        ``owners`` maps every partition to its owner, or to "" if it has none.
+        """
         self._active_until = {name: at for name, at in self._active_until.items() if at > now_ms or name == worker}
         self._moving = {number: to for number, to in self._moving.items() if to in self._active_until and owners[number] != to}
         free: list[int] = []

@@ -1,12 +1,15 @@
-"""Queues in the replicated state: consumer groups whose workers share the records of a topic.
+"""The replicated state of queues, which are consumer groups whose workers share a topic's records.
 
-Owns: the settings of each queue, the meaning of every step (``model/queue_steps.py``), the committed offset that follows from
-what is acknowledged. Must not know: which record should be given out next (``broker/queues/``): applying a lease only checks
-that its records are free.
+This module holds the queue settings and applies queue operations (``model/queue_steps.py``). The leader chooses which records
+to deliver (``broker/queues/``); applying a lease only checks that its records are available.
 
-Invariants: a record belongs to one lease at a time; a lease number is never used twice, so a worker that comes back late is
-recognised; the committed offset of the group is the last one up to which everything is done with, so reading the topic plainly
-goes on from there; a queue ordered by partition never has a record with a worker while one before it waits.
+Invariants:
+
+* A record is held by at most one lease at a time.
+* Lease numbers are never reused, so a stale receipt is always detected.
+* The group's committed offset is the highest offset up to which every record is finished, so an ordinary consumer can
+  continue from there.
+* In a queue ordered by partition, no record is leased while an earlier record of that partition is waiting.
 """
 
 from __future__ import annotations
@@ -36,23 +39,27 @@ BY_PARTITION = "partition"
 _LEASE: Final = int(StepKind.LEASE)
 _ACK: Final = int(StepKind.ACK)
 _READS: Final = (int(StepKind.PARK), int(StepKind.PASS))
-"""Steps by which records were read and are not given out."""
+"""Operations that read records without leasing them."""
 
 
 class QueueChanged(NamedTuple):
-    """A queue was created or deleted, got other settings, or a partition of it another worker."""
+    """Result of creating, updating or deleting a queue, or of assigning its partitions to a worker."""
 
     queue_id: int
 
 
 class StepsTaken(NamedTuple):
-    """The outcome of each step: the number of a lease (0: not all records were free), else the receipts that were refused."""
+    """Result of a ``QUEUE_OPS`` command, with one outcome per operation.
+
+    A lease yields its lease number, a park or skip yields 1, and all three yield 0 if they are rejected. Other operations
+    yield the receipts that were rejected.
+    """
 
     outcomes: list[int | tuple[Refused, ...]]
 
 
 class QueueImage(msgspec.Struct, array_like=True, frozen=True):
-    """A queue as a checkpoint holds it."""
+    """A queue as stored in a checkpoint."""
 
     queue_id: int
     topic_id: int
@@ -64,7 +71,7 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True):
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
-    """All queues."""
+    """All queues and their counters, as stored in a checkpoint."""
 
     next_id: int = 1
     last_lease: int = 0
@@ -73,34 +80,34 @@ class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
 
 @attrs.define(slots=True, eq=False)
 class Queue:
-    """One topic, shared by the workers of one group."""
+    """The state of one group's queue on one topic."""
 
     queue_id: int
     topic_id: int
     group: str
     settings: QueueSettings
     dead: int = 0
-    """Records that were tried for the last time."""
+    """Number of records that were dead-lettered."""
     removed: int = 0
-    """Records that retention took before they were done with."""
+    """Number of records that retention removed before they were acknowledged."""
     ledgers: dict[int, Ledger] = attrs.field(factory=dict)
-    """By partition uid; every partition has one."""
+    """The in-flight records of every partition, keyed by partition uid."""
 
 
 @attrs.define(slots=True, eq=False)
 class QueueTable:
-    """All queues, by id and by name."""
+    """All queues, indexed by id, by name and by topic."""
 
     by_id: dict[int, Queue] = attrs.field(factory=dict)
     by_name: dict[tuple[int, str], Queue] = attrs.field(factory=dict)
-    """By topic id and group."""
+    """Keyed by topic id and group."""
     of_topic: dict[int, list[Queue]] = attrs.field(factory=dict)
     next_id: int = 1
     last_lease: int = 0
 
     # -- settings -------------------------------------------------------------------------------------------------
     def put(self, command: PutQueue, groups: ConsumerGroups, catalogue: TopicCatalogue) -> QueueChanged | AyderError:
-        """Create a queue, or change its settings. Another order needs a queue in which nothing is unfinished."""
+        """Create a queue or change its settings. The order can be changed only while no records are in flight."""
         topic = catalogue.by_id.get(command.topic_id)
         if topic is None:
             return AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted before the queue was created")
@@ -117,7 +124,8 @@ class QueueTable:
                 if any(ledger.size for ledger in queue.ledgers.values()):
                     return AyderError(
                         ErrorCode.QUEUE_BUSY,
-                        f"the order stays {queue.settings.order!r} while records are with workers or wait: finish or purge them",
+                        f"cannot change the order from {queue.settings.order!r} while records are leased or delayed; "
+                        "acknowledge or purge them first",
                         order=queue.settings.order,
                     )
                 keyed = settings.order == BY_KEY
@@ -126,7 +134,7 @@ class QueueTable:
         return QueueChanged(queue.queue_id)
 
     def delete(self, command: DeleteQueue) -> QueueChanged | AyderError:
-        """Forget a queue with its settings and its leases."""
+        """Delete a queue, including its settings and leases."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
             return _gone()
@@ -145,7 +153,7 @@ class QueueTable:
             del self.of_topic[queue.topic_id]
 
     def claim(self, command: ClaimPartitions) -> QueueChanged | AyderError:
-        """Give partitions to a worker."""
+        """Assign partitions to a worker, ending the previous owner's leases."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
             return _gone()
@@ -156,11 +164,11 @@ class QueueTable:
                 ledger.owner = command.worker
         return QueueChanged(queue.queue_id)
 
-    # -- steps ----------------------------------------------------------------------------------------------------
+    # -- operations -----------------------------------------------------------------------------------------------
     def take(
         self, body: tuple[bytes, int, int], now_ms: int, groups: ConsumerGroups, catalogue: TopicCatalogue
     ) -> StepsTaken | AyderError:
-        """Apply the steps of one command: ``body`` is the payload that holds it, its position and its length."""
+        """Apply the operations of one command. ``body`` is (block payload, position of the command's body, its length)."""
         queue = self.by_id.get(QUEUE_HEAD.unpack_from(*body[:2])[0])
         if queue is None:
             return _gone()
@@ -206,10 +214,10 @@ class QueueTable:
         return lease
 
     def refusals(self, queue_id: int, ranges: tuple[tuple[int, int, int, int], ...]) -> tuple[Refused, ...]:
-        """The receipts, given as (partition, first offset, count, lease), that do not hold; none: all of them do."""
+        """Return the receipts in ``ranges``, each (partition, first offset, count, lease), that could not be acknowledged now."""
         queue = self.by_id.get(queue_id)
         refused: list[Refused] = []
-        finished: dict[int, int] = {}  # by partition, up to where these ranges finish it
+        finished: dict[int, int] = {}  # per partition, the first unfinished offset after the ranges so far
         for partition, first, count, lease in ranges:
             ledger = None if queue is None else queue.ledgers.get(partition_uid(queue.topic_id, partition))
             refused += _refusals(ledger, first, count, lease)
@@ -219,35 +227,36 @@ class QueueTable:
                 finished[partition] = ledger.unfinished_from(first + count)
         return tuple(refused)
 
-    # -- what happens around a queue ------------------------------------------------------------------------------
+    # -- changes to groups and topics -----------------------------------------------------------------------------
     def objection(self, group: str, uid: int, now_ms: int) -> AyderError | None:
-        """Why an offset cannot be committed plainly: workers have records of this partition."""
+        """Return the error for an ordinary offset commit if workers hold leases on the partition, or ``None`` if it is allowed."""
         queue = self.by_name.get((topic_of(uid), group))
         ledger = None if queue is None else queue.ledgers.get(uid)
         if ledger is None or not ledger.busy(now_ms):
             return None
         return AyderError(
             ErrorCode.QUEUE_BUSY,
-            f"workers of {group!r} have records of this partition: acknowledge those, or reset the group",
+            f"cannot commit an offset while workers of {group!r} hold leases on this partition; acknowledge the "
+            "records or reset the group",
             group=group,
             in_flight=ledger.leased,
         )
 
     def committed(self, group: str, uid: int, offset: int) -> None:
-        """An offset was committed plainly: everything up to it is done with."""
+        """Treat all records up to and including ``offset`` as acknowledged, after an ordinary offset commit."""
         queue = self.by_name.get((topic_of(uid), group))
         ledger = None if queue is None else queue.ledgers.get(uid)
         if ledger is not None:
             ledger.trim(offset + 1)
 
     def reset(self, group: str, partition: Partition, groups: ConsumerGroups) -> None:
-        """The group was reset: all leases end, and work goes on from there."""
+        """End all leases on the partition after a group reset, and continue from the new committed offset."""
         queue = self.by_name.get((topic_of(partition.uid), group))
         if queue is not None:
             _begin(queue, partition, groups)
 
     def trimmed(self, uid: int, log_start: int, now_ms: int, groups: ConsumerGroups) -> None:
-        """Retention moved the start of a partition."""
+        """Drop the in-flight records that retention has removed from a partition."""
         for queue in self.of_topic.get(topic_of(uid), ()):
             ledger = queue.ledgers.get(uid)
             if ledger is not None:
@@ -256,24 +265,24 @@ class QueueTable:
                     _commit(queue, uid, ledger, now_ms, groups)
 
     def grown(self, partitions: Sequence[Partition], groups: ConsumerGroups) -> None:
-        """Their topic got these partitions."""
+        """Extend a topic's queues to its new partitions."""
         for partition in partitions:
             for queue in self.of_topic.get(topic_of(partition.uid), ()):
                 _begin(queue, partition, groups)
 
     def forget_topic(self, topic_id: int) -> None:
-        """The topic was deleted."""
+        """Remove the queues of a deleted topic."""
         for queue in list(self.of_topic.get(topic_id, ())):
             self._remove(queue)
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def share(self) -> QueuesSnapshot:
-        """The queues as they are now, for a checkpoint. Costs a little for each some thousand records."""
+        """Return a copy-on-write snapshot for a checkpoint. Its cost is per chunk of in-flight records, not per record."""
         return QueuesSnapshot(self)
 
     @classmethod
     def of(cls, image: QueuesImage) -> QueueTable:
-        """The queues of an image."""
+        """Restore the queues from a checkpoint image."""
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
         for one in image.queues:
             keyed = one.settings.order == BY_KEY
@@ -283,7 +292,7 @@ class QueueTable:
 
 
 class QueuesSnapshot:
-    """All queues at one index, which a worker encodes while they change: the columns are shared until then."""
+    """All queues at one log index. A worker thread can encode it while the queues change, because chunks are copied on write."""
 
     __slots__ = ("_counters", "_queues")
 
@@ -301,7 +310,7 @@ class QueuesSnapshot:
         return self._counters != (1, 0)
 
     def pieces(self) -> Iterator[bytes]:
-        """The encoded ``QueuesImage``, a piece for each chunk."""
+        """Yield the encoded ``QueuesImage`` in pieces of at most one chunk each."""
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
         for facts, ledgers in self._queues:
             yield ARRAY.head(7) + b"".join(map(_encode, facts)) + MAP.head(len(ledgers))
@@ -315,11 +324,11 @@ def _encode_chunk(chunk: Chunk) -> bytes:
 
 
 def _gone() -> AyderError:
-    return AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted before this was applied")
+    return AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted before the request was applied")
 
 
 def _begin(queue: Queue, partition: Partition, groups: ConsumerGroups) -> None:
-    """Have a queue begin after the committed offset, else at the log start."""
+    """Start a queue's partition after the committed offset, or at the log start if that is later or nothing is committed."""
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
     queue.ledgers[partition.uid] = Ledger(first, keyed=queue.settings.order == BY_KEY)
@@ -331,7 +340,7 @@ def _exist(queue: Queue, step: Step, catalogue: TopicCatalogue) -> bool:
 
 
 def _read(queue: Queue, ledger: Ledger, step: Step, catalogue: TopicCatalogue) -> int:
-    """Records were read and are not given out; 0, and nothing changes, unless they are the next ones."""
+    """Apply a park or skip operation and return 1. Return 0 and change nothing unless it covers the next unread records."""
     if step.first != ledger.frontier or not _exist(queue, step, catalogue):
         return 0
     if step.kind == StepKind.PARK:
@@ -342,7 +351,7 @@ def _read(queue: Queue, ledger: Ledger, step: Step, catalogue: TopicCatalogue) -
 
 
 def _settle(queue: Queue, ledger: Ledger, step: Step, now_ms: int) -> tuple[Refused, ...]:
-    """A worker is done with records, gives them back, or wants more time; returns those that are not its own any more."""
+    """Apply an acknowledgement, nack, extension or dead-letter operation, and return the receipts that were rejected."""
     in_order = queue.settings.order == BY_PARTITION
     if step.kind == _ACK and not in_order and ledger.finish_all(step.first, array("Q", (step.lease,)) * step.count):
         return ()
@@ -361,7 +370,7 @@ def _settle(queue: Queue, ledger: Ledger, step: Step, now_ms: int) -> tuple[Refu
 
 
 def _settle_each(queue: Queue, ledger: Ledger | None, step: Step, now_ms: int) -> tuple[Refused, ...]:
-    """Workers are done with records, of which each has a lease of its own; returns those that are not theirs any more."""
+    """Acknowledge consecutive records that each have their own lease, and return the receipts that were rejected."""
     _, partition, first, count, lease, *_ = step
     if ledger is not None and queue.settings.order != BY_PARTITION:
         late = ledger.finish_each(first, count, lease)
@@ -400,7 +409,7 @@ def _settle_held(queue: Queue, ledger: Ledger, step: Step, first: int, count: in
 
 
 def _commit(queue: Queue, uid: int, ledger: Ledger | None, now_ms: int, groups: ConsumerGroups) -> None:
-    """Have the group's committed offset follow what is done with."""
+    """Advance the group's committed offset to just before the first unfinished record."""
     if ledger is None or ledger.floor == 0:
         return
     committed = groups.get(queue.group, uid)
