@@ -21,7 +21,7 @@ import attrs
 __all__ = ["ClockReading", "LogClock", "log_time_at_start", "next_wake"]
 
 _NS_PER_MS: Final = 1_000_000
-_BELIEVED_MS: Final = 86_400_000
+_MAX_TRUSTED_GAP_MS: Final = 86_400_000
 """How far past the newest entry the wall clock is trusted when there is no other measure of the elapsed time."""
 _MAX_SKEW_MS: Final = 1_000
 _MAX_DRIFT: Final = 0.0002
@@ -107,8 +107,8 @@ def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entr
         if elapsed_ms is None:
             return max(newest_entry_ms, saved.log_time_ms), False
         return max(newest_entry_ms, saved.log_time_ms + elapsed_ms if saved.log_time_ms else 0), True
-    believed_ms = newest_entry_ms + _BELIEVED_MS
-    return min(max(newest_entry_ms, wall_ms), believed_ms), wall_ms <= believed_ms
+    trusted_until_ms = newest_entry_ms + _MAX_TRUSTED_GAP_MS
+    return min(max(newest_entry_ms, wall_ms), trusted_until_ms), wall_ms <= trusted_until_ms
 
 
 _SHORTEST_SLEEP = 0.1

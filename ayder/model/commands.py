@@ -38,7 +38,7 @@ __all__ = [
     "KV_TRANSACTION",
     "PARTITIONS_LEVEL",
     "QUEUES_LEVEL",
-    "QUEUE_STEPS",
+    "QUEUE_OPS",
     "RUN",
     "TRANSACTIONS_LEVEL",
     "BatchHead",
@@ -92,7 +92,7 @@ KV_TAGS: Final = frozenset((KV_PUT, KV_DELETE, KV_EXPIRE, KV_CLOCK_TICK, KV_ONCE
 BLOCK_VERSION: Final = 1
 COMMAND_VERSION: Final = 1
 RUN: Final = 1
-QUEUE_STEPS: Final = 25
+QUEUE_OPS: Final = 25
 """Tag of the command that holds a batch of operations on one queue (``queue_steps.py``)."""
 
 _BLOCK = struct.Struct("<B3xI")
@@ -422,7 +422,7 @@ _TAGS: Final[dict[type[Command], int]] = {
     ErasingStep: 30,
     SetIdempotencyPolicy: 31,
 }
-_RAW: Final = KV_TAGS | {RUN, QUEUE_STEPS}
+_RAW: Final = KV_TAGS | {RUN, QUEUE_OPS}
 """Tags of the commands whose body is not decoded here."""
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Command]]] = {
     tag: msgspec.msgpack.Decoder(kind) for kind, tag in _TAGS.items()

@@ -22,10 +22,11 @@ _JSON: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-][0-9]{1,3
 _GROUPED: Final = "-?[1-9][0-9]{{0,2}}(?:(?:{0}[0-9]{{3}}){{1,2}}|(?:{0}[0-9]{{3}})+{1}[0-9]+)"
 """A number with thousands separators. More than two separators require a fraction, so 192.168.100.200 is not a number."""
 _PLAIN: Final = "-?(?:0|[1-9][0-9]*){1}[0-9]+(?:[eE][+-][0-9]{{1,3}})?"
-_SIGNS: Final[dict[str, tuple[str, str]]] = {"point": (",", r"\."), "comma": (r"\.", ",")}
+_SEPARATORS: Final[dict[str, tuple[str, str]]] = {"point": (",", r"\."), "comma": (r"\.", ",")}
 """Patterns for the thousands separator and the decimal separator of each format."""
-_SPELLINGS: Final = {
-    name: re.compile(f"{_GROUPED.format(*signs)}|{_PLAIN.format(*signs)}", re.ASCII) for name, signs in _SIGNS.items()
+_FORMATS: Final = {
+    name: re.compile(f"{_GROUPED.format(*separators)}|{_PLAIN.format(*separators)}", re.ASCII)
+    for name, separators in _SEPARATORS.items()
 }
 _THOUSANDS: Final = {"point": ",", "comma": "."}
 _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?![0-9]))")
@@ -40,8 +41,8 @@ def number_reader(
 
     Raises ``ValueError`` if neither ``decimals`` nor the rows determine the decimal separator.
     """
-    spelling = decimals or _spelling(rows, names, delimiter)
-    if spelling == "json":
+    number_format = decimals or _detect_format(rows, names, delimiter)
+    if number_format == "json":
         return _json_number
 
     def read(cell: str) -> str | None:
@@ -50,8 +51,8 @@ def number_reader(
         if cell.isdecimal():
             return _json_number(cell)
         cell = _without_spaces(cell)
-        if _SPELLINGS[spelling].fullmatch(cell):
-            return cell.replace(_THOUSANDS[spelling], "").replace(",", ".")
+        if _FORMATS[number_format].fullmatch(cell):
+            return cell.replace(_THOUSANDS[number_format], "").replace(",", ".")
         return None if "." in cell else _json_number(cell)
 
     return read
@@ -65,7 +66,7 @@ def _without_spaces(cell: str) -> str:
     return _SPACED.sub("", cell) if _SPACED_NUMBER.fullmatch(cell) else cell
 
 
-def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
+def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
     """Infer the number format from the cells that are unambiguous."""
     first: dict[str, str] = {}
     for line, row in rows:
@@ -73,7 +74,7 @@ def _spelling(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], d
             if ("," not in cell and "." not in cell) or cell[0] not in "-0123456789" or len(cell) > _MAX_NUMBER_CHARACTERS:
                 continue
             number = _without_spaces(cell)
-            is_point, is_comma = (bool(_SPELLINGS[one].fullmatch(number)) for one in ("point", "comma"))
+            is_point, is_comma = (bool(_FORMATS[one].fullmatch(number)) for one in ("point", "comma"))
             if is_point and is_comma and delimiter == "," and "." in number:
                 is_comma = False  # Spreadsheets that use a decimal comma choose another delimiter.
             if is_point or is_comma:

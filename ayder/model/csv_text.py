@@ -36,8 +36,8 @@ _CELL: Final = "x"
 """Placeholder for a quoted cell while delimiters are counted."""
 _QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
 _SEPARATOR_LINE: Final = re.compile(r"sep=(.)\r?\n", re.IGNORECASE)
-_LOOKED_AT_CHARACTERS: Final = 1 << 16
-_LOOKED_AT_LINES: Final = 10
+_SAMPLE_CHARACTERS: Final = 1 << 16
+_SAMPLE_LINES: Final = 10
 """Number of lines sampled to detect the delimiter."""
 _MAX_COLUMNS: Final = 100_000
 _BLOCK_CHARACTERS: Final = 16 << 10
@@ -52,7 +52,7 @@ _encode: Final = msgspec.json.Encoder().encode
 
 def delimiter_of(lines: Sequence[bytes]) -> str | None:
     """Return the delimiter that occurs equally often in each of two or more lines, or ``None`` if they do not look like CSV."""
-    if any(len(line) > _LOOKED_AT_CHARACTERS for line in lines):
+    if any(len(line) > _SAMPLE_CHARACTERS for line in lines):
         return None
     texts = [_QUOTED.sub(_CELL, line.decode("utf-8", "replace")).strip() for line in lines]
     if len(texts) < 2 or any(text.startswith(("{", "[")) or "\n" in text for text in texts):
@@ -85,7 +85,7 @@ def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, me
 
 def _delimiter(text: str) -> str:
     """Detect the header's delimiter. If there are several candidates, prefer one that occurs equally often in every line."""
-    lines = list(islice(filter(str.strip, _QUOTED.sub(_CELL, text[:_LOOKED_AT_CHARACTERS]).splitlines()), _LOOKED_AT_LINES))
+    lines = list(islice(filter(str.strip, _QUOTED.sub(_CELL, text[:_SAMPLE_CHARACTERS]).splitlines()), _SAMPLE_LINES))
     found = [one for one in _DELIMITERS if lines and one in lines[0]]
     if not found:  # a table of one column, or a title above the table
         return delimiter_of([line.encode() for line in lines[1:]]) or ","
@@ -163,7 +163,7 @@ def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[tuple[int,
         try:
             for row in islice(source, min(max_rows + 1, sys.maxsize)):
                 if names:
-                    _demand_fit(names, row)
+                    _require_matching_row(names, row)
                     yield source.line, row
                 else:
                     names = _header(row)
@@ -187,7 +187,7 @@ def _header(row: list[str]) -> list[str]:
     return names
 
 
-def _demand_fit(names: list[str], row: list[str]) -> None:
+def _require_matching_row(names: list[str], row: list[str]) -> None:
     if len(row) >= len(names) and not any(row[len(names) :]):
         return
     if len(names) == 1:

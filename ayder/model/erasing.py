@@ -15,7 +15,7 @@ import msgspec
 
 from ayder.model.entries import LogIndex
 from ayder.model.records import Record, partition_of, topic_of
-from ayder.model.runs import KEYS, Run, encode_headers, encode_records, run_counting
+from ayder.model.runs import KEYS, Run, encode_headers, encode_records, with_record_bytes
 
 __all__ = [
     "DIGEST_BYTES",
@@ -36,7 +36,7 @@ _INDEX_BYTES: Final = 8
 ERASED_HEADER: Final = "ayder-erased"
 ERASED_HEADERS: Final = encode_headers([(ERASED_HEADER, b"")])
 """The encoded headers of an erased record."""
-_Counts = Callable[[Mapping[int, int], int], bool]
+_InScope = Callable[[Mapping[int, int], int], bool]
 
 
 def digest_of(salt: bytes, key: bytes) -> bytes:
@@ -101,23 +101,23 @@ class Mask:
     def __bool__(self) -> bool:
         return bool(self._ends)
 
-    def means(self, uid: int, base_offset: int, run: Run) -> list[int]:
+    def erased_indexes(self, uid: int, base_offset: int, run: Run) -> list[int]:
         """Return the indexes of the erased records in ``run``."""
         if not run.flags & KEYS or self._ends.get(uid, 0) <= base_offset:
             return []
-        return self._named(run, lambda ends, place: base_offset + place < ends.get(uid, 0))
+        return self._matching(run, lambda ends, index: base_offset + index < ends.get(uid, 0))
 
-    def names(self, run: Run) -> bool:
+    def has_erased_key(self, run: Run) -> bool:
         """Return whether ``run`` contains a key that is erased in any partition, at any offset."""
-        return bool(run.flags & KEYS and self._named(run, lambda _ends, _place: True))
+        return bool(run.flags & KEYS and self._matching(run, lambda _ends, _index: True))
 
-    def _named(self, run: Run, counts: _Counts) -> list[int]:
+    def _matching(self, run: Run, in_scope: _InScope) -> list[int]:
         found = []
         keys = run.keys(0, run.count)
         for salt, digests in self._by_salt.items():
-            for place, key in enumerate(keys):
-                if key and (erasures := digests.get(digest_of(salt, key))) and any(counts(ends, place) for ends in erasures):
-                    found.append(place)
+            for index, key in enumerate(keys):
+                if key and (erasures := digests.get(digest_of(salt, key))) and any(in_scope(ends, index) for ends in erasures):
+                    found.append(index)
         return found
 
     def applied(self, uid: int, base_offset: int, data: bytes) -> bytes:
@@ -128,7 +128,7 @@ class Mask:
         if self._ends.get(uid, 0) <= base_offset:
             return data
         run = Run(data)
-        erased = set(self.means(uid, base_offset, run))
+        erased = set(self.erased_indexes(uid, base_offset, run))
         return _without(run, erased) if erased else data
 
 
@@ -137,7 +137,7 @@ def emptied(run: Run, erased: set[int]) -> bytes:
 
     The run keeps its idempotency key, so that a later retry is still detected, and its original ``record_bytes``.
     """
-    return run_counting(_without(run, erased, run.producer), run.record_bytes)
+    return with_record_bytes(_without(run, erased, run.producer), run.record_bytes)
 
 
 def _without(run: Run, erased: set[int], producer: bytes = b"") -> bytes:
@@ -145,7 +145,7 @@ def _without(run: Run, erased: set[int], producer: bytes = b"") -> bytes:
     times: Sequence[int | None] = run.timestamps(0, count) or [None] * count
     columns = zip(run.values(0, count), run.keys(0, count), run.headers(0, count), times, strict=True)
     records = []
-    for place, (value, key, headers, time_ms) in enumerate(columns):
+    for index, (value, key, headers, time_ms) in enumerate(columns):
         own_ms = None if time_ms == -1 else time_ms
-        records.append(Record(b"", b"", ERASED_HEADERS, own_ms) if place in erased else Record(value, key, headers, own_ms))
+        records.append(Record(b"", b"", ERASED_HEADERS, own_ms) if index in erased else Record(value, key, headers, own_ms))
     return encode_records(topic_of(run.uid), partition_of(run.uid), records, producer=producer)

@@ -94,14 +94,23 @@ class ErrorCode(enum.Enum):
 class AyderError(Exception):
     """An error that is reported to a client: a code, a human-readable message, and machine-readable details (JSON values)."""
 
-    def __init__(self, code: ErrorCode, message: str, **facts: Any) -> None:
+    def __init__(self, code: ErrorCode, message: str, **details: Any) -> None:
         super().__init__(message)
         self.code = code
         self.message = message
-        self.facts = facts
+        self.details = details
+
+    @property
+    def facts(self) -> dict[str, Any]:
+        """Alias of ``details``, kept for code written against releases 0.1.0 and 0.2.0."""
+        return self.details
+
+    @facts.setter
+    def facts(self, details: dict[str, Any]) -> None:
+        self.details = details
 
     def __repr__(self) -> str:
-        return f"AyderError({self.code.wire}, {self.message!r}, {self.facts})"
+        return f"AyderError({self.code.wire}, {self.message!r}, {self.details})"
 
 
 class StoragePoisoned(Exception):

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from ayder.model.commands import DeleteStream, ErasingStep, PutStream, SetStreamState, StreamCommand, StreamStep
 
-__all__ = ["FAILED", "PAUSED", "RUNNING", "Fence", "judge"]
+__all__ = ["FAILED", "PAUSED", "RUNNING", "Fence", "check_fence"]
 
 RUNNING: Final = "running"
 PAUSED: Final = "paused"
@@ -27,7 +27,7 @@ class Fence(NamedTuple):
     running: bool
 
 
-def judge(fence: Fence | None, command: StreamCommand) -> tuple[bool, Fence | None]:
+def check_fence(fence: Fence | None, command: StreamCommand) -> tuple[bool, Fence | None]:
     """Return whether the command is accepted, and the resulting fence. A fence of ``None`` means the query does not exist."""
     match command:
         case PutStream():

@@ -26,21 +26,21 @@ from ayder.model.errors import CorruptLog
 __all__ = [
     "BACKOFF_MS",
     "LEASE_BITS",
+    "OP_BYTES",
     "QUEUE_HEAD",
-    "STEP_BYTES",
-    "Step",
-    "StepKind",
+    "QueueOp",
+    "QueueOpKind",
     "coalesced",
-    "decode_steps",
-    "encode_step",
-    "lengthen_step",
+    "decode_ops",
+    "encode_op",
     "read_receipts",
+    "set_op_count",
     "write_receipts",
 ]
 
 QUEUE_HEAD: Final = struct.Struct("<Q")
-_STEP: Final = struct.Struct("<BBHIQQq")
-STEP_BYTES: Final = _STEP.size
+_OP: Final = struct.Struct("<BBHIQQq")
+OP_BYTES: Final = _OP.size
 """Size of an encoded operation, excluding key hashes."""
 _COUNT: Final = struct.Struct("<I")
 _COUNT_AT: Final = 4
@@ -54,25 +54,25 @@ BACKOFF_MS: Final = -1
 """Special nack delay that selects the queue's configured backoff for the current attempt."""
 
 
-class StepKind(enum.IntEnum):
+class QueueOpKind(enum.IntEnum):
     """The action that an operation performs on a range of records. The numeric values are stored in the log."""
 
     LEASE = 1
     """Lease the records to a worker for ``ms`` milliseconds."""
     PARK = 2
     """Mark the records as read, but withhold them until log time ``ms`` and until earlier records with their key are finished."""
-    PASS = 3
+    SKIP = 3
     """Skip records that are meant for another group."""
     ACK = 4
     NACK = 5
     """Release the records for redelivery after ``ms`` milliseconds."""
     EXTEND = 6
     """Make the records' lease expire ``ms`` milliseconds from now."""
-    BURY = 7
+    DEAD_LETTER = 7
     """Remove records after their last attempt. Their dead letters are appended in the same log entry."""
 
 
-class Step(NamedTuple):
+class QueueOp(NamedTuple):
     """An operation on the records ``first`` to ``first + count - 1`` of one partition."""
 
     kind: int
@@ -88,31 +88,31 @@ class Step(NamedTuple):
     """Whether each record has its own lease, numbered upwards from ``lease``. Valid only for ``LEASE`` and ``ACK``."""
 
 
-_EACH_KINDS: Final = (StepKind.LEASE, StepKind.ACK)
+_EACH_KINDS: Final = (QueueOpKind.LEASE, QueueOpKind.ACK)
 
 
-def encode_step(step: Step) -> bytes:
+def encode_op(op: QueueOp) -> bytes:
     """Encode an operation for a command's body."""
-    kind, partition, first, count, lease, ms, keys, is_each = step
+    kind, partition, first, count, lease, ms, keys, is_each = op
     if keys is None:
-        return _STEP.pack(kind, _IS_EACH if is_each else 0, partition, count, first, lease, ms)
+        return _OP.pack(kind, _IS_EACH if is_each else 0, partition, count, first, lease, ms)
     assert len(keys) == count and not is_each, (len(keys), count)
-    return _STEP.pack(kind, _HAS_KEYS, partition, count, first, lease, ms) + keys.tobytes()
+    return _OP.pack(kind, _HAS_KEYS, partition, count, first, lease, ms) + keys.tobytes()
 
 
-def lengthen_step(body: bytearray, at: int, count: int) -> None:
+def set_op_count(body: bytearray, at: int, count: int) -> None:
     """Overwrite the record count of the encoded operation at byte position ``at``."""
     _COUNT.pack_into(body, at + _COUNT_AT, count)
 
 
-def decode_steps(payload: bytes, position: int, length: int) -> Iterator[Step]:
+def decode_ops(payload: bytes, position: int, length: int) -> Iterator[QueueOp]:
     """Iterate over the operations in a command's body. Raises ``CorruptLog`` if the body is truncated or has unknown flags."""
     at, end = position + QUEUE_HEAD.size, position + length
     while at < end:
-        if at + _STEP.size > end:
+        if at + _OP.size > end:
             raise CorruptLog("a queue command is truncated inside an operation")
-        kind, flags, partition, count, first, lease, ms = _STEP.unpack_from(payload, at)
-        at += _STEP.size
+        kind, flags, partition, count, first, lease, ms = _OP.unpack_from(payload, at)
+        at += _OP.size
         keys = None
         if flags == _HAS_KEYS:
             if at + 8 * count > end:
@@ -121,7 +121,7 @@ def decode_steps(payload: bytes, position: int, length: int) -> Iterator[Step]:
             at += 8 * count
         elif flags and (flags != _IS_EACH or kind not in _EACH_KINDS):
             raise CorruptLog(f"a queue operation of kind {kind} has flags {flags}, which this release does not support")
-        yield Step(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH)
+        yield QueueOp(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH)
 
 
 # -- receipts -----------------------------------------------------------------------------------------------------
@@ -142,9 +142,9 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
     try:
         data = bytes.fromhex("".join(receipts))
     except ValueError:
-        raise ValueError(next(filter(_is_foreign, receipts))) from None
+        raise ValueError(next(filter(_is_malformed, receipts))) from None
     if len(data) != len(receipts) * _RECEIPT_CHARACTERS // 2:  # ``fromhex`` ignores whitespace
-        raise ValueError(next(filter(_is_foreign, receipts)))
+        raise ValueError(next(filter(_is_malformed, receipts)))
     numbers = struct.unpack(f">{2 * len(receipts)}Q", data)
     offsets, tails = numbers[::2], numbers[1::2]
     if tails.count(tails[0]) == len(tails) and offsets == tuple(range(offsets[0], offsets[0] + len(offsets))):
@@ -172,5 +172,5 @@ def coalesced(ranges: Sequence[tuple[int, int, int, int]]) -> list[tuple[int, in
     return joined
 
 
-def _is_foreign(receipt: str) -> bool:
+def _is_malformed(receipt: str) -> bool:
     return not (receipt.isascii() and receipt.isalnum() and all(c in "0123456789abcdefABCDEF" for c in receipt))

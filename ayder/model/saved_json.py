@@ -13,7 +13,7 @@ from typing import Final
 
 from ayder.model.saved_text import decode_text
 
-__all__ = ["as_utf8", "json_fault", "readable", "value_fault", "whole_characters", "with_line"]
+__all__ = ["as_utf8", "describe_json_error", "describe_value_error", "readable", "replace_lone_surrogates", "with_line"]
 
 _MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _UTF16_MARKS: Final = _MARKS[1:3]
@@ -26,10 +26,10 @@ _HIGH: Final = 0xD800 >> 10
 _LOW: Final = 0xDC00 >> 10
 _BEGINNING: Final = re.compile(rb"[\[{\"\-0-9]|(?:true|false|null)\b")
 """Matches the start of a JSON value."""
-_PLACE: Final = re.compile(r"\(byte ([0-9]+)\)$")
-_ANY_PLACE: Final = re.compile(r"\(byte ([0-9]+)\)")
-_HABITS: Final = (
-    (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON does not allow NaN or Infinity: use null"),
+_POSITION: Final = re.compile(r"\(byte ([0-9]+)\)$")
+_ANY_POSITION: Final = re.compile(r"\(byte ([0-9]+)\)")
+_HINTS: Final = (
+    (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON does not allow NaN or Infinity: write null"),
     (re.compile(rb"'"), "JSON strings need double quotes"),
     (re.compile(rb"[\0-\x1f]"), "a line feed or tab inside a string must be written as \\n or \\t"),
     (re.compile(rb"True\b|False\b|None\b"), "JSON writes true, false and null"),
@@ -63,7 +63,7 @@ def as_utf8(data: bytes) -> bytes:
     return data
 
 
-def _halves(data: bytes) -> list[tuple[int, int]]:
+def _lone_surrogates(data: bytes) -> list[tuple[int, int]]:
     """Return the (start, end) positions of the escapes of lone surrogates."""
     found: list[tuple[int, int]] = []
     high: tuple[int, int] | None = None
@@ -78,12 +78,12 @@ def _halves(data: bytes) -> list[tuple[int, int]]:
     return found if high is None else [*found, high]
 
 
-def whole_characters(data: bytes) -> bytes:
+def replace_lone_surrogates(data: bytes) -> bytes:
     """Replace each lone surrogate in JSON with U+FFFD. Returns ``data`` itself if there is none."""
     if rb"\ud" not in data and rb"\uD" not in data:
         return data
     pieces, at = [], 0
-    for first, last in _halves(data):
+    for first, last in _lone_surrogates(data):
         pieces += [data[at:first], _REPLACEMENT]
         at = last
     return b"".join([*pieces, data[at:]]) if pieces else data
@@ -102,35 +102,35 @@ def readable(data: bytes, *, quoted: bool = False) -> bytes:
 
     ``NaN`` and ``Infinity`` become ``null``, or strings if ``quoted`` is true. Raises ``ValueError`` as ``as_utf8`` does.
     """
-    return _finite(whole_characters(as_utf8(data)), quoted=quoted)
+    return _finite(replace_lone_surrogates(as_utf8(data)), quoted=quoted)
 
 
-def _habit(data: bytes, error: Exception) -> str:
+def _hint(data: bytes, error: Exception) -> str:
     """Return a hint if the parser stopped at syntax that other languages allow, or an empty string otherwise."""
-    place = _PLACE.search(str(error))
-    at = int(place[1]) if place is not None else len(data)
-    return next((f"; {said}" for habit, said in _HABITS if habit.match(data, at)), "")
+    position = _POSITION.search(str(error))
+    at = int(position[1]) if position is not None else len(data)
+    return next((f"; {message}" for pattern, message in _HINTS if pattern.match(data, at)), "")
 
 
-def value_fault(data: bytes, error: Exception) -> str:
+def describe_value_error(data: bytes, error: Exception) -> str:
     """Like ``describe_json_error``, but for a stored value, which may be plain text that was never meant to be JSON."""
     text = data.lstrip()
     if not text or _BEGINNING.match(text) or not text.isascii():
-        return json_fault(data, error)
+        return describe_json_error(data, error)
     return f"it is the text {text[:_SHOWN_BYTES].decode()!r}" + ("…" if len(text) > _SHOWN_BYTES else "")
 
 
-def with_line(said: str, data: bytes) -> str:
+def with_line(message: str, data: bytes) -> str:
     """For multi-line JSON, replace the byte position in an error message with a line and a byte number, counted from 1."""
-    place = _ANY_PLACE.search(said)
-    if place is None or b"\n" not in data:
-        return said
-    at = int(place[1])
+    position = _ANY_POSITION.search(message)
+    if position is None or b"\n" not in data:
+        return message
+    at = int(position[1])
     line, byte = data.count(b"\n", 0, at) + 1, at - data.rfind(b"\n", 0, at)
-    return f"{said[: place.start()]}(line {line}, byte {byte}){said[place.end() :]}"
+    return f"{message[: position.start()]}(line {line}, byte {byte}){message[position.end() :]}"
 
 
-def json_fault(data: bytes, error: Exception) -> str:
+def describe_json_error(data: bytes, error: Exception) -> str:
     """Explain why a parser rejected ``data`` with ``error``, including the byte position, counted from 1."""
     if data.startswith(_MARKS):
         return "it begins with a byte-order mark: save it as UTF-8 without one"
@@ -138,8 +138,8 @@ def json_fault(data: bytes, error: Exception) -> str:
         data.decode()
     except UnicodeDecodeError as wrong:
         return f"byte {wrong.start + 1} (0x{data[wrong.start]:02x}) is not UTF-8"
-    halves = _halves(data) if rb"\ud" in data or rb"\uD" in data else []
-    if halves:
-        first, last = halves[0]
+    surrogates = _lone_surrogates(data) if rb"\ud" in data or rb"\uD" in data else []
+    if surrogates:
+        first, last = surrogates[0]
         return f"byte {first + 1}: {data[first:last].decode()} is half of a character (a lone surrogate)"
-    return str(error) + _habit(data, error)
+    return str(error) + _hint(data, error)

@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 
 from ayder.broker.state.queues import Queue
-from ayder.model.queue_steps import BACKOFF_MS, Step, StepKind
+from ayder.model.queue_steps import BACKOFF_MS, QueueOp, QueueOpKind
 
 
 @attrs.define
@@ -32,49 +32,48 @@ class ModelQueue:
     removed: int = 0
     dead: int = 0
 
-    def take(self, step: Step, end: int, now: int) -> Any:
+    def take(self, op: QueueOp, end: int, now: int) -> Any:
         """Apply an operation and return its outcome. ``end`` is the number of records in the partition."""
-        if step.is_each:
-            return self.take_each(step, end, now)
-        offsets = range(step.first, step.first + step.count)
-        if step.kind in (StepKind.LEASE, StepKind.PARK, StepKind.PASS) and step.first == self.frontier:
+        if op.is_each:
+            return self.take_each(op, end, now)
+        offsets = range(op.first, op.first + op.count)
+        if op.kind in (QueueOpKind.LEASE, QueueOpKind.PARK, QueueOpKind.SKIP) and op.first == self.frontier:
             if offsets.stop > end:
                 return 0
             self.frontier = offsets.stop
-            keys = step.keys or [0] * step.count
-            if step.kind == StepKind.PASS:
+            keys = op.keys or [0] * op.count
+            if op.kind == QueueOpKind.SKIP:
                 return 1
-            if step.kind == StepKind.PARK:
-                self.records |= {o: ModelRecord(step.ms, 0, 0, key) for o, key in zip(offsets, keys, strict=True)}
+            if op.kind == QueueOpKind.PARK:
+                self.records |= {o: ModelRecord(op.ms, 0, 0, key) for o, key in zip(offsets, keys, strict=True)}
                 return 1
             self.last_lease += 1
-            self.records |= {o: ModelRecord(now + step.ms, self.last_lease, 1, key) for o, key in zip(offsets, keys, strict=True)}
+            self.records |= {o: ModelRecord(now + op.ms, self.last_lease, 1, key) for o, key in zip(offsets, keys, strict=True)}
             return self.last_lease
-        if step.kind == StepKind.LEASE:
-            return self.lease_again(offsets, step.ms, now)
-        if step.kind in (StepKind.PARK, StepKind.PASS):
+        if op.kind == QueueOpKind.LEASE:
+            return self.lease_again(offsets, op.ms, now)
+        if op.kind in (QueueOpKind.PARK, QueueOpKind.SKIP):
             return 0
         refused = []
         for offset in offsets:
-            reason = self.refusal(offset, step.lease)
-            if self.by_partition and step.kind in (StepKind.ACK, StepKind.BURY) and self.floor < offset:
+            reason = self.refusal(offset, op.lease)
+            if self.by_partition and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER) and self.floor < offset:
                 reason = reason or "too_early"
             if reason:
                 refused.append((offset, reason))
             else:
-                self.settle(offset, step, now)
+                self.settle(offset, op, now)
         return tuple(refused)
 
-    def take_each(self, step: Step, end: int, now: int) -> Any:
+    def take_each(self, op: QueueOp, end: int, now: int) -> Any:
         """Apply one operation per record, except that the leases are granted either all together or not at all."""
         singles = [
-            Step(step.kind, step.partition, step.first + nth, 1, step.lease + nth if step.lease else 0, step.ms)
-            for nth in range(step.count)
+            QueueOp(op.kind, op.partition, op.first + nth, 1, op.lease + nth if op.lease else 0, op.ms) for nth in range(op.count)
         ]
-        if step.kind == StepKind.LEASE and (step.first != self.frontier or step.first + step.count > end):
+        if op.kind == QueueOpKind.LEASE and (op.first != self.frontier or op.first + op.count > end):
             return 0
         outcomes = [self.take(one, end, now) for one in singles]
-        return outcomes[0] if step.kind == StepKind.LEASE else sum(outcomes, ())
+        return outcomes[0] if op.kind == QueueOpKind.LEASE else sum(outcomes, ())
 
     def lease_again(self, offsets: range, ms: int, now: int) -> int:
         if self.by_partition and offsets[0] in self.records and self.records[offsets[0]].until <= now:
@@ -100,19 +99,19 @@ class ModelQueue:
             return ""
         return "taken_over" if record.lease else "given_back"
 
-    def settle(self, offset: int, step: Step, now: int) -> None:
+    def settle(self, offset: int, op: QueueOp, now: int) -> None:
         record = self.records[offset]
-        if step.kind == StepKind.EXTEND:
-            record.until = now + step.ms
-        elif step.kind == StepKind.NACK:
-            delay = step.ms
+        if op.kind == QueueOpKind.EXTEND:
+            record.until = now + op.ms
+        elif op.kind == QueueOpKind.NACK:
+            delay = op.ms
             if delay == BACKOFF_MS:
                 delay = self.backoff[min(record.attempts, len(self.backoff)) - 1] if self.backoff else 0
             record.until, record.lease = now + delay, 0
             if self.by_partition:
                 self.end_behind(offset + 1)
         else:
-            self.dead += step.kind == StepKind.BURY
+            self.dead += op.kind == QueueOpKind.DEAD_LETTER
             del self.records[offset]
 
     def trim(self, log_start: int, *, counted: bool = True) -> None:
@@ -130,7 +129,7 @@ class ModelQueue:
 
 def assert_same(queue: Queue, uid: int, model: ModelQueue) -> None:
     """Check that the real state matches the model and is internally consistent."""
-    ledger = queue.ledgers[uid]
+    ledger = queue.in_flight[uid]
     found = {
         offset: ModelRecord(until, lease, attempts, key)
         for chunk in ledger.chunks

@@ -27,13 +27,13 @@ def in_state(name: str, make: Callable[[Any], Any]) -> Patch:
     return replaced(Ledger, name, make)
 
 
-def in_shelf(name: str, make: Callable[[Any], Any]) -> Patch:
-    return replaced(shelf.Shelf, name, make)
+def in_shared_partition(name: str, make: Callable[[Any], Any]) -> Patch:
+    return replaced(shelf.SharedPartition, name, make)
 
 
 STATE = {
     "a late worker is not recognised": in_state("held", lambda _real: lambda self, first, count, _lease: bool(count)),
-    "a record with a worker can be taken away": in_state(
+    "a leased record can be leased again": in_state(
         "lease_again", lambda real: lambda self, first, count, now, until, lease: real(self, first, count, 1 << 60, until, lease)
     ),
     "a receipt of one record is not compared": in_state(
@@ -45,21 +45,23 @@ STATE = {
     "a whole lease is not compared": in_state(
         "finish_all", lambda real: lambda self, first, leases: bool(self.size) and (self.finish(first, len(leases)), True)[1]
     ),
-    "records behind one that went back stay with their worker": in_state("end_leases", lambda _real: lambda self, _offset: None),
+    "records after a nacked one stay leased": in_state("end_leases", lambda _real: lambda self, _offset: None),
     "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.chunks[:]),
     "the committed offset runs ahead": replaced(ledger.Ledger, "floor", lambda _real: property(lambda self: self.frontier)),
     "retention forgets to count": in_state("trim", lambda real: lambda self, log_start: real(self, log_start) * 0),
     "plain commits do not wait for workers": in_state("busy", lambda _real: lambda self, _now: False),
-    "the first backoff is for all": replaced(queues, "BACKOFF_MS", lambda _real: -2),
+    "the configured backoff is ignored": replaced(queues, "BACKOFF_MS", lambda _real: -2),
 }
-SHELF = {
-    "keys are not looked at": in_shelf("_enqueue", lambda _real: lambda self, _key, _offset: True),
-    "the next of a key is forgotten": in_shelf("_dequeue", lambda _real: lambda self, _key, _offset: None),
-    "a record is promised twice": in_shelf(
-        "_make_ready", lambda real: lambda self, first, count: (self._spoken_for.clear(), real(self, first, count))[1]
+SHARED_PARTITION = {
+    "keys are ignored": in_shared_partition("_enqueue", lambda _real: lambda self, _key, _offset: True),
+    "the next of a key is forgotten": in_shared_partition("_dequeue", lambda _real: lambda self, _key, _offset: None),
+    "a record is reserved twice": in_shared_partition(
+        "_make_ready", lambda real: lambda self, first, count: (self._reserved.clear(), real(self, first, count))[1]
     ),
-    "what waits is forgotten": in_shelf("waits", lambda _real: lambda self, _first, _count, _until: None),
-    "a new leader looks at nothing": in_shelf("look_on", lambda _real: lambda self: setattr(self, "is_complete", True)),
+    "waiting records are lost": in_shared_partition("waits", lambda _real: lambda self, _first, _count, _until: None),
+    "a new leader skips its scan": in_shared_partition(
+        "scan_more", lambda _real: lambda self: setattr(self, "is_complete", True)
+    ),
 }
 
 
@@ -68,7 +70,7 @@ SHELF = {
     ("machine", "patch"),
     [
         *(pytest.param(test_queue_state.Machine, patch, id=name) for name, patch in STATE.items()),
-        *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHELF.items()),
+        *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
     ],
 )
 def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from ayder.broker.queues.shelf import Shelf
+from ayder.broker.queues.shelf import SharedPartition
 from ayder.broker.state import ledger as ledgers
 from ayder.broker.state.ledger import Ledger
-from ayder.model.queue_steps import Step, StepKind
+from ayder.model.queue_steps import QueueOp, QueueOpKind
 from tests.support.drawn import drawn
 
 KEYS = [b"", b"a", b"b", b"c"]
@@ -38,7 +38,7 @@ class Machine(RuleBasedStateMachine):
         self.done: set[int] = set()
         self.held: dict[int, int] = {}
         """The latest lease of each record that a worker holds."""
-        self.proposed: list[Step] = []
+        self.proposed: list[QueueOp] = []
         self.lease = 0
         self.woken = 0
 
@@ -46,7 +46,7 @@ class Machine(RuleBasedStateMachine):
     def begin(self, keyed: bool) -> None:
         self.keyed = keyed
         self.ledger = Ledger(0, keyed=keyed)
-        self.shelf = Shelf(self.ledger, 0, self.wake)
+        self.shared = SharedPartition(self.ledger, 0, self.wake)
 
     def wake(self) -> None:
         self.woken += 1
@@ -58,33 +58,33 @@ class Machine(RuleBasedStateMachine):
     @rule(most=st.integers(1, 5))
     def ask(self, most: int) -> None:
         """A worker receives available in-flight records first, and unread records otherwise."""
-        free = self.shelf.free_range(self.now, most)
+        free = self.shared.available_range(self.now, most)
         if free is not None:
             first, count = free
             assert 1 <= count <= most
-            self.proposed.append(Step(StepKind.LEASE, 0, first, count, 0, LEASE_MS))
+            self.proposed.append(QueueOp(QueueOpKind.LEASE, 0, first, count, 0, LEASE_MS))
             return
-        new = self.records[self.shelf.next_unread :][:most]
+        new = self.records[self.shared.next_unread :][:most]
         deliveries = [(until, "") for _, until in new]
-        self.proposed += self.shelf.offer([key for key, _ in new], deliveries, self.now, LEASE_MS, "g")
+        self.proposed += self.shared.offer([key for key, _ in new], deliveries, self.now, LEASE_MS, "g")
 
     @rule()
     def apply(self) -> None:
         """Apply all proposed operations. None of them may be rejected."""
         proposed, self.proposed = self.proposed, []
-        for step in proposed:
-            offsets = range(step.first, step.first + step.count)
-            if step.kind == StepKind.PARK:
-                assert step.first == self.ledger.frontier
-                self.ledger.add(step.count, step.ms, 0, step.keys)
+        for op in proposed:
+            offsets = range(op.first, op.first + op.count)
+            if op.kind == QueueOpKind.PARK:
+                assert op.first == self.ledger.frontier
+                self.ledger.add(op.count, op.ms, 0, op.keys)
                 continue
             self.lease += 1
             self.check_order(offsets)
-            until = self.now + step.ms
-            if step.first == self.ledger.frontier:
-                self.ledger.add(step.count, until, self.lease, step.keys)
+            until = self.now + op.ms
+            if op.first == self.ledger.frontier:
+                self.ledger.add(op.count, until, self.lease, op.keys)
             else:
-                assert self.ledger.lease_again(step.first, step.count, self.now, until, self.lease), step
+                assert self.ledger.lease_again(op.first, op.count, self.now, until, self.lease), op
             self.held |= dict.fromkeys(offsets, self.lease)
 
     def check_order(self, offsets: Iterable[int]) -> None:
@@ -105,7 +105,7 @@ class Machine(RuleBasedStateMachine):
         if not self.is_held(offset):
             del self.held[offset]
             return
-        if any(step.first <= offset < step.first + step.count for step in self.proposed):
+        if any(op.first <= offset < op.first + op.count for op in self.proposed):
             return  # The first operation in the log wins and the other is rejected, which the state machine's test covers.
         if what == "extend":
             self.ledger.extend(offset, 1, self.now + LEASE_MS)
@@ -125,9 +125,9 @@ class Machine(RuleBasedStateMachine):
     def another_leader(self) -> None:
         """A new leader starts from the in-flight records alone."""
         self.apply()
-        self.shelf = Shelf(self.ledger, 0, self.wake)
-        while not self.shelf.is_complete:
-            self.shelf.look_on()
+        self.shared = SharedPartition(self.ledger, 0, self.wake)
+        while not self.shared.is_complete:
+            self.shared.scan_more()
             for offset in list(self.held)[:1]:  # workers continue during the scan
                 if self.is_held(offset):
                     self.ledger.finish(offset, 1)
@@ -155,14 +155,14 @@ class Machine(RuleBasedStateMachine):
 
 
 Machine.TestCase.settings = drawn(150, stateful_step_count=50)
-TestShelf = Machine.TestCase
+TestSharedPartition = Machine.TestCase
 
 
 def test_heap_entries_of_acknowledged_leases_are_dropped() -> None:
     ledger = Ledger(0)
-    shelf = Shelf(ledger, 0, lambda: None)
+    shared = SharedPartition(ledger, 0, lambda: None)
     for number in range(20_000):
-        step = shelf.offer_plain(1, LEASE_MS)
-        ledger.add(step.count, number + LEASE_MS, number + 1, None)
-        ledger.finish(step.first, 1)
-    assert len(shelf._heap) < 5_000
+        op = shared.offer_plain(1, LEASE_MS)
+        ledger.add(op.count, number + LEASE_MS, number + 1, None)
+        ledger.finish(op.first, 1)
+    assert len(shared._heap) < 5_000

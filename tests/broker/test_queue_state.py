@@ -11,9 +11,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, ru
 
 from ayder.broker.state import ledger
 from ayder.broker.state.machine import Committed, StateMachine
-from ayder.broker.state.queues import StepsTaken
+from ayder.broker.state.queues import OpsApplied
 from ayder.model.commands import (
-    QUEUE_STEPS,
+    QUEUE_OPS,
     RUN,
     CommitOffset,
     CommitOffsets,
@@ -29,7 +29,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, Step, StepKind, encode_step
+from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
 from tests.broker.queue_model import ModelQueue, assert_same
@@ -83,19 +83,17 @@ class Machine(RuleBasedStateMachine):
         entry = LogEntry(state.applied_index + 1, 1, EntryKind.BLOCK, self.now, encode_block(slots))
         return state.apply(entry, Placement(1, 0))[-1]
 
-    def steps(self, *steps: Step) -> None:
-        result = self.apply((QUEUE_STEPS, QUEUE_HEAD.pack(1) + b"".join(map(encode_step, steps))))
-        assert isinstance(result, StepsTaken), result
-        expected = [self.model.take(step, self.end, self.now) for step in steps]
+    def ops(self, *ops: QueueOp) -> None:
+        result = self.apply((QUEUE_OPS, QUEUE_HEAD.pack(1) + b"".join(map(encode_op, ops))))
+        assert isinstance(result, OpsApplied), result
+        expected = [self.model.take(op, self.end, self.now) for op in ops]
         assert result.outcomes == expected
-        for step, lease in zip(steps, expected, strict=True):
-            if step.kind == StepKind.LEASE and lease:
+        for op, lease in zip(ops, expected, strict=True):
+            if op.kind == QueueOpKind.LEASE and lease:
                 self.leases += (
-                    [(step.first + nth, 1, lease + nth) for nth in range(step.count)]
-                    if step.is_each
-                    else [(step.first, step.count, lease)]
+                    [(op.first + nth, 1, lease + nth) for nth in range(op.count)] if op.is_each else [(op.first, op.count, lease)]
                 )
-        if any(step.kind != StepKind.LEASE for step in steps) and self.model.floor:
+        if any(op.kind != QueueOpKind.LEASE for op in ops) and self.model.floor:
             self.committed = max(self.committed or 0, self.model.floor - 1) if self.committed else self.model.floor - 1
 
     @rule(count=st.integers(1, 12))
@@ -106,35 +104,40 @@ class Machine(RuleBasedStateMachine):
     def keys(self, count: int, seed: int) -> array[int] | None:
         return array("Q", [(seed + at) % 4 for at in range(count)]) if self.order == "key" else None
 
-    @rule(kind=st.sampled_from([StepKind.LEASE, StepKind.LEASE, StepKind.PARK, StepKind.PASS]), count=counts, ms=times)
-    def read_on(self, kind: StepKind, count: int, ms: int) -> None:
-        keys = None if kind == StepKind.PASS else self.keys(count, ms)
-        self.steps(Step(kind, 0, self.model.frontier, count, 0, ms + (self.now if kind == StepKind.PARK else 0), keys))
+    @rule(
+        kind=st.sampled_from([QueueOpKind.LEASE, QueueOpKind.LEASE, QueueOpKind.PARK, QueueOpKind.SKIP]), count=counts, ms=times
+    )
+    def read_on(self, kind: QueueOpKind, count: int, ms: int) -> None:
+        keys = None if kind == QueueOpKind.SKIP else self.keys(count, ms)
+        self.ops(QueueOp(kind, 0, self.model.frontier, count, 0, ms + (self.now if kind == QueueOpKind.PARK else 0), keys))
 
     @rule(skipped=st.sampled_from([0, 0, 0, 1]), count=counts, ms=times)
     def lease_each(self, skipped: int, count: int, ms: int) -> None:
         """Workers that receive one record each share an operation."""
         if self.order != "key":
-            self.steps(Step(StepKind.LEASE, 0, max(0, self.model.frontier - skipped), count, 0, ms, is_each=True))
+            self.ops(QueueOp(QueueOpKind.LEASE, 0, max(0, self.model.frontier - skipped), count, 0, ms, is_each=True))
 
     @rule(data=st.data(), count=counts)
     def acknowledge_each(self, data: st.DataObject, count: int) -> None:
         first, _, lease = data.draw(st.sampled_from(self.leases or [(0, 1, 1)]))
-        self.steps(Step(StepKind.ACK, 0, first, count, lease, 0, is_each=True))
+        self.ops(QueueOp(QueueOpKind.ACK, 0, first, count, lease, 0, is_each=True))
 
     @rule(first=offsets, count=counts, ms=times)
     def lease_any(self, first: int, count: int, ms: int) -> None:
         if first != self.model.frontier:
-            self.steps(Step(StepKind.LEASE, 0, first, count, 0, ms))
+            self.ops(QueueOp(QueueOpKind.LEASE, 0, first, count, 0, ms))
 
-    @rule(data=st.data(), kind=st.sampled_from([StepKind.ACK, StepKind.ACK, StepKind.NACK, StepKind.EXTEND, StepKind.BURY]))
-    def settle(self, data: st.DataObject, kind: StepKind) -> None:
+    @rule(
+        data=st.data(),
+        kind=st.sampled_from([QueueOpKind.ACK, QueueOpKind.ACK, QueueOpKind.NACK, QueueOpKind.EXTEND, QueueOpKind.DEAD_LETTER]),
+    )
+    def settle(self, data: st.DataObject, kind: QueueOpKind) -> None:
         """Settle whole leases, parts of leases, and ranges that were never leased."""
         first, count, lease = data.draw(st.sampled_from(self.leases or [(0, 1, 1)]))
         skipped = data.draw(st.integers(0, count - 1))
-        ms = data.draw(st.sampled_from([0, 30, BACKOFF_MS] if kind == StepKind.NACK else [30]))
+        ms = data.draw(st.sampled_from([0, 30, BACKOFF_MS] if kind == QueueOpKind.NACK else [30]))
         lease = data.draw(st.sampled_from([lease, lease, lease, lease, 0, 1]))
-        self.steps(Step(kind, 0, first + skipped, count - skipped, lease, ms))
+        self.ops(QueueOp(kind, 0, first + skipped, count - skipped, lease, ms))
 
     @rule(ms=times)
     def wait(self, ms: int) -> None:
@@ -180,7 +183,7 @@ class Machine(RuleBasedStateMachine):
         snapshot = self.state.snapshot()
         image = self.state.capture()
         if self.end > self.model.frontier:
-            self.read_on(StepKind.LEASE, 1, 1)
+            self.read_on(QueueOpKind.LEASE, 1, 1)
             self.settle_newest()
         assert snapshot.encode() == image
         restored = StateMachine(Sink())
@@ -190,7 +193,7 @@ class Machine(RuleBasedStateMachine):
 
     def settle_newest(self) -> None:
         first, count, lease = self.leases[-1]
-        self.steps(Step(StepKind.ACK, 0, first, count, lease, 0))
+        self.ops(QueueOp(QueueOpKind.ACK, 0, first, count, lease, 0))
 
     @invariant()
     def same_as_the_model(self) -> None:

@@ -75,11 +75,11 @@ def test_codes_of_one_column_have_one_type() -> None:
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"a,b\n1,2\n1,2,3\n", "line 3: it has 3 values, and the first line names 2 columns"),
-        (b"a,b\n1\n", "line 2: it has 1 values"),
+        (b"a,b\n1,2\n1,2,3\n", "line 3: the row has 3 values, but the first line names 2 columns"),
+        (b"a,b\n1\n", "line 2: the row has 1 values"),
         (b"sep=,\na,a\n", "line 2: two columns are named 'a'"),
         (b"a,,b\n", "line 1: column 2 has no name"),
-        (b"Sales 2026\n\na;b\n1;2\n", "line 3: it has 2 values, and the first line only 'Sales 2026': remove what is above"),
+        (b"Sales 2026\n\na;b\n1;2\n", "line 3: the row has 2 values, but the first line has only 'Sales 2026'; remove any"),
         (b'a,b\n"1,2\n', "line 2: unexpected end"),
         (b"a,b\nM\xfcller,1\n", r"line 2, byte 2 \(0xfc\) is not UTF-8"),
     ],
@@ -118,7 +118,7 @@ def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
     header = b",".join(b"c%d" % number for number in range(100_000))
     with pytest.raises(ValueError, match="two columns are named 'c99999'"):
         csv_objects(header.removeprefix(b"c0,") + b",c99999", 10)
-    with pytest.raises(ValueError, match="line 1: it has more than 100000 columns"):
+    with pytest.raises(ValueError, match="line 1: the row has more than 100000 columns"):
         csv_objects(header + b",x", 10)
 
 

@@ -56,7 +56,9 @@ def test_exactly_the_matching_records_are_emptied(given_records: list[Record], b
 
 
 def test_a_mask_that_ignores_the_end_offset_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(erasing.Mask, "means", lambda self, uid, base, run: self._named(run, lambda ends, place: uid in ends))
+    monkeypatch.setattr(
+        erasing.Mask, "erased_indexes", lambda self, uid, base, run: self._matching(run, lambda ends, _: uid in ends)
+    )
     later = [Record(b"v", b"a"), Record(b"w", b"a")]
     with pytest.raises(AssertionError):
         check(later, 0, [Erasure(9, 0, SALTS[0], (digest_of(SALTS[0], b"a"),), {UID: 1})])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from ayder.model.saved_json import json_fault, with_line
+from ayder.model.saved_json import describe_json_error, with_line
 
 
 @pytest.mark.parametrize(
@@ -19,4 +19,4 @@ from ayder.model.saved_json import json_fault, with_line
 def test_the_position_of_a_json_error(text: bytes, place: str) -> None:
     with pytest.raises(msgspec.DecodeError) as refused:
         msgspec.json.decode(text)
-    assert f"({place})" in with_line(json_fault(text, refused.value), text)
+    assert f"({place})" in with_line(describe_json_error(text, refused.value), text)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.model.saved_json import as_utf8, json_fault, readable, value_fault, whole_characters
+from ayder.model.saved_json import as_utf8, describe_json_error, describe_value_error, readable, replace_lone_surrogates
 from tests.support.drawn import drawn
 
 
@@ -74,7 +74,7 @@ def test_an_error_is_described_with_its_position(data: bytes, said: str) -> None
     with pytest.raises((msgspec.MsgspecError, UnicodeError)) as caught:
         msgspec.json.decode(data)
     with pytest.raises(ValueError, match=said):
-        raise ValueError(json_fault(data, caught.value))
+        raise ValueError(describe_json_error(data, caught.value))
 
 
 @pytest.mark.parametrize(
@@ -90,13 +90,13 @@ def test_an_error_is_described_with_its_position(data: bytes, said: str) -> None
     ],
 )
 def test_a_stored_value_may_be_plain_text(value: bytes, said: str) -> None:
-    assert value_fault(value, ValueError("wrong")) == said
+    assert describe_value_error(value, ValueError("wrong")) == said
 
 
 def test_the_search_for_defects_is_bounded() -> None:
     """Searching a megabyte of escapes would block the event loop."""
     long = b'"' + b"\\u0041" * 20_000 + b'\\ud83d"'
-    assert whole_characters(long) is long
+    assert replace_lone_surrogates(long) is long
 
 
 def test_an_unterminated_string_is_scanned_once() -> None:

@@ -31,10 +31,10 @@ def test_a_byte_order_mark_selects_the_encoding(mark: bytes, encoding: str) -> N
     [
         ("[http]\nhost = 'zürich'".encode("latin-1"), "line 2, byte 10 (0xfc) is not UTF-8"),
         (b"\xe9", "line 1, byte 1"),
-        (codecs.BOM_UTF16_LE + b"a\0\0\xdc", "UTF-16-LE, and byte 4"),
+        (codecs.BOM_UTF16_LE + b"a\0\0\xdc", "UTF-16-LE byte-order mark, but byte 4"),
         ("[http]".encode("utf-16-le"), "UTF-16 without a byte-order mark"),
         (b"PK\x03\x04\x14\0", "a workbook (.xlsx"),
-        (b"\x1f\x8b\x08\0", "packed with gzip"),
+        (b"\x1f\x8b\x08\0", "compressed with gzip"),
     ],
 )
 def test_other_encodings_are_rejected_with_the_position(data: bytes, said: str) -> None:

@@ -19,13 +19,13 @@ from ayder.broker.record_reader import Page
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic, partition_for_key
 from ayder.broker.time_slices import TimeSlice
-from ayder.model.commands import QUEUE_STEPS, RUN, Condition, EndsAt, Guard, LeasesHeld
+from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
+from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 
-__all__ = ["Letter", "addressed", "bury", "letters", "revive"]
+__all__ = ["LeasedRecord", "build_dead_letters", "leased_records", "move_to_dead_letter", "move_to_origin"]
 
 logger = logging.getLogger("ayder.queues")
 
@@ -38,12 +38,12 @@ REASON: Final = "ayder-dead-reason"
 _ORIGIN: Final = frozenset((TOPIC, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
 _NOT_COPIED: Final = _DELIVERY | _ORIGIN
-_MOST_DIGITS: Final = 18
-_SILENCE: Final = "the lease ended without an answer"
+_MAX_DIGITS: Final = 18
+_EXPIRED_REASON: Final = "the lease ended without an answer"
 
 
 @attrs.frozen(slots=True)
-class Letter:
+class LeasedRecord:
     """A leased record that is about to be moved to or from a dead-letter topic."""
 
     partition: int
@@ -61,42 +61,44 @@ class Letter:
     def number(self, name: str) -> int:
         """Return the origin header ``name`` as an integer, or 0 if it is missing or malformed."""
         text = self.origin.get(name, "")
-        return int(text) if text.isascii() and text.isdigit() and len(text) <= _MOST_DIGITS else 0
+        return int(text) if text.isascii() and text.isdigit() and len(text) <= _MAX_DIGITS else 0
 
 
-def letters(page: Page, lease: int) -> Iterator[Letter]:
+def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
     """Iterate over the records of ``page``, all of which are held by ``lease``."""
     offset, partition = page.start_offset, partition_of(page.uid)
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last
         for value, key, headers in zip(run.values(first, last), run.keys(first, last), run.headers(first, last), strict=True):
-            yield Letter(partition, offset, lease, key, value, tuple(decode_headers(headers)))
+            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)))
             offset += 1
 
 
-async def bury(broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[Letter, int]], reason: str) -> int:
+async def move_to_dead_letter(
+    broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
+) -> int:
     """Move records to the dead-letter topic, and return how many were moved (see ``_move``).
 
     ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
     exactly one of the two topics.
     """
     target = broker.topic(queue.settings.dead_letter)
-    records = await addressed(queue, origin, target, held, reason)
-    return await _move(broker, queue, [letter for letter, _ in held], StepKind.BURY, target, records)
+    records = await build_dead_letters(queue, origin, target, held, reason)
+    return await _move(broker, queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
 
 
-async def addressed(
-    queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[Letter, int]], reason: str
+async def build_dead_letters(
+    queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
 ) -> list[tuple[int, Record]]:
     """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
     records, time_slice = [], TimeSlice()
     for letter, attempts in held:
-        facts = {
+        origin_headers = {
             TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
-            REASON: reason or _SILENCE,
+            REASON: reason or _EXPIRED_REASON,
         }  # fmt: skip
         headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
-        headers += [(name, str(value).encode()) for name, value in facts.items()]
+        headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
         number = (
             partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
         )
@@ -106,7 +108,7 @@ async def addressed(
     return records
 
 
-async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target: Topic, group: str) -> int:
+async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
     """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many were moved.
 
     ``queue`` is the queue on the dead-letter topic that holds their leases.
@@ -116,11 +118,16 @@ async def revive(broker: Broker, queue: Queue, chosen: Sequence[Letter], target:
         own = tuple((name, value) for name, value in letter.headers if name not in _ORIGIN)
         number = letter.number(PARTITION) % len(target.partitions)
         records.append((number, Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())))))
-    return await _move(broker, queue, chosen, StepKind.ACK, target, records)
+    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)
 
 
 async def _move(
-    broker: Broker, queue: Queue, held: Sequence[Letter], kind: StepKind, target: Topic, records: Sequence[tuple[int, Record]]
+    broker: Broker,
+    queue: Queue,
+    held: Sequence[LeasedRecord],
+    kind: QueueOpKind,
+    target: Topic,
+    records: Sequence[tuple[int, Record]],
 ) -> int:
     """Move records in order, in as many log entries as they need, and return how many were moved.
 
@@ -132,7 +139,7 @@ async def _move(
         if len(held) == 1:
             logger.warning(
                 "a record is too large to move to another topic; raise cluster.max_frame_bytes and raft.max_queued_bytes",
-                extra={"target": target.name, "partition": held[0].partition, "offset": held[0].offset, **error.facts},
+                extra={"target": target.name, "partition": held[0].partition, "offset": held[0].offset, **error.details},
             )
             return 0
     half = len(held) // 2
@@ -141,11 +148,16 @@ async def _move(
 
 
 async def _move_atomically(
-    broker: Broker, queue: Queue, held: Sequence[Letter], kind: StepKind, target: Topic, records: Sequence[tuple[int, Record]]
+    broker: Broker,
+    queue: Queue,
+    held: Sequence[LeasedRecord],
+    kind: QueueOpKind,
+    target: Topic,
+    records: Sequence[tuple[int, Record]],
 ) -> bool:
     """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
     ranges = tuple(_ranges(held))
-    steps = [Step(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
+    ops = [QueueOp(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
     by_partition: dict[int, list[Record]] = {}
     for number, record in records:
         by_partition.setdefault(number, []).append(record)
@@ -154,14 +166,14 @@ async def _move_atomically(
         LeasesHeld(queue.queue_id, ranges),
         *(EndsAt(target.partitions[number].uid) for number in by_partition),
     )
-    body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_step, steps))
-    verdict = await broker.execute_guarded(Guard(conditions, 1 + len(runs)), [(QUEUE_STEPS, body), *runs])
+    body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
+    verdict = await broker.execute_guarded(Guard(conditions, 1 + len(runs)), [(QUEUE_OPS, body), *runs])
     if verdict.failed:
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
     return verdict.failed is None
 
 
-def _ranges(held: Sequence[Letter]) -> Iterator[tuple[int, int, int, int]]:
+def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]:
     """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges."""
     begin = 0
     for at in range(1, len(held) + 1):

@@ -7,7 +7,7 @@ from typing import Final
 from ayder.model.rfc3339 import parse_time
 from ayder.model.runs import decode_headers
 
-__all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MOST_DELAY_MS", "ONLY_FOR", "Delivery", "delivery_of"]
+__all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MAX_DELAY_MS", "ONLY_FOR", "Delivery", "delivery_of"]
 
 DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
 """Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
@@ -15,8 +15,8 @@ DELIVER_AT: Final = "ayder-deliver-at"
 """Header that delays delivery until an RFC 3339 time."""
 ONLY_FOR: Final = "ayder-only-for"
 """Header that names the only group whose queue receives the record. Other queues skip the record."""
-MOST_DELAY_MS: Final = 10 * 366 * 86_400_000
-_MOST_DIGITS: Final = 15
+MAX_DELAY_MS: Final = 10 * 366 * 86_400_000
+_MAX_DIGITS: Final = 15
 
 Delivery = tuple[int, str]
 """The earliest delivery time in log time (0 for no delay), and the only group to deliver to (empty for all groups)."""
@@ -30,7 +30,7 @@ def delivery_of(headers: bytes, log_time_ms: int, correction_ms: int) -> Deliver
     """
     until_ms, only_for = 0, ""
     for name, value in decode_headers(headers):
-        if name == DELIVER_AFTER_MS and value.isdigit() and len(value) <= _MOST_DIGITS:
+        if name == DELIVER_AFTER_MS and value.isdigit() and len(value) <= _MAX_DIGITS:
             until_ms = max(until_ms, log_time_ms + int(value))
         elif name == DELIVER_AT:
             try:

@@ -13,23 +13,31 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.levels import CommandLevels
-from ayder.broker.queues.handout import Handout, Settlement, Wanted, nothing
-from ayder.broker.queues.last_attempts import GivenBack, LastLetters, Range, bury_exhausted, by_attempts, give_back, last_letters
-from ayder.broker.queues.line import Cold, Line
-from ayder.broker.queues.open_steps import Taker
-from ayder.broker.queues.reading_ahead import ReadingAhead
+from ayder.broker.queues.handout import LeasedBatch, ReceiveOptions, Settlement, empty_batch
+from ayder.broker.queues.last_attempts import (
+    NackPlan,
+    NackResult,
+    Range,
+    dead_letter_exhausted,
+    nack,
+    plan_nack,
+    split_by_last_attempt,
+)
+from ayder.broker.queues.line import CacheMiss, Dispatcher
+from ayder.broker.queues.open_steps import OpWaiter
+from ayder.broker.queues.reading_ahead import Prefetcher
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
 from ayder.model.commands import QUEUES_LEVEL, ClaimPartitions, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import Step
+from ayder.model.queue_steps import QueueOp
 
-__all__ = ["USUAL_SETTINGS", "QueueDesk"]
+__all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
 
-USUAL_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
+DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
-_LOOK_S: Final = 1.0
+_MAX_SCAN_S: Final = 1.0
 """Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
 _LEASE_COMMIT_S: Final = 1.0
 """Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
@@ -38,31 +46,31 @@ _SHORT_READ_BYTES: Final = 256 << 10
 """Size limit for the first attempt to read a few records, because reading ``max_bytes`` would evict other partitions."""
 
 
-class QueueDesk:
+class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: CommandLevels) -> None:
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
-        self._ahead = ReadingAhead(fetcher)
-        self._lines: dict[int, Line] = {}
+        self._prefetcher = Prefetcher(fetcher)
+        self._dispatchers: dict[int, Dispatcher] = {}
         self._opening = trio.Lock()
         broker.erased.holders.append(self._forget_records)
 
     def _forget_records(self, _uids: Collection[int]) -> None:
-        for line in self._lines.values():
-            line.forget_records()
+        for dispatcher in self._dispatchers.values():
+            dispatcher.forget_records()
 
     async def run(self) -> None:
         """Run the prefetcher until cancelled."""
-        await self._ahead.run()
+        await self._prefetcher.run()
 
-    def standing_changed(self) -> None:
+    def leadership_changed(self) -> None:
         """Discard all dispatchers, because the term, this node's role or the leader has changed."""
-        for line in self._lines.values():
-            line.close()
-        self._lines.clear()
+        for dispatcher in self._dispatchers.values():
+            dispatcher.close()
+        self._dispatchers.clear()
 
     def find(self, topic: Topic, group: str) -> Queue | None:
         """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""
@@ -80,151 +88,155 @@ class QueueDesk:
             return await self._put(topic, group, settings)
 
     async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
-        most = self._broker.config.topics.max_groups
-        if settings is None and len(self._broker.state.queues.by_id) >= most:
+        limit = self._broker.config.topics.max_groups
+        if settings is None and len(self._broker.state.queues.by_id) >= limit:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
-                f"cannot create the queue: the limit of {most} queues (topics.max_groups) is reached; delete unused groups first",
-                max_groups=most,
+                f"cannot create the queue: the limit of {limit} queues (topics.max_groups) is reached; delete unused groups",
+                max_groups=limit,
             )
         self._broker.proposals.put_first(self._levels.demand(QUEUES_LEVEL))
-        result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or USUAL_SETTINGS))
+        result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
         assert isinstance(result, QueueChanged), result
         queue = self._broker.state.queues.by_id.get(result.queue_id)
         if queue is None:
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
         return queue
 
-    def line(self, queue: Queue, topic: Topic) -> Line:
+    def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
         """Return the queue's dispatcher, creating it on first use."""
-        line = self._lines.get(queue.queue_id)
-        if line is None or line.queue is not queue:
+        dispatcher = self._dispatchers.get(queue.queue_id)
+        if dispatcher is None or dispatcher.queue is not queue:
             known = self._broker.state.queues.by_id
-            self._lines = {number: one for number, one in self._lines.items() if known.get(number) is one.queue}
-            line = self._lines[queue.queue_id] = Line(self._broker, self._fetcher, self._ahead, queue, topic)
-        return line
+            self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
+            dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
+                self._broker, self._fetcher, self._prefetcher, queue, topic
+            )
+        return dispatcher
 
     # -- receiving ------------------------------------------------------------------------------------------------
-    def at_once(self, queue: Queue, topic: Topic, wanted: Wanted, before: Settlement | None = None) -> Handout | None:
+    def receive_nowait(
+        self, queue: Queue, topic: Topic, options: ReceiveOptions, settlement: Settlement | None = None
+    ) -> LeasedBatch | None:
         """Propose leases for records that are available in memory. Return ``None`` if the caller must use ``receive`` instead.
 
         ``settlement`` is submitted together with the leases (see ``Dispatcher.acquire``). It has not been submitted if this
         returns ``None`` or raises ``AyderError``.
         """
-        line = self.line(queue, topic)
-        if queue.settings.order == BY_PARTITION or line.exhausted or line.should_read:
+        dispatcher = self.dispatcher(queue, topic)
+        if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
             return None
-        handout = line.hand_out(wanted, self._broker.driver.clock_ms(), before)
-        return handout if handout.count else None
+        batch = dispatcher.acquire(options, self._broker.driver.clock_ms(), settlement)
+        return batch if batch.count else None
 
-    async def receive(self, queue: Queue, topic: Topic, wanted: Wanted, wait_ms: int) -> Handout:
+    async def receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
         """Lease records to a worker, waiting up to ``wait_ms`` for some. The batch is empty on timeout. Raises ``AyderError``."""
         deadline = trio.current_time() + wait_ms / 1000
         while True:
-            line = self.line(queue, topic)
-            if line.should_read:
-                async with line.reading:
-                    await self._warm(line)
-            if line.exhausted:
-                await bury_exhausted(self._broker, self._fetcher, line)
+            dispatcher = self.dispatcher(queue, topic)
+            if dispatcher.should_read:
+                async with dispatcher.read_lock:
+                    await self._load_page(dispatcher)
+            if dispatcher.exhausted:
+                await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
             if queue.settings.order == BY_PARTITION:
-                await self._claim(line, wanted)
-                handout = await self._look(line, wanted, deadline)
+                await self._claim(dispatcher, options)
+                batch = await self._poll(dispatcher, options, deadline)
             else:
-                handout = nothing()
+                batch = empty_batch()
                 if wait_ms:
                     with trio.move_on_at(deadline):
-                        async with line.turn:
-                            handout = await self._look(line, wanted, deadline)
-                if not handout.count and not line.exhausted and trio.current_time() >= deadline:
+                        async with dispatcher.select_lock:
+                            batch = await self._poll(dispatcher, options, deadline)
+                if not batch.count and not dispatcher.exhausted and trio.current_time() >= deadline:
                     # The deadline may have passed while this worker was waiting for the lock.
-                    handout = await self._look(line, wanted, deadline)
-            if handout.count:
-                await self.applied(handout)
-            if line.exhausted and not handout.leased:
+                    batch = await self._poll(dispatcher, options, deadline)
+            if batch.count:
+                await self.wait_applied(batch)
+            if dispatcher.exhausted and not batch.leased:
                 continue
-            if handout.leased or trio.current_time() >= deadline or self._broker.shutting_down:
-                return handout
+            if batch.leased or trio.current_time() >= deadline or self._broker.shutting_down:
+                return batch
             if not self._broker.driver.ready:
                 raise self._broker.not_ready()
             if topic.topic_id not in self._broker.state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
-    async def _look(self, line: Line, wanted: Wanted, deadline: float) -> Handout:
+    async def _poll(self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float) -> LeasedBatch:
         """Select records.
 
         If none are available, wait until some might be and return an empty batch, so that the caller retries.
         """
-        look_until = max(deadline, trio.current_time() + _LOOK_S)
+        scan_until = max(deadline, trio.current_time() + _MAX_SCAN_S)
         while True:
-            grown = self._broker.topic_grown(line.topic.topic_id)
-            handout = await self._choose(line, wanted)
-            if handout.count or line.exhausted or line.closed or self._broker.shutting_down:
-                return handout
-            if (line.cold is not None or line.looked_through) and trio.current_time() < look_until:
+            grown = self._broker.topic_grown(dispatcher.topic.topic_id)
+            batch = await self._select(dispatcher, options)
+            if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
+                return batch
+            if (dispatcher.cache_miss is not None or dispatcher.skipped) and trio.current_time() < scan_until:
                 await trio.lowlevel.checkpoint()
                 continue
             if trio.current_time() >= deadline:
-                return handout
+                return batch
             now_ms = self._broker.driver.clock_ms()
-            due_ms = line.due_ms(now_ms)
+            due_ms = dispatcher.due_ms(now_ms)
             soonest = deadline if due_ms is None else min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
             with trio.move_on_at(soonest):
                 await grown.wait()
-            return handout
+            return batch
 
-    async def _choose(self, line: Line, wanted: Wanted) -> Handout:
+    async def _select(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
         """Choose records, reading one page from disk if there are none in memory.
 
         The page is chosen, read and used under one lock, so no other worker can replace it. The queue therefore advances with
         every read, whatever the caches hold.
         """
-        handout = await self._hand_out(line, wanted)
-        if handout.count or line.cold is None:
-            return handout
-        async with line.reading:
-            handout = await self._hand_out(line, wanted)  # the previous holder may have read or taken these records
-            if handout.count or line.cold is None:
-                return handout
-            await self._warm(line)
-            return await self._hand_out(line, wanted)
+        batch = await self._acquire(dispatcher, options)
+        if batch.count or dispatcher.cache_miss is None:
+            return batch
+        async with dispatcher.read_lock:
+            batch = await self._acquire(dispatcher, options)  # the previous holder may have read or taken these records
+            if batch.count or dispatcher.cache_miss is None:
+                return batch
+            await self._load_page(dispatcher)
+            return await self._acquire(dispatcher, options)
 
-    async def _hand_out(self, line: Line, wanted: Wanted) -> Handout:
+    async def _acquire(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
         await trio.lowlevel.checkpoint_if_cancelled()  # do not lease to a worker that has disconnected or lost its token
-        return nothing() if line.exhausted else line.hand_out(wanted, self._broker.driver.clock_ms())
+        return empty_batch() if dispatcher.exhausted else dispatcher.acquire(options, self._broker.driver.clock_ms())
 
-    async def _warm(self, line: Line) -> None:
+    async def _load_page(self, dispatcher: Dispatcher) -> None:
         """Read the page for ``cache_miss`` into ``loaded_page``, even if cancelled.
 
         The caller holds the dispatcher's ``read_lock``.
         """
-        cold = line.cold
-        if cold is None:
+        cache_miss = dispatcher.cache_miss
+        if cache_miss is None:
             return
         try:
-            if self._fetcher.from_memory(cold.partition, cold.offset, cold.count, cold.max_bytes) is None:
+            if self._fetcher.from_memory(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes) is None:
                 with trio.CancelScope(shield=True):
-                    line.warm = await self._read(cold)
+                    dispatcher.loaded_page = await self._read(cache_miss)
         finally:
-            line.cold = None  # Cleared last, because workers that arrive during the read report the same page.
+            dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read report the same page.
 
-    async def _read(self, cold: Cold) -> Page:
-        if cold.count <= _FEW_RECORDS and cold.max_bytes > _SHORT_READ_BYTES:
-            page = await self._fetcher.fetch(cold.partition, cold.offset, cold.count, _SHORT_READ_BYTES)
-            if page.count == cold.count or not page.truncated:
+    async def _read(self, cache_miss: CacheMiss) -> Page:
+        if cache_miss.count <= _FEW_RECORDS and cache_miss.max_bytes > _SHORT_READ_BYTES:
+            page = await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, _SHORT_READ_BYTES)
+            if page.count == cache_miss.count or not page.truncated:
                 return page
-        return await self._fetcher.fetch(cold.partition, cold.offset, cold.count, cold.max_bytes)
+        return await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes)
 
-    async def applied(self, handout: Handout) -> None:
+    async def wait_applied(self, batch: LeasedBatch) -> None:
         """Wait until the batch's leases have been applied. Raises ``AyderError``."""
         done, errors = trio.Event(), list[AyderError]()
 
-        def tell(error: AyderError | None) -> None:
+        def on_done(error: AyderError | None) -> None:
             if error is not None:
                 errors.append(error)
             done.set()
 
-        handout.on_done = tell
+        batch.on_done = on_done
         # The leases are already proposed. A worker whose token is revoked now still gets them, or they would sit idle.
         with trio.CancelScope(deadline=trio.current_time() + _LEASE_COMMIT_S, shield=True):
             await done.wait()
@@ -233,26 +245,26 @@ class QueueDesk:
         if errors:
             raise errors[0]
 
-    async def _claim(self, line: Line, wanted: Wanted) -> None:
+    async def _claim(self, dispatcher: Dispatcher, options: ReceiveOptions) -> None:
         """Assign the worker its share of the partitions."""
-        claims = line.claims(wanted, self._broker.driver.clock_ms())
+        claims = dispatcher.claims(options, self._broker.driver.clock_ms())
         if claims:
-            line.steps.close()
-            await self._broker.execute(ClaimPartitions(line.queue.queue_id, tuple(claims), wanted.worker))
+            dispatcher.batcher.close()
+            await self._broker.execute(ClaimPartitions(dispatcher.queue.queue_id, tuple(claims), options.worker))
 
     # -- acknowledging, nacking and extending leases --------------------------------------------------------------
-    def settle(self, queue: Queue, topic: Topic, steps: Sequence[Step], taker: Taker) -> None:
+    def settle(self, queue: Queue, topic: Topic, ops: Sequence[QueueOp], waiter: OpWaiter) -> None:
         """Submit acknowledgements, nacks or lease extensions. If this raises ``AyderError``, nothing was submitted."""
-        self.line(queue, topic).steps.add(steps, taker)
+        self.dispatcher(queue, topic).batcher.add(ops, waiter)
 
     def has_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> bool:
         """Return whether any of the records is on its last attempt. Such records must go through ``nack``, not ``settle``."""
-        return any(spent for *_, spent in by_attempts(self._broker, queue, ranges))
+        return any(spent for *_, spent in split_by_last_attempt(self._broker, queue, ranges))
 
-    async def give_back(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> GivenBack:
+    async def nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
         """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
-        return await give_back(self._broker, self._fetcher, self.line(queue, topic), ranges, delay_ms, reason)
+        return await nack(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, delay_ms, reason)
 
-    async def last_letters(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> LastLetters:
+    async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
         """Prepare a transactional nack of records, some of which are on their last attempt. Raises ``AyderError``."""
-        return await last_letters(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)
+        return await plan_nack(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)

@@ -15,11 +15,11 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
 from ayder.storage.interface import RunEntry
 
-__all__ = ["InFlight", "QueueFacts", "facts_of", "records_in_flight", "sample"]
+__all__ = ["InFlightRecord", "QueueStats", "queue_stats", "records_in_flight", "sample"]
 
 
 @attrs.frozen(slots=True)
-class QueueFacts:
+class QueueStats:
     """A queue's record counts by state. The field names are also JSON fields of the status response."""
 
     ready: int
@@ -35,7 +35,7 @@ class QueueFacts:
 
 
 @attrs.frozen(slots=True)
-class InFlight:
+class InFlightRecord:
     """A record that is leased to a worker or is waiting for delivery."""
 
     partition: int
@@ -46,20 +46,20 @@ class InFlight:
     """Log time at which the lease or the delay expires."""
 
 
-async def facts_of(broker: Broker, queue: Queue) -> QueueFacts:
+async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
     """Return a queue's statistics. Finding the age of the oldest record may require a disk read."""
     state, ready, floors = broker.state, 0, list[tuple[int, int]]()
-    for uid, ledger in queue.ledgers.items():
+    for uid, records in queue.in_flight.items():
         partition = state.catalogue.partition(uid)
         if partition is not None:
-            ready += max(0, partition.next_offset - ledger.frontier)
-            if ledger.floor < partition.next_offset:
-                floors.append((uid, ledger.floor))
-    leased = sum(ledger.leased for ledger in queue.ledgers.values())
-    waiting = sum(ledger.size for ledger in queue.ledgers.values()) - leased
+            ready += max(0, partition.next_offset - records.frontier)
+            if records.floor < partition.next_offset:
+                floors.append((uid, records.floor))
+    leased = sum(records.leased for records in queue.in_flight.values())
+    waiting = sum(records.size for records in queue.in_flight.values()) - leased
     oldest = await trio.to_thread.run_sync(partial(_first_time, broker.store.find_run, floors)) if floors else None
     age_ms = None if oldest is None else max(0, broker.driver.clock_ms() - oldest)
-    return QueueFacts(ready, leased, waiting, queue.dead, queue.removed, age_ms)
+    return QueueStats(ready, leased, waiting, queue.dead, queue.removed, age_ms)
 
 
 def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
@@ -67,25 +67,25 @@ def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tu
     return min((entry.log_time_ms for entry in found if entry is not None), default=None)
 
 
-def records_in_flight(queue: Queue, most: int) -> list[InFlight]:
+def records_in_flight(queue: Queue, limit: int) -> list[InFlightRecord]:
     """Return up to ``limit`` leased or waiting records, ordered by partition and offset."""
-    return list(islice(_each(queue), most))
+    return list(islice(_each(queue), limit))
 
 
-def _each(queue: Queue) -> Iterator[InFlight]:
-    for uid, ledger in queue.ledgers.items():
-        for chunk in ledger.chunks:
+def _each(queue: Queue) -> Iterator[InFlightRecord]:
+    for uid, records in queue.in_flight.items():
+        for chunk in records.chunks:
             for offset, until_ms, lease, attempts in zip(chunk.offsets, chunk.until, chunk.leases, chunk.attempts, strict=True):
-                yield InFlight(partition_of(uid), offset, attempts, lease > 0, until_ms)
+                yield InFlightRecord(partition_of(uid), offset, attempts, lease > 0, until_ms)
 
 
-async def sample(broker: Broker, most: int) -> dict[tuple[str, str], QueueFacts]:
+async def sample(broker: Broker, limit: int) -> dict[tuple[str, str], QueueStats]:
     """Return the statistics of the first ``limit`` queues, keyed by group and topic name."""
     found, time_slice = {}, TimeSlice()
-    for queue in list(islice(broker.state.queues.by_id.values(), most)):
+    for queue in list(islice(broker.state.queues.by_id.values(), limit)):
         topic = broker.state.catalogue.by_id.get(queue.topic_id)
         if topic is not None:
-            found[queue.group, topic.name] = await facts_of(broker, queue)
+            found[queue.group, topic.name] = await queue_stats(broker, queue)
         if time_slice.is_over:
             await time_slice.next()
     return found

@@ -8,20 +8,31 @@ from typing import Final, Protocol
 import attrs
 
 from ayder.broker.queues.delays import Delivery, delivery_of
-from ayder.broker.queues.open_steps import Outcome, Taker
+from ayder.broker.queues.open_steps import OpWaiter, Outcome
 from ayder.broker.record_reader import Page, Slice
 from ayder.model.errors import AyderError
-from ayder.model.queue_steps import Step
+from ayder.model.queue_steps import QueueOp
 from ayder.model.runs import HEADERS
 
-__all__ = ["Both", "Handout", "Leased", "Settlement", "Wanted", "deliveries", "has_headers", "nothing", "part_of", "weight_of"]
+__all__ = [
+    "AckAndReceiveWaiter",
+    "LeasedBatch",
+    "LeasedRange",
+    "ReceiveOptions",
+    "Settlement",
+    "deliveries",
+    "empty_batch",
+    "has_headers",
+    "page_bytes",
+    "slice_page",
+]
 
 
 _NOT_DELAYED: Final[Delivery] = (0, "")
 
 
 @attrs.frozen(slots=True)
-class Wanted:
+class ReceiveOptions:
     """The parameters of a worker's receive request."""
 
     limit: int
@@ -31,7 +42,7 @@ class Wanted:
 
 
 @attrs.define(slots=True, eq=False)
-class Leased:
+class LeasedRange:
     """Consecutive records of one partition under one lease.
 
     ``attempts`` holds each record's attempt number, or is ``None`` if all of them are first deliveries.
@@ -42,94 +53,94 @@ class Leased:
     attempts: list[int] | None = None
 
 
-class Handout:
+class LeasedBatch:
     """The records selected for one receive request, and the operations that lease them. Implements ``OpWaiter``.
 
     The records have already been read, but are not leased until the operations have been applied.
     """
 
-    __slots__ = ("_pages", "_settled", "count", "has_old", "leased", "on_done", "steps")
+    __slots__ = ("_on_resolved", "_pages", "count", "leased", "may_redeliver", "on_done", "ops")
 
-    def __init__(self, settled: Callable[[Handout, bool], None]) -> None:
+    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None]) -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
-        self._settled = settled
+        self._on_resolved = on_resolved
         self._pages: dict[int, Page] = {}
         """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
-        self.steps: list[Step] = []
+        self.ops: list[QueueOp] = []
         self.count = 0
-        self.has_old = False
+        self.may_redeliver = False
         """Whether any of the records was read earlier, and so may be a redelivery."""
-        self.leased: list[Leased] = []
+        self.leased: list[LeasedRange] = []
         """The leases that were granted. Empty until the operations have been applied."""
         self.on_done: Callable[[AyderError | None], None] | None = None
 
-    def add(self, step: Step, page: Page | None) -> None:
+    def add(self, op: QueueOp, page: Page | None) -> None:
         """Add an operation, together with the records that it leases, if any."""
         if page is not None:
-            self._pages[len(self.steps)] = page
-            self.count += step.count
-        self.steps.append(step)
+            self._pages[len(self.ops)] = page
+            self.count += op.count
+        self.ops.append(op)
 
     @property
     def slices(self) -> list[Slice]:
         """The records that were chosen, whether or not their leases will be granted."""
         return [piece for page in self._pages.values() for piece in page.slices]
 
-    def taken(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
+    def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
         """Record the leases that were granted, omitting those rejected because of a concurrent change."""
         for number, page in self._pages.items():
             lease = outcomes[number]
             if lease:
                 assert isinstance(lease, int), lease
-                self.leased.append(Leased(page, lease))
-        self._settled(self, 0 not in outcomes)
-        self._tell(None)
+                self.leased.append(LeasedRange(page, lease))
+        self._on_resolved(self, 0 not in outcomes)
+        self._notify(None)
 
     def failed(self, error: AyderError) -> None:
-        self._settled(self, False)
-        self._tell(error)
+        self._on_resolved(self, False)
+        self._notify(error)
 
-    def _tell(self, error: AyderError | None) -> None:
+    def _notify(self, error: AyderError | None) -> None:
         """Call ``on_done`` and clear it. The callback refers back to this batch, so keeping it would leave a reference cycle."""
         on_done, self.on_done = self.on_done, None
         if on_done is not None:
             on_done(error)
 
 
-class Settlement(Taker, Protocol):
+class Settlement(OpWaiter, Protocol):
     """Acknowledgements of earlier records, which a worker sends together with its next receive request."""
 
     @property
-    def steps(self) -> Sequence[Step]:
+    def ops(self) -> Sequence[QueueOp]:
         """One operation for each lease."""
         ...
 
 
-class Both:
+class AckAndReceiveWaiter:
     """Splits the outcomes of a combined request between its acknowledgements and its leases. Implements ``OpWaiter``."""
 
-    __slots__ = ("_before", "_handout")
+    __slots__ = ("_batch", "_settlement")
 
-    def __init__(self, before: Settlement, handout: Handout) -> None:
-        self._before = before
-        self._handout = handout
+    def __init__(self, settlement: Settlement, batch: LeasedBatch) -> None:
+        self._settlement = settlement
+        self._batch = batch
 
-    def taken(self, outcomes: Sequence[Outcome], log_index: int) -> None:
-        count = len(self._before.steps)
-        self._before.taken(outcomes[:count], log_index)
-        self._handout.taken(outcomes[count:], log_index)
+    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+        count = len(self._settlement.ops)
+        self._settlement.applied(outcomes[:count], log_index)
+        self._batch.applied(outcomes[count:], log_index)
 
     def failed(self, error: AyderError) -> None:
-        self._before.failed(error)
-        self._handout.failed(error)
+        self._settlement.failed(error)
+        self._batch.failed(error)
 
 
-def nothing() -> Handout:
+def empty_batch() -> LeasedBatch:
     """Return a batch with no records that belongs to no dispatcher."""
-    return Handout(lambda _handout, _all_counted: None)
+    return LeasedBatch(lambda _batch, _all_succeeded: None)
 
 
-def part_of(page: Page, first: int, count: int) -> Page:
+def slice_page(page: Page, first: int, count: int) -> Page:
     """Return the ``count`` records of ``page`` that start at offset ``first``."""
     if first == page.start_offset and count == page.count:
         return page
@@ -150,7 +161,7 @@ def has_headers(page: Page) -> bool:
     return False
 
 
-def weight_of(page: Page) -> int:
+def page_bytes(page: Page) -> int:
     """Return the size in bytes of the values, keys and headers in ``page``."""
     return sum(piece.cached.run.weight_until(piece.last) - piece.cached.run.weight_until(piece.first) for piece in page.slices)
 

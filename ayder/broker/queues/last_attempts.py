@@ -12,19 +12,28 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
-from ayder.broker.queues.dead_letters import Letter, addressed, bury, letters
-from ayder.broker.queues.handout import weight_of
-from ayder.broker.queues.line import Line
+from ayder.broker.queues.dead_letters import LeasedRecord, build_dead_letters, leased_records, move_to_dead_letter
+from ayder.broker.queues.handout import page_bytes
+from ayder.broker.queues.line import Dispatcher
 from ayder.broker.queues.open_steps import Outcome
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.ledger import Refused
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import Step, StepKind
+from ayder.model.queue_steps import QueueOp, QueueOpKind
 from ayder.model.records import Record, partition_uid
 
-__all__ = ["GivenBack", "LastLetters", "Range", "bury_exhausted", "by_attempts", "give_back", "last_letters", "taken"]
+__all__ = [
+    "NackPlan",
+    "NackResult",
+    "Range",
+    "dead_letter_exhausted",
+    "nack",
+    "plan_nack",
+    "split_by_last_attempt",
+    "submit_and_wait",
+]
 
 Range = tuple[int, int, int, int]
 """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -35,7 +44,7 @@ _HOLD_MS = 30_000
 
 
 @attrs.define(slots=True)
-class GivenBack:
+class NackResult:
     """The result of a nack: how many records await redelivery, how many were dead-lettered, and which were rejected."""
 
     waiting: int = 0
@@ -44,7 +53,7 @@ class GivenBack:
     """The rejected receipts, as (partition, lease, (offset, reason))."""
 
 
-class _Awaited:
+class _AwaitableWaiter:
     """An ``OpWaiter`` whose outcomes a task can await."""
 
     def __init__(self) -> None:
@@ -52,7 +61,7 @@ class _Awaited:
         self._outcomes: Sequence[Outcome] = ()
         self._error: AyderError | None = None
 
-    def taken(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
+    def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
         self._outcomes = outcomes
         self._done.set()
 
@@ -67,73 +76,77 @@ class _Awaited:
         return self._outcomes
 
 
-async def taken(line: Line, steps: Sequence[Step]) -> Sequence[Outcome]:
+async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Sequence[Outcome]:
     """Submit operations and wait for their outcomes. Raises ``AyderError``."""
-    awaited = _Awaited()
-    line.steps.add(steps, awaited)
-    return await awaited.outcomes()
+    waiter = _AwaitableWaiter()
+    dispatcher.batcher.add(ops, waiter)
+    return await waiter.outcomes()
 
 
-def by_attempts(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
+def split_by_last_attempt(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
     """Split ranges so that either all or none of the records in each are on their last attempt. Yields (range, is last)."""
-    most = queue.settings.max_attempts
-    buries = most > 0 and queue.settings.dead_letter in broker.state.catalogue.by_name
+    limit = queue.settings.max_attempts
+    dead_letters_enabled = limit > 0 and queue.settings.dead_letter in broker.state.catalogue.by_name
     for whole in ranges:
         partition, first, count, lease = whole
-        ledger = queue.ledgers.get(partition_uid(queue.topic_id, partition))
-        if not buries or ledger is None or not lease:
+        records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
+        if not dead_letters_enabled or records is None or not lease:
             yield whole, False  # the state machine reports any invalid receipts
             continue
-        spent = [False] * count  # stays false for records that the lease no longer holds
-        for number, start, end in ledger.pieces(first, count):
-            chunk = ledger.chunks[number]
+        is_last = [False] * count  # stays false for records that the lease no longer holds
+        for number, start, end in records.pieces(first, count):
+            chunk = records.chunks[number]
             for at in range(start, end):
-                spent[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= most
+                is_last[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= limit
         begin = 0
         for at in range(1, count + 1):
-            if at == count or spent[at] != spent[begin]:
-                yield (partition, first + begin, at - begin, lease), spent[begin]
+            if at == count or is_last[at] != is_last[begin]:
+                yield (partition, first + begin, at - begin, lease), is_last[begin]
                 begin = at
 
 
-async def give_back(
-    broker: Broker, fetcher: Fetcher, line: Line, ranges: Sequence[Range], delay_ms: int, reason: str
-) -> GivenBack:
+async def nack(
+    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, ranges: Sequence[Range], delay_ms: int, reason: str
+) -> NackResult:
     """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
-    found, again = GivenBack(), list[Range]()
-    for one, was_last in list(by_attempts(broker, line.queue, ranges)):
+    found, redeliver = NackResult(), list[Range]()
+    for one, was_last in list(split_by_last_attempt(broker, dispatcher.queue, ranges)):
         partition, first, count, lease = one
-        buried = await _bury(broker, fetcher, line, one, reason) if was_last else 0
-        found.dead += buried
-        if buried < count:
-            again.append((partition, first + buried, count - buried, lease))
-    if again:
-        steps = [Step(StepKind.NACK, partition, first, count, lease, delay_ms) for partition, first, count, lease in again]
-        for (partition, _, count, lease), refused in zip(again, await taken(line, steps), strict=True):
+        moved_count = await _dead_letter_range(broker, fetcher, dispatcher, one, reason) if was_last else 0
+        found.dead += moved_count
+        if moved_count < count:
+            redeliver.append((partition, first + moved_count, count - moved_count, lease))
+    if redeliver:
+        ops = [
+            QueueOp(QueueOpKind.NACK, partition, first, count, lease, delay_ms) for partition, first, count, lease in redeliver
+        ]
+        for (partition, _, count, lease), refused in zip(redeliver, await submit_and_wait(dispatcher, ops), strict=True):
             assert isinstance(refused, tuple), refused
             found.waiting += count - len(refused)
             found.refused += [(partition, lease, one) for one in refused]
     return found
 
 
-async def _bury(broker: Broker, fetcher: Fetcher, line: Line, held: Range, reason: str, *, uncounted: int = 0) -> int:
+async def _dead_letter_range(
+    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0
+) -> int:
     """Dead-letter a range in batches, and return how many records were moved. Stops early if the lease is lost.
 
     ``uncounted`` is the number of recorded attempts that were not deliveries to a worker.
     """
     partition, first, count, lease = held
-    uid = line.topic.partitions[partition].uid
+    uid = dispatcher.topic.partitions[partition].uid
     at = first
     while at < first + count:
-        most = min(_BATCH_RECORDS, first + count - at)
-        page = await fetcher.fetch(line.topic.partitions[partition], at, most, _BATCH_BYTES)
-        attempts = line.queue.ledgers[uid].attempts_of(at, page.count)
+        limit = min(_BATCH_RECORDS, first + count - at)
+        page = await fetcher.fetch(dispatcher.topic.partitions[partition], at, limit, _BATCH_BYTES)
+        attempts = dispatcher.queue.in_flight[uid].attempts_of(at, page.count)
         if page.start_offset != at or len(attempts) != page.count:
             break
-        found: list[tuple[Letter, int]] = [
-            (letter, tried - uncounted) for letter, tried in zip(letters(page, lease), attempts, strict=True)
+        found: list[tuple[LeasedRecord, int]] = [
+            (letter, tried - uncounted) for letter, tried in zip(leased_records(page, lease), attempts, strict=True)
         ]
-        moved = await bury(broker, line.queue, line.topic, found, reason)
+        moved = await move_to_dead_letter(broker, dispatcher.queue, dispatcher.topic, found, reason)
         at += moved
         if moved < page.count:
             break
@@ -141,43 +154,43 @@ async def _bury(broker: Broker, fetcher: Fetcher, line: Line, held: Range, reaso
 
 
 @attrs.define(slots=True)
-class LastLetters:
+class NackPlan:
     """A transactional nack, split into records to redeliver (``redeliver``) and records to dead-letter (``exhausted``)."""
 
-    again: tuple[Range, ...] = ()
-    last: tuple[Range, ...] = ()
+    redeliver: tuple[Range, ...] = ()
+    exhausted: tuple[Range, ...] = ()
     records: list[tuple[int, Record]] = attrs.field(factory=list)
     """The dead letter for each record in ``exhausted``, with the uid of its target partition."""
 
 
-async def last_letters(
+async def plan_nack(
     broker: Broker, fetcher: Fetcher, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int
-) -> LastLetters:
+) -> NackPlan:
     """Split ranges by last attempt and build the dead letters, which the caller must append.
 
     Raises ``AyderError`` (payload_too_large or topic_not_found).
     """
-    divided = list(by_attempts(broker, queue, ranges))
-    found = LastLetters(tuple([one for one, spent in divided if not spent]), tuple([one for one, spent in divided if spent]))
-    if broker.state.queues.refusals(queue.queue_id, found.last):
+    divided = list(split_by_last_attempt(broker, queue, ranges))
+    found = NackPlan(tuple([one for one, is_last in divided if not is_last]), tuple([one for one, is_last in divided if is_last]))
+    if broker.state.queues.refusals(queue.queue_id, found.exhausted):
         # Either a lease was lost, or partition ordering requires these records to be redelivered.
-        return LastLetters(tuple(ranges))
-    target = broker.topic(queue.settings.dead_letter) if found.last else topic
+        return NackPlan(tuple(ranges))
+    target = broker.topic(queue.settings.dead_letter) if found.exhausted else topic
     header_bytes = 0
-    for partition, first, count, lease in found.last:
+    for partition, first, count, lease in found.exhausted:
         at = first
         while at < first + count:
             page = await fetcher.fetch(topic.partitions[partition], at, min(_BATCH_RECORDS, first + count - at), _BATCH_BYTES)
-            max_bytes -= weight_of(page)
+            max_bytes -= page_bytes(page)
             if max_bytes < 0:
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE, "the dead letters are too large for one transaction: nack fewer records"
                 )
-            attempts = queue.ledgers[topic.partitions[partition].uid].attempts_of(at, page.count)
+            attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
             if page.start_offset != at or len(attempts) != page.count:
                 return found  # the lease was lost, so the transaction will be rejected
-            held = list(zip(letters(page, lease), attempts, strict=True))
-            for number, record in await addressed(queue, topic, target, held, reason):
+            held = list(zip(leased_records(page, lease), attempts, strict=True))
+            for number, record in await build_dead_letters(queue, topic, target, held, reason):
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)
             if header_bytes > broker.proposals.max_entry_bytes:
@@ -187,18 +200,18 @@ async def last_letters(
     return found
 
 
-async def bury_exhausted(broker: Broker, fetcher: Fetcher, line: Line) -> None:
+async def dead_letter_exhausted(broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher) -> None:
     """Dead-letter the records in ``dispatcher.exhausted``. Raises ``AyderError``."""
-    exhausted, line.exhausted = line.exhausted, []
-    steps = [Step(StepKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
+    exhausted, dispatcher.exhausted = dispatcher.exhausted, []
+    ops = [QueueOp(QueueOpKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
     try:
-        leases = await taken(line, steps)
+        leases = await submit_and_wait(dispatcher, ops)
     except BaseException:
-        line.distrust()
+        dispatcher.invalidate()
         raise
     for (partition, first, count), lease in zip(exhausted, leases, strict=True):
         if not lease:
-            line.distrust()
+            dispatcher.invalidate()
             continue
         assert isinstance(lease, int), lease
-        await _bury(broker, fetcher, line, (partition, first, count, lease), "", uncounted=1)
+        await _dead_letter_range(broker, fetcher, dispatcher, (partition, first, count, lease), "", uncounted=1)

@@ -14,29 +14,29 @@ from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.partition import Partition
 from ayder.model.errors import AyderError
 
-__all__ = ["ReadingAhead"]
+__all__ = ["Prefetcher"]
 
 _RECORDS: Final = 64_000
 """Prefetch budget shared by a topic's partitions. A partition's records must still be cached when the rotation reaches it."""
-_MOST_RECORDS: Final = 4_000
+_MAX_RECORDS_PER_PARTITION: Final = 4_000
 _BYTES: Final = 256 << 10
-_MOST_PARTITIONS: Final = 64
+_MAX_PENDING: Final = 64
 """Maximum number of partitions awaiting a prefetch. Further requests are dropped, and those records are read on demand."""
 
 
-class ReadingAhead:
+class Prefetcher:
     """Loads upcoming records into the cache, one range at a time. Nothing is read unless ``run`` is running."""
 
     def __init__(self, fetcher: Fetcher) -> None:
         self._fetcher = fetcher
-        self.wanted: dict[int, tuple[Partition, int, int]] = {}
+        self.pending: dict[int, tuple[Partition, int, int]] = {}
         """Prefetches that have not completed, as (partition, first offset, count), keyed by partition uid."""
         self._added = trio.Event()
 
-    def want(self, partition: Partition, offset: int, partitions: int) -> None:
+    def schedule(self, partition: Partition, offset: int, partitions: int) -> None:
         """Schedule a read from ``offset`` unless that record is cached. ``partitions`` is the topic's partition count."""
-        if len(self.wanted) < _MOST_PARTITIONS and self._fetcher.run_in_memory(partition, offset) is None:
-            self.wanted[partition.uid] = partition, offset, min(_MOST_RECORDS, _RECORDS // partitions)
+        if len(self.pending) < _MAX_PENDING and self._fetcher.run_in_memory(partition, offset) is None:
+            self.pending[partition.uid] = partition, offset, min(_MAX_RECORDS_PER_PARTITION, _RECORDS // partitions)
             self._added.set()
 
     async def run(self) -> None:
@@ -44,11 +44,11 @@ class ReadingAhead:
         while True:
             await self._added.wait()
             self._added = trio.Event()
-            while self.wanted:
-                uid, (partition, offset, count) = next(iter(self.wanted.items()))
+            while self.pending:
+                uid, (partition, offset, count) = next(iter(self.pending.items()))
                 try:
                     await self._fetcher.fetch(partition, offset, max(1, count), _BYTES)
                 except AyderError:
                     pass  # the worker that needs these records will get the error
                 finally:
-                    del self.wanted[uid]
+                    del self.pending[uid]

@@ -19,41 +19,41 @@ from typing import Final
 
 from ayder.broker.queues.delays import Delivery
 from ayder.broker.state.ledger import Ledger
-from ayder.model.queue_steps import Step, StepKind
+from ayder.model.queue_steps import QueueOp, QueueOpKind
 
-__all__ = ["Shelf", "key_number"]
+__all__ = ["SharedPartition", "key_hash"]
 
 _SLACK: Final = 1024
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
 """Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
-_FREE_AT_ONCE: Final[Delivery] = (0, "")
+_NO_DELAY: Final[Delivery] = (0, "")
 
 
-def key_number(key: bytes) -> int:
+def key_hash(key: bytes) -> int:
     """Return a nonzero 64-bit hash of ``key``, or 0 for no key. A collision only makes two keys wait for each other."""
     return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1 if key else 0
 
 
-class Shelf:
+class SharedPartition:
     """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
 
     Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
-    def __init__(self, ledger: Ledger, partition: int, on_free: Callable[[], None]) -> None:
-        self.ledger = ledger
-        self.next_unread = ledger.frontier
+    def __init__(self, records: Ledger, partition: int, on_available: Callable[[], None]) -> None:
+        self.records = records
+        self.next_unread = records.frontier
         """The first offset that has not been offered to any worker."""
-        self.read_to = 0
+        self.prefetched_to = 0
         """The highest offset at which a prefetch has been considered."""
         self._partition = partition
-        self._on_free = on_free
+        self._on_available = on_available
         self._heap: list[tuple[int, int, int, bool]] = []
         """Entries are (due log time, first offset, count, whether to push back records that turn out to be due later)."""
         self._ready: deque[tuple[int, int]] = deque()
         """Ranges that are available now, as (first offset, count)."""
-        self._spoken_for: set[int] = set()
+        self._reserved: set[int] = set()
         """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
         self._heads: dict[int, int] = {}
         """Offset of the first unacknowledged record of each key."""
@@ -61,52 +61,52 @@ class Shelf:
         """Offset of the last unacknowledged record of each key that has more than one."""
         self._following: dict[int, int] = {}
         """Maps an offset to the offset of the next record with the same key."""
-        self._seen_to = 0
+        self._scanned_to = 0
         """Offset at which the initial scan of the in-flight records continues."""
-        self.is_complete = not ledger.chunks
-        ledger.watcher = self
+        self.is_complete = not records.chunks
+        records.watcher = self
 
-    def look_on(self) -> None:
+    def scan_more(self) -> None:
         """Continue the initial scan of the in-flight records, and set ``is_complete`` when it is done.
 
         The scan is incremental because a new leader may find a million records in flight.
         """
-        ledger = self.ledger
-        for _ in range(_KEYED_CHUNKS if ledger.keyed else _CHUNKS):
-            chunk = ledger.chunk_from(self._seen_to)
+        records = self.records
+        for _ in range(_KEYED_CHUNKS if records.keyed else _CHUNKS):
+            chunk = records.chunk_from(self._scanned_to)
             if chunk is None:
                 self.is_complete = True
                 return
             first, last = chunk.offsets[0], chunk.offsets[-1]
             heappush(self._heap, (min(chunk.until), first, last - first + 1, True))
             for offset, key in zip(chunk.offsets, chunk.keys or (), strict=chunk.keys is not None):
-                if offset >= self._seen_to:
+                if offset >= self._scanned_to:
                     self._enqueue(key, offset)
-            self._seen_to = last + 1
+            self._scanned_to = last + 1
 
-    def _look_again(self) -> None:
+    def _rebuild_heap(self) -> None:
         """Rebuild the heap with one entry for each chunk of in-flight records."""
         self._heap = sorted(
-            (min(chunk.until), chunk.offsets[0], chunk.offsets[-1] - chunk.offsets[0] + 1, True) for chunk in self.ledger.chunks
+            (min(chunk.until), chunk.offsets[0], chunk.offsets[-1] - chunk.offsets[0] + 1, True) for chunk in self.records.chunks
         )
 
     # -- Watcher --------------------------------------------------------------------------------------------------
     def waits(self, first: int, count: int, until_ms: int) -> None:
-        if self._spoken_for:
-            self._spoken_for.difference_update(range(first, first + count))
+        if self._reserved:
+            self._reserved.difference_update(range(first, first + count))
         self._push(until_ms, first, count, again=False)
-        if len(self._heap) > 4 * self.ledger.size + _SLACK:
-            self._look_again()
+        if len(self._heap) > 4 * self.records.size + _SLACK:
+            self._rebuild_heap()
 
     def _push(self, until_ms: int, first: int, count: int, *, again: bool) -> None:
         is_next = not self._heap or until_ms < self._heap[0][0]
         heappush(self._heap, (until_ms, first, count, again))
         if is_next:
-            self._on_free()
+            self._on_available()
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
-        if self._spoken_for:
-            self._spoken_for.difference_update(offsets)
+        if self._reserved:
+            self._reserved.difference_update(offsets)
         if keys is not None:
             for offset, key in zip(offsets, keys, strict=True):
                 if key:
@@ -138,35 +138,35 @@ class Shelf:
     def due_ms(self) -> int | None:
         """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         heap = self._heap
-        while heap and next(self.ledger.pieces(*heap[0][1:3]), None) is None:  # drop entries with no records left in flight
+        while heap and next(self.records.pieces(*heap[0][1:3]), None) is None:  # drop entries with no records left in flight
             heappop(heap)
         return 0 if self._ready else heap[0][0] if heap else None
 
-    def may_have_free(self, now_ms: int) -> bool:
+    def may_have_available(self, now_ms: int) -> bool:
         """Return whether ``available_range`` might find any records."""
         return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
-    def free_range(self, now_ms: int, most: int) -> tuple[int, int] | None:
+    def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
         """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``."""
         while True:
-            self._find_due(now_ms, most)
+            self._find_due(now_ms, limit)
             if not self._ready:
                 return None
             first, count = self._ready.popleft()
             for begin, length, until_ms in self._runs(first, count, now_ms):
                 if not until_ms:  # otherwise the lease was extended in the meantime
-                    taken = min(length, most)
+                    taken = min(length, limit)
                     if begin + taken < first + count:
                         self._ready.appendleft((begin + taken, first + count - begin - taken))
                     return begin, taken
 
-    def _find_due(self, now_ms: int, most: int) -> None:
+    def _find_due(self, now_ms: int, limit: int) -> None:
         """Move about ``limit`` due records to ``_ready``.
 
         The limit matters because a million may be due after a long idle period.
         """
         heap, found = self._heap, self._ready[0][1] if self._ready else 0
-        while found < most and heap and heap[0][0] <= now_ms:
+        while found < limit and heap and heap[0][0] <= now_ms:
             _, first, count, again = heappop(heap)
             for begin, length, until_ms in self._runs(first, count, now_ms):
                 if not until_ms:
@@ -176,16 +176,16 @@ class Shelf:
 
     def _make_ready(self, first: int, count: int) -> int:
         """Add a range's records to ``_ready`` if they are unreserved and first for their key, and return how many were added."""
-        spoken_for, before = self._spoken_for, len(self._spoken_for)
-        if count > 1 and not self.ledger.keyed and spoken_for.isdisjoint(range(first, first + count)):
-            spoken_for.update(range(first, first + count))
+        reserved, before = self._reserved, len(self._reserved)
+        if count > 1 and not self.records.keyed and reserved.isdisjoint(range(first, first + count)):
+            reserved.update(range(first, first + count))
             self._add_ready(first, count)
             return count
         for offset in range(first, first + count):
-            if offset not in spoken_for and self._comes_first(offset):
-                spoken_for.add(offset)
+            if offset not in reserved and self._comes_first(offset):
+                reserved.add(offset)
                 self._add_ready(offset, 1)
-        return len(spoken_for) - before
+        return len(reserved) - before
 
     def _add_ready(self, first: int, count: int) -> None:
         if self._ready and sum(self._ready[-1]) == first:
@@ -197,9 +197,9 @@ class Shelf:
         self._ready.appendleft((first, count))
 
     def _comes_first(self, offset: int) -> bool:
-        if not self.ledger.keyed:
+        if not self.records.keyed:
             return True
-        key = self.ledger.key_of(offset)
+        key = self.records.key_of(offset)
         return not key or self._heads.get(key) == offset
 
     def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
@@ -207,8 +207,8 @@ class Shelf:
 
         A time of 0 means available now.
         """
-        for number, begin, end in list(self.ledger.pieces(start, count)):
-            chunk = self.ledger.chunks[number]
+        for number, begin, end in list(self.records.pieces(start, count)):
+            chunk = self.records.chunks[number]
             offsets, until = chunk.offsets, chunk.until
             if max(until[begin:end]) <= now_ms and offsets[end - 1] - offsets[begin] == end - begin - 1:
                 yield offsets[begin], end - begin, 0
@@ -222,37 +222,37 @@ class Shelf:
                 yield offsets[first], at - first, until_ms
 
     # -- unread records -------------------------------------------------------------------------------------------
-    def offer_plain(self, count: int, lease_ms: int) -> Step:
+    def offer_plain(self, count: int, lease_ms: int) -> QueueOp:
         """Return an operation that leases the next ``count`` unread records, which need no key ordering and have no headers."""
         first, self.next_unread = self.next_unread, self.next_unread + count
-        return Step(StepKind.LEASE, self._partition, first, count, 0, lease_ms)
+        return QueueOp(QueueOpKind.LEASE, self._partition, first, count, 0, lease_ms)
 
     def offer(
         self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str
-    ) -> Iterator[Step]:
+    ) -> Iterator[QueueOp]:
         """Yield operations that lease, park or skip the next unread records, given their keys and delivery constraints."""
-        keyed = self.ledger.keyed
-        open_step: tuple[int, int] | None = None
-        numbers = array("Q")
+        keyed = self.records.keyed
+        open_op: tuple[int, int] | None = None
+        hashes = array("Q")
         for key, (until_ms, only_for) in zip(keys, deliveries, strict=True):
             offset = self.next_unread
-            number = key_number(key) if keyed else 0
+            number = key_hash(key) if keyed else 0
             if only_for and only_for != group:
-                kind, ms = StepKind.PASS, 0
+                kind, ms = QueueOpKind.SKIP, 0
             elif self._enqueue(number, offset) and until_ms <= now_ms:
-                kind, ms = StepKind.LEASE, lease_ms
+                kind, ms = QueueOpKind.LEASE, lease_ms
             else:
-                kind, ms = StepKind.PARK, until_ms
-            if open_step is not None and open_step != (kind, ms):
-                yield self._step(open_step, numbers, offset)
-                numbers = array("Q")
-            open_step = kind, ms
-            numbers.append(number)
+                kind, ms = QueueOpKind.PARK, until_ms
+            if open_op is not None and open_op != (kind, ms):
+                yield self._make_op(open_op, hashes, offset)
+                hashes = array("Q")
+            open_op = kind, ms
+            hashes.append(number)
             self.next_unread = offset + 1
-        if open_step is not None:
-            yield self._step(open_step, numbers, self.next_unread)
+        if open_op is not None:
+            yield self._make_op(open_op, hashes, self.next_unread)
 
-    def _step(self, kind_and_ms: tuple[int, int], numbers: array[int], end: int) -> Step:
+    def _make_op(self, kind_and_ms: tuple[int, int], hashes: array[int], end: int) -> QueueOp:
         kind, ms = kind_and_ms
-        keys = numbers if self.ledger.keyed and kind != StepKind.PASS else None
-        return Step(kind, self._partition, end - len(numbers), len(numbers), 0, ms, keys)
+        keys = hashes if self.records.keyed and kind != QueueOpKind.SKIP else None
+        return QueueOp(kind, self._partition, end - len(hashes), len(hashes), 0, ms, keys)

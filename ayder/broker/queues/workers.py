@@ -9,13 +9,13 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-__all__ = ["Workers"]
+__all__ = ["PartitionAssignor"]
 
-_BENEFIT_OF_DOUBT_MS: Final = 30_000
+_GRACE_PERIOD_MS: Final = 30_000
 """Time for which a new leader treats an owner as active without having heard from it."""
 
 
-class Workers:
+class PartitionAssignor:
     """Spreads partitions evenly over a queue's active workers.
 
     A partition moves only to restore the balance or because its owner is inactive. It is taken from an active worker only
@@ -24,11 +24,11 @@ class Workers:
 
     def __init__(self, owners: Mapping[int, str], now_ms: int) -> None:
         """``owners`` maps each assigned partition to its worker."""
-        self._active_until = dict.fromkeys(owners.values(), now_ms + _BENEFIT_OF_DOUBT_MS)
+        self._active_until = dict.fromkeys(owners.values(), now_ms + _GRACE_PERIOD_MS)
         self._moving: dict[int, str] = {}
         """Partitions that are being reassigned, with their next owner. The current owner receives no more records from them."""
 
-    def heard(self, worker: str, until_ms: int) -> None:
+    def mark_active(self, worker: str, until_ms: int) -> None:
         """Record that ``worker`` counts as active until at least ``until_ms``."""
         self._active_until[worker] = max(self._active_until.get(worker, 0), until_ms)
 
@@ -47,25 +47,25 @@ class Workers:
         """
         self._active_until = {name: at for name, at in self._active_until.items() if at > now_ms or name == worker}
         self._moving = {number: to for number, to in self._moving.items() if to in self._active_until and owners[number] != to}
-        free: list[int] = []
+        unassigned: list[int] = []
         held: dict[str, list[int]] = {name: [] for name in (*self._active_until, worker)}
         for number, owner in owners.items():
-            held.get(owner, free).append(number)
-        least, more = divmod(len(owners), len(held))
+            held.get(owner, unassigned).append(number)
+        fair_share, remainder = divmod(len(owners), len(held))
         own = len(held[worker])
-        taken = [number for number in free if number not in self._moving][: max(0, least + (more > 0) - own)]
-        own += len(taken) + sum(to == worker for to in self._moving.values())
-        while own < least:
-            giver = max(held, key=lambda name: len(self._kept(held[name])))
-            kept = self._kept(held[giver])
-            if giver == worker or len(kept) < own + 2:
+        claimed = [number for number in unassigned if number not in self._moving][: max(0, fair_share + (remainder > 0) - own)]
+        own += len(claimed) + sum(to == worker for to in self._moving.values())
+        while own < fair_share:
+            donor = max(held, key=lambda name: len(self._kept(held[name])))
+            kept = self._kept(held[donor])
+            if donor == worker or len(kept) < own + 2:
                 break
             self._moving[kept[-1]] = worker
             own += 1
         ready = [number for number, to in self._moving.items() if to == worker and not busy(number)]
         for number in ready:
             del self._moving[number]
-        return taken + ready
+        return claimed + ready
 
     def _kept(self, numbers: list[int]) -> list[int]:
         return [number for number in numbers if number not in self._moving]

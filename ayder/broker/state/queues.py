@@ -28,17 +28,17 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, Step, StepKind, decode_steps
+from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
 from ayder.model.records import partition_uid, topic_of
 
-__all__ = ["BY_KEY", "BY_PARTITION", "Queue", "QueueChanged", "QueueImage", "QueueTable", "QueuesImage", "StepsTaken"]
+__all__ = ["BY_KEY", "BY_PARTITION", "OpsApplied", "Queue", "QueueChanged", "QueueImage", "QueueTable", "QueuesImage"]
 
 _encode = msgspec.msgpack.Encoder().encode
 BY_KEY = "key"
 BY_PARTITION = "partition"
-_LEASE: Final = int(StepKind.LEASE)
-_ACK: Final = int(StepKind.ACK)
-_READS: Final = (int(StepKind.PARK), int(StepKind.PASS))
+_LEASE: Final = int(QueueOpKind.LEASE)
+_ACK: Final = int(QueueOpKind.ACK)
+_READS: Final = (int(QueueOpKind.PARK), int(QueueOpKind.SKIP))
 """Operations that read records without leasing them."""
 
 
@@ -48,7 +48,7 @@ class QueueChanged(NamedTuple):
     queue_id: int
 
 
-class StepsTaken(NamedTuple):
+class OpsApplied(NamedTuple):
     """Result of a ``QUEUE_OPS`` command, with one outcome per operation.
 
     A lease yields its lease number, a park or skip yields 1, and all three yield 0 if they are rejected. Other operations
@@ -67,7 +67,7 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True):
     settings: QueueSettings
     dead: int
     removed: int
-    ledgers: dict[int, LedgerImage]
+    in_flight: dict[int, LedgerImage]
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -90,7 +90,7 @@ class Queue:
     """Number of records that were dead-lettered."""
     removed: int = 0
     """Number of records that retention removed before they were acknowledged."""
-    ledgers: dict[int, Ledger] = attrs.field(factory=dict)
+    in_flight: dict[int, Ledger] = attrs.field(factory=dict)
     """The in-flight records of every partition, keyed by partition uid."""
 
 
@@ -118,10 +118,10 @@ class QueueTable:
             self.next_id += 1
             self._add(queue)
             for partition in topic.partitions:
-                _begin(queue, partition, groups)
+                _start_partition(queue, partition, groups)
         elif settings is not None:
             if settings.order != queue.settings.order:
-                if any(ledger.size for ledger in queue.ledgers.values()):
+                if any(records.size for records in queue.in_flight.values()):
                     return AyderError(
                         ErrorCode.QUEUE_BUSY,
                         f"cannot change the order from {queue.settings.order!r} while records are leased or delayed; "
@@ -129,7 +129,7 @@ class QueueTable:
                         order=queue.settings.order,
                     )
                 keyed = settings.order == BY_KEY
-                queue.ledgers = {uid: Ledger(ledger.frontier, keyed=keyed) for uid, ledger in queue.ledgers.items()}
+                queue.in_flight = {uid: Ledger(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()}
             queue.settings = settings
         return QueueChanged(queue.queue_id)
 
@@ -137,7 +137,7 @@ class QueueTable:
         """Delete a queue, including its settings and leases."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
-            return _gone()
+            return _queue_deleted()
         self._remove(queue)
         return QueueChanged(queue.queue_id)
 
@@ -156,61 +156,61 @@ class QueueTable:
         """Assign partitions to a worker, ending the previous owner's leases."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
-            return _gone()
+            return _queue_deleted()
         for number in command.partitions:
-            ledger = queue.ledgers.get(partition_uid(queue.topic_id, number))
-            if ledger is not None and ledger.owner != command.worker:
-                ledger.end_leases(0)
-                ledger.owner = command.worker
+            records = queue.in_flight.get(partition_uid(queue.topic_id, number))
+            if records is not None and records.owner != command.worker:
+                records.end_leases(0)
+                records.owner = command.worker
         return QueueChanged(queue.queue_id)
 
     # -- operations -----------------------------------------------------------------------------------------------
-    def take(
+    def apply_ops(
         self, body: tuple[bytes, int, int], now_ms: int, groups: ConsumerGroups, catalogue: TopicCatalogue
-    ) -> StepsTaken | AyderError:
+    ) -> OpsApplied | AyderError:
         """Apply the operations of one command. ``body`` is (block payload, position of the command's body, its length)."""
         queue = self.by_id.get(QUEUE_HEAD.unpack_from(*body[:2])[0])
         if queue is None:
-            return _gone()
+            return _queue_deleted()
         outcomes: list[int | tuple[Refused, ...]] = []
         moved: set[int] = set()
-        in_order, ledgers, topic_at = queue.settings.order == BY_PARTITION, queue.ledgers, queue.topic_id << 16
-        for step in decode_steps(*body):
-            kind, partition, first, count, lease, _, _, is_each = step
-            ledger = ledgers.get(topic_at | partition)
+        in_order, in_flight, topic_at = queue.settings.order == BY_PARTITION, queue.in_flight, queue.topic_id << 16
+        for op in decode_ops(*body):
+            kind, partition, first, count, lease, _, _, is_each = op
+            records = in_flight.get(topic_at | partition)
             if kind == _LEASE:
-                outcomes.append(0 if ledger is None else self._lease(queue, ledger, step, now_ms, catalogue))
+                outcomes.append(0 if records is None else self._lease(queue, records, op, now_ms, catalogue))
                 continue
             moved.add(partition)
             if kind in _READS:
-                outcomes.append(0 if ledger is None else _read(queue, ledger, step, catalogue))
+                outcomes.append(0 if records is None else _park_or_skip(queue, records, op, catalogue))
             elif is_each:
-                outcomes.append(_settle_each(queue, ledger, step, now_ms))
-            elif ledger is None:
+                outcomes.append(_settle_each(queue, records, op, now_ms))
+            elif records is None:
                 outcomes.append(tuple(_refusals(None, first, count, lease)))
-            elif kind == _ACK and count == 1 and not in_order and ledger.finish_one(first, lease):
+            elif kind == _ACK and count == 1 and not in_order and records.finish_one(first, lease):
                 outcomes.append(())
             else:
-                outcomes.append(_settle(queue, ledger, step, now_ms))
+                outcomes.append(_settle(queue, records, op, now_ms))
         for partition in moved:
             uid = partition_uid(queue.topic_id, partition)
-            _commit(queue, uid, queue.ledgers.get(uid), now_ms, groups)
-        return StepsTaken(outcomes)
+            _commit(queue, uid, queue.in_flight.get(uid), now_ms, groups)
+        return OpsApplied(outcomes)
 
-    def _lease(self, queue: Queue, ledger: Ledger, step: Step, now_ms: int, catalogue: TopicCatalogue) -> int:
+    def _lease(self, queue: Queue, records: Ledger, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
         lease = self.last_lease + 1
-        if step.first == ledger.frontier:
-            if not _exist(queue, step, catalogue):
+        if op.first == records.frontier:
+            if not _records_exist(queue, op, catalogue):
                 return 0
-            ledger.add(step.count, now_ms + step.ms, lease, step.keys, is_each=step.is_each)
-        elif step.is_each:
+            records.add(op.count, now_ms + op.ms, lease, op.keys, is_each=op.is_each)
+        elif op.is_each:
             return 0
         else:
-            if queue.settings.order == BY_PARTITION and ledger.is_free(step.first, now_ms):
-                ledger.end_leases(step.first + 1)
-            if not ledger.lease_again(step.first, step.count, now_ms, now_ms + step.ms, lease):
+            if queue.settings.order == BY_PARTITION and records.is_free(op.first, now_ms):
+                records.end_leases(op.first + 1)
+            if not records.lease_again(op.first, op.count, now_ms, now_ms + op.ms, lease):
                 return 0
-        self.last_lease = lease + step.count - 1 if step.is_each else lease
+        self.last_lease = lease + op.count - 1 if op.is_each else lease
         return lease
 
     def refusals(self, queue_id: int, ranges: tuple[tuple[int, int, int, int], ...]) -> tuple[Refused, ...]:
@@ -219,56 +219,55 @@ class QueueTable:
         refused: list[Refused] = []
         finished: dict[int, int] = {}  # per partition, the first unfinished offset after the ranges so far
         for partition, first, count, lease in ranges:
-            ledger = None if queue is None else queue.ledgers.get(partition_uid(queue.topic_id, partition))
-            refused += _refusals(ledger, first, count, lease)
-            if queue is not None and ledger is not None and queue.settings.order == BY_PARTITION:
-                if first > finished.get(partition, ledger.floor):
+            records = None if queue is None else queue.in_flight.get(partition_uid(queue.topic_id, partition))
+            refused += _refusals(records, first, count, lease)
+            if queue is not None and records is not None and queue.settings.order == BY_PARTITION:
+                if first > finished.get(partition, records.floor):
                     refused.append((first, TOO_EARLY))
-                finished[partition] = ledger.unfinished_from(first + count)
+                finished[partition] = records.unfinished_from(first + count)
         return tuple(refused)
 
     # -- changes to groups and topics -----------------------------------------------------------------------------
-    def objection(self, group: str, uid: int, now_ms: int) -> AyderError | None:
-        """Return the error for an ordinary offset commit if workers hold leases on the partition, or ``None`` if it is allowed."""
+    def commit_conflict(self, group: str, uid: int, now_ms: int) -> AyderError | None:
+        """Return the error for an ordinary offset commit while workers hold leases on the partition, or ``None``."""
         queue = self.by_name.get((topic_of(uid), group))
-        ledger = None if queue is None else queue.ledgers.get(uid)
-        if ledger is None or not ledger.busy(now_ms):
+        records = None if queue is None else queue.in_flight.get(uid)
+        if records is None or not records.busy(now_ms):
             return None
         return AyderError(
             ErrorCode.QUEUE_BUSY,
-            f"cannot commit an offset while workers of {group!r} hold leases on this partition; acknowledge the "
-            "records or reset the group",
+            f"cannot commit while workers of {group!r} hold leases on this partition; acknowledge the records or reset the group",
             group=group,
-            in_flight=ledger.leased,
+            in_flight=records.leased,
         )
 
     def committed(self, group: str, uid: int, offset: int) -> None:
         """Treat all records up to and including ``offset`` as acknowledged, after an ordinary offset commit."""
         queue = self.by_name.get((topic_of(uid), group))
-        ledger = None if queue is None else queue.ledgers.get(uid)
-        if ledger is not None:
-            ledger.trim(offset + 1)
+        records = None if queue is None else queue.in_flight.get(uid)
+        if records is not None:
+            records.trim(offset + 1)
 
     def reset(self, group: str, partition: Partition, groups: ConsumerGroups) -> None:
         """End all leases on the partition after a group reset, and continue from the new committed offset."""
         queue = self.by_name.get((topic_of(partition.uid), group))
         if queue is not None:
-            _begin(queue, partition, groups)
+            _start_partition(queue, partition, groups)
 
     def trimmed(self, uid: int, log_start: int, now_ms: int, groups: ConsumerGroups) -> None:
         """Drop the in-flight records that retention has removed from a partition."""
         for queue in self.of_topic.get(topic_of(uid), ()):
-            ledger = queue.ledgers.get(uid)
-            if ledger is not None:
-                queue.removed += ledger.trim(log_start)
+            records = queue.in_flight.get(uid)
+            if records is not None:
+                queue.removed += records.trim(log_start)
                 if groups.get(queue.group, uid) is not None:
-                    _commit(queue, uid, ledger, now_ms, groups)
+                    _commit(queue, uid, records, now_ms, groups)
 
-    def grown(self, partitions: Sequence[Partition], groups: ConsumerGroups) -> None:
+    def add_partitions(self, partitions: Sequence[Partition], groups: ConsumerGroups) -> None:
         """Extend a topic's queues to its new partitions."""
         for partition in partitions:
             for queue in self.of_topic.get(topic_of(partition.uid), ()):
-                _begin(queue, partition, groups)
+                _start_partition(queue, partition, groups)
 
     def forget_topic(self, topic_id: int) -> None:
         """Remove the queues of a deleted topic."""
@@ -281,13 +280,13 @@ class QueueTable:
         return QueuesSnapshot(self)
 
     @classmethod
-    def of(cls, image: QueuesImage) -> QueueTable:
+    def from_image(cls, image: QueuesImage) -> QueueTable:
         """Restore the queues from a checkpoint image."""
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
         for one in image.queues:
             keyed = one.settings.order == BY_KEY
-            ledgers = {uid: Ledger.of(ledger, keyed=keyed) for uid, ledger in one.ledgers.items()}
-            table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, ledgers))
+            in_flight = {uid: Ledger.of(records, keyed=keyed) for uid, records in one.in_flight.items()}
+            table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, in_flight))
         return table
 
 
@@ -301,7 +300,7 @@ class QueuesSnapshot:
         self._queues = [
             (
                 (one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed),
-                [(uid, (each.frontier, each.leased, each.owner), each.share()) for uid, each in one.ledgers.items()],
+                [(uid, (each.frontier, each.leased, each.owner), each.share()) for uid, each in one.in_flight.items()],
             )
             for one in table.by_id.values()
         ]
@@ -312,9 +311,9 @@ class QueuesSnapshot:
     def pieces(self) -> Iterator[bytes]:
         """Yield the encoded ``QueuesImage`` in pieces of at most one chunk each."""
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
-        for facts, ledgers in self._queues:
-            yield ARRAY.head(7) + b"".join(map(_encode, facts)) + MAP.head(len(ledgers))
-            for uid, counters, chunks in ledgers:
+        for fields, in_flight in self._queues:
+            yield ARRAY.head(7) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
+            for uid, counters, chunks in in_flight:
                 yield _encode(uid) + ARRAY.head(4) + b"".join(map(_encode, counters)) + ARRAY.head(len(chunks))
                 yield from map(_encode_chunk, chunks)
 
@@ -323,95 +322,95 @@ def _encode_chunk(chunk: Chunk) -> bytes:
     return _encode([column.tobytes() for column in chunk.columns()])
 
 
-def _gone() -> AyderError:
+def _queue_deleted() -> AyderError:
     return AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted before the request was applied")
 
 
-def _begin(queue: Queue, partition: Partition, groups: ConsumerGroups) -> None:
+def _start_partition(queue: Queue, partition: Partition, groups: ConsumerGroups) -> None:
     """Start a queue's partition after the committed offset, or at the log start if that is later or nothing is committed."""
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
-    queue.ledgers[partition.uid] = Ledger(first, keyed=queue.settings.order == BY_KEY)
+    queue.in_flight[partition.uid] = Ledger(first, keyed=queue.settings.order == BY_KEY)
 
 
-def _exist(queue: Queue, step: Step, catalogue: TopicCatalogue) -> bool:
-    partition = catalogue.partition(partition_uid(queue.topic_id, step.partition))
-    return partition is not None and step.first + step.count <= partition.next_offset
+def _records_exist(queue: Queue, op: QueueOp, catalogue: TopicCatalogue) -> bool:
+    partition = catalogue.partition(partition_uid(queue.topic_id, op.partition))
+    return partition is not None and op.first + op.count <= partition.next_offset
 
 
-def _read(queue: Queue, ledger: Ledger, step: Step, catalogue: TopicCatalogue) -> int:
+def _park_or_skip(queue: Queue, records: Ledger, op: QueueOp, catalogue: TopicCatalogue) -> int:
     """Apply a park or skip operation and return 1. Return 0 and change nothing unless it covers the next unread records."""
-    if step.first != ledger.frontier or not _exist(queue, step, catalogue):
+    if op.first != records.frontier or not _records_exist(queue, op, catalogue):
         return 0
-    if step.kind == StepKind.PARK:
-        ledger.add(step.count, step.ms, 0, step.keys)
+    if op.kind == QueueOpKind.PARK:
+        records.add(op.count, op.ms, 0, op.keys)
     else:
-        ledger.skip(step.first + step.count)
+        records.skip(op.first + op.count)
     return 1
 
 
-def _settle(queue: Queue, ledger: Ledger, step: Step, now_ms: int) -> tuple[Refused, ...]:
+def _settle(queue: Queue, records: Ledger, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Apply an acknowledgement, nack, extension or dead-letter operation, and return the receipts that were rejected."""
     in_order = queue.settings.order == BY_PARTITION
-    if step.kind == _ACK and not in_order and ledger.finish_all(step.first, array("Q", (step.lease,)) * step.count):
+    if op.kind == _ACK and not in_order and records.finish_all(op.first, array("Q", (op.lease,)) * op.count):
         return ()
-    ends = in_order and step.kind in (StepKind.ACK, StepKind.BURY)
-    if ledger.held(step.first, step.count, step.lease) and not (ends and ledger.floor < step.first):
-        _settle_held(queue, ledger, step, step.first, step.count, now_ms)
+    ends = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
+    if records.held(op.first, op.count, op.lease) and not (ends and records.floor < op.first):
+        _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
     refused = []
-    for offset in range(step.first, step.first + step.count):
-        reason = ledger.refusal(offset, step.lease) or (TOO_EARLY if ends and ledger.floor < offset else "")
+    for offset in range(op.first, op.first + op.count):
+        reason = records.refusal(offset, op.lease) or (TOO_EARLY if ends and records.floor < offset else "")
         if reason:
             refused.append((offset, reason))
         else:
-            _settle_held(queue, ledger, step, offset, 1, now_ms)
+            _settle_held(queue, records, op, offset, 1, now_ms)
     return tuple(refused)
 
 
-def _settle_each(queue: Queue, ledger: Ledger | None, step: Step, now_ms: int) -> tuple[Refused, ...]:
+def _settle_each(queue: Queue, records: Ledger | None, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Acknowledge consecutive records that each have their own lease, and return the receipts that were rejected."""
-    _, partition, first, count, lease, *_ = step
-    if ledger is not None and queue.settings.order != BY_PARTITION:
-        late = ledger.finish_each(first, count, lease)
-        return tuple([(offset, ledger.refusal(offset, lease + offset - first)) for offset in late])
+    _, partition, first, count, lease, *_ = op
+    if records is not None and queue.settings.order != BY_PARTITION:
+        stale = records.finish_each(first, count, lease)
+        return tuple([(offset, records.refusal(offset, lease + offset - first)) for offset in stale])
     refused = list[Refused]()
     for nth in range(count):
-        one = Step(step.kind, partition, first + nth, 1, lease + nth, 0)
-        refused += _refusals(None, one.first, 1, one.lease) if ledger is None else _settle(queue, ledger, one, now_ms)
+        one = QueueOp(op.kind, partition, first + nth, 1, lease + nth, 0)
+        refused += _refusals(None, one.first, 1, one.lease) if records is None else _settle(queue, records, one, now_ms)
     return tuple(refused)
 
 
-def _refusals(ledger: Ledger | None, first: int, count: int, lease: int) -> list[Refused]:
-    if ledger is None:
+def _refusals(records: Ledger | None, first: int, count: int, lease: int) -> list[Refused]:
+    if records is None:
         return [(offset, ENDED) for offset in range(first, first + count)]
-    if ledger.held(first, count, lease):
+    if records.held(first, count, lease):
         return []
-    found = ((offset, ledger.refusal(offset, lease)) for offset in range(first, first + count))
+    found = ((offset, records.refusal(offset, lease)) for offset in range(first, first + count))
     return [(offset, reason) for offset, reason in found if reason]
 
 
-def _settle_held(queue: Queue, ledger: Ledger, step: Step, first: int, count: int, now_ms: int) -> None:
-    if step.kind == StepKind.EXTEND:
-        ledger.extend(first, count, now_ms + step.ms)
-    elif step.kind == StepKind.NACK:
+def _settle_held(queue: Queue, records: Ledger, op: QueueOp, first: int, count: int, now_ms: int) -> None:
+    if op.kind == QueueOpKind.EXTEND:
+        records.extend(first, count, now_ms + op.ms)
+    elif op.kind == QueueOpKind.NACK:
         backoff = queue.settings.backoff_ms
-        for offset, attempt in zip(range(first, first + count), ledger.attempts_of(first, count), strict=True):
-            delay_ms = step.ms
+        for offset, attempt in zip(range(first, first + count), records.attempts_of(first, count), strict=True):
+            delay_ms = op.ms
             if delay_ms == BACKOFF_MS:
                 delay_ms = backoff[min(attempt, len(backoff)) - 1] if backoff else 0
-            ledger.give_back(offset, now_ms + delay_ms)
+            records.give_back(offset, now_ms + delay_ms)
         if queue.settings.order == BY_PARTITION:
-            ledger.end_leases(first + count)
+            records.end_leases(first + count)
     else:
-        queue.dead += count if step.kind == StepKind.BURY else 0
-        ledger.finish(first, count)
+        queue.dead += count if op.kind == QueueOpKind.DEAD_LETTER else 0
+        records.finish(first, count)
 
 
-def _commit(queue: Queue, uid: int, ledger: Ledger | None, now_ms: int, groups: ConsumerGroups) -> None:
+def _commit(queue: Queue, uid: int, records: Ledger | None, now_ms: int, groups: ConsumerGroups) -> None:
     """Advance the group's committed offset to just before the first unfinished record."""
-    if ledger is None or ledger.floor == 0:
+    if records is None or records.floor == 0:
         return
     committed = groups.get(queue.group, uid)
-    if committed is None or committed < ledger.floor - 1:
-        groups.commit(queue.group, uid, ledger.floor - 1, now_ms, reset=False)
+    if committed is None or committed < records.floor - 1:
+        groups.commit(queue.group, uid, records.floor - 1, now_ms, reset=False)
