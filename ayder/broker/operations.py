@@ -16,9 +16,9 @@ from ayder.broker.state.ledger import TOO_EARLY
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.kv.backend import KvDamaged
-from ayder.model.commands import QUEUE_STEPS, CommitOffset
+from ayder.model.commands import QUEUE_OPS, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
+from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import partition_uid
 
 __all__ = ["ANY", "NOTHING", "Append", "Commit", "CommitAll", "KeyChange", "Operation", "Scene", "Settle"]
@@ -170,7 +170,7 @@ class Commit:
             raise _failed(f"the group has committed {_offset(current)}", expected=_known(self.expected), current=current)
         if committed > command.offset:
             raise _failed(f"the group has committed {_offset(current)}, and does not go back", current=current)
-        objection = scene.state.queues.objection(command.group, uid, scene.now_ms)
+        objection = scene.state.queues.commit_conflict(command.group, uid, scene.now_ms)
         if objection is not None:
             raise objection
 
@@ -225,7 +225,7 @@ class Settle:
     """Acknowledge records of a queue, or give them back: all are still held by their leases."""
 
     queue: Queue
-    kind: StepKind
+    kind: QueueOpKind
     """``ACK`` or ``NACK``."""
     ranges: tuple[tuple[int, int, int, int], ...]
     """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -270,7 +270,7 @@ class Settle:
         refused = [
             (offset, reason)
             for offset, reason in scene.state.queues.refusals(self.queue.queue_id, self.held)
-            if self.kind is StepKind.ACK or reason != TOO_EARLY
+            if self.kind is QueueOpKind.ACK or reason != TOO_EARLY
         ]
         if refused:
             offset, reason = refused[0]
@@ -282,11 +282,13 @@ class Settle:
     @property
     def command(self) -> tuple[int, bytes]:
         """The encoded command."""
-        steps = [Step(StepKind.BURY, partition, first, count, lease, 0) for partition, first, count, lease in self.buried]
-        steps += [
-            Step(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges
+        steps = [
+            QueueOp(QueueOpKind.DEAD_LETTER, partition, first, count, lease, 0) for partition, first, count, lease in self.buried
         ]
-        return QUEUE_STEPS, QUEUE_HEAD.pack(self.queue.queue_id) + b"".join(map(encode_step, steps))
+        steps += [
+            QueueOp(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges
+        ]
+        return QUEUE_OPS, QUEUE_HEAD.pack(self.queue.queue_id) + b"".join(map(encode_op, steps))
 
 
 def _offset(committed: int | None) -> str:

@@ -80,7 +80,7 @@ class Transaction:
             try:
                 operation.judge(scene)
             except AyderError as error:
-                facts = {"operation": number, **error.facts}
+                facts = {"operation": number, **error.details}
                 return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", facts))
         appends = [one for one in self.operations if isinstance(one, Append)]
         return Outcome(tuple((partition_of(one.uid), scene.end(one.uid) + one.place) for one in appends))

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from ayder.broker.group_lag import GroupLag
     from ayder.broker.levels import CommandLevels
     from ayder.broker.log_cleaner import LogCleaner
-    from ayder.broker.queues.desk import QueueDesk
+    from ayder.broker.queues.desk import QueueCoordinator
     from ayder.broker.record_reader import Fetcher
     from ayder.broker.rocket_topics import RocketTopics
     from ayder.http.auth import Authenticator
@@ -120,7 +120,7 @@ class Context:
     claims: DurabilityClaims
     kv: KvApi
     fetcher: Fetcher
-    queues: QueueDesk
+    queues: QueueCoordinator
     rocket: RocketTopics
     group_lag: GroupLag
     schemas: SchemaRegistry

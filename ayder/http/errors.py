@@ -104,15 +104,15 @@ def _bounded(value: Any) -> Any:
 def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:
     """The response to an error: its body, and the headers that its status requires."""
     status = STATUS[error.code]
-    body = {"ok": False, "error": error.code.wire, "message": error.message, "outcome": error.code.outcome.value, **error.facts}
+    body = {"ok": False, "error": error.code.wire, "message": error.message, "outcome": error.code.outcome.value, **error.details}
     headers: list[tuple[bytes, bytes]] = [(b"cache-control", b"no-store")]
     if status == 503 or status == 429:
-        headers.append((b"retry-after", b"%d" % error.facts.get("retry_after", retry_after_s)))
-        headers += [(header, b"%d" % error.facts[fact]) for fact, header in _RATE_HEADERS if fact in error.facts]
+        headers.append((b"retry-after", b"%d" % error.details.get("retry_after", retry_after_s)))
+        headers += [(header, b"%d" % error.details[fact]) for fact, header in _RATE_HEADERS if fact in error.details]
     elif status == 401:
         headers.append((b"www-authenticate", b'Bearer realm="Ayder", error="invalid_token"'))
     elif status == 405:
-        headers.append((b"allow", ", ".join(error.facts.get("allow", ())).encode()))
-    elif status == 415 and "codings" in error.facts:  # RFC 9110 section 12.5.3
-        headers.append((b"accept-encoding", ", ".join(error.facts["codings"]).encode()))
+        headers.append((b"allow", ", ".join(error.details.get("allow", ())).encode()))
+    elif status == 415 and "codings" in error.details:  # RFC 9110 section 12.5.3
+        headers.append((b"accept-encoding", ", ".join(error.details["codings"]).encode()))
     return Response(status, _encode(_bounded(body)), headers=tuple(headers), error=error)

@@ -47,7 +47,7 @@ class LeaderWait:
         """Whether an error says that this node knows no leader: another answer may be possible soon."""
         if self._broker.driver.alone:
             return False
-        return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.facts.get("leader_url"))
+        return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.details.get("leader_url"))
 
     def moved(self) -> None:
         """The term, the role or the leader changed, or this node became ready to lead."""
@@ -67,7 +67,7 @@ class LeaderWait:
         leader that could not be reached may be replaced soon. When the time is over, the client still hears at once who leads.
         Raises ``AyderError`` (invalid_request) for a time limit that is none.
         """
-        if self.moves == since and self._is_known and not error.facts.get("leader_url"):
+        if self.moves == since and self._is_known and not error.details.get("leader_url"):
             return False
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
         left_s = time_limit_s(self._config, request) - waited_s

@@ -165,7 +165,7 @@ async def parse_in_thread(
         try:
             return parse(meter)
         except AyderError as error:
-            return AyderError(error.code, error.message, **error.facts)
+            return AyderError(error.code, error.message, **error.details)
         except _Abandoned:
             return None
 
@@ -176,5 +176,5 @@ async def parse_in_thread(
     await trio.lowlevel.checkpoint_if_cancelled()
     assert result is not None, "a request stays cancelled"
     if isinstance(result, AyderError):
-        raise AyderError(result.code, result.message, **result.facts)
+        raise AyderError(result.code, result.message, **result.details)
     return result

@@ -22,7 +22,7 @@ _LEAST_LETTERS: Final = 3
 
 def with_near_topic(error: AyderError, topics: Iterable[str], principal: Principal) -> AyderError:
     """The same error; where a topic was not found and another one differs by a slip or by case, it says so."""
-    given = error.facts.get("topic")
+    given = error.details.get("topic")
     if error.code is not ErrorCode.TOPIC_NOT_FOUND or not isinstance(given, str) or len(given) < _LEAST_LETTERS:
         return error
     wanted = given.lower().encode()
@@ -32,5 +32,5 @@ def with_near_topic(error: AyderError, topics: Iterable[str], principal: Princip
             continue  # a slip leaves one end as it was
         there = name.lower().encode()
         if (there == wanted or is_slip(wanted, there)) and principal.allows(DESCRIBE, name):
-            return AyderError(error.code, f"{error.message}; did you mean {name!r}?", **error.facts)
+            return AyderError(error.code, f"{error.message}; did you mean {name!r}?", **error.details)
     return error

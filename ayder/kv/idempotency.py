@@ -230,7 +230,7 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
     if isinstance(result, KvDeleted):
         return (_DELETED if result.deleted else _ABSENT), result.version, 0
     assert isinstance(result, AyderError) and result.code is ErrorCode.CAS_MISMATCH, result
-    return _MISMATCH, result.facts["expected"], result.facts["current"]
+    return _MISMATCH, result.details["expected"], result.details["current"]
 
 
 def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:

@@ -69,7 +69,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.fence import Fence, judge
+from ayder.model.fence import Fence, check_fence
 
 __all__ = ["KvEntry", "KvPage", "KvStateMachine", "prefix_end"]
 
@@ -233,7 +233,7 @@ class KvStateMachine:
         key = fence_key(command.name)
         old = self._current(key)
         fence = None if old is None else Fence(*_FENCE.unpack(item_value(old)))
-        counts, new = judge(fence, command)
+        counts, new = check_fence(fence, command)
         if new is None and old is not None:
             self._remove(key, old, ChangeKind.DELETE)
         elif new is not None and new != fence:

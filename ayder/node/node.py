@@ -25,7 +25,7 @@ from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
 from ayder.broker.levels import CommandLevels
 from ayder.broker.log_cleaner import LogCleaner
-from ayder.broker.queues.desk import QueueDesk
+from ayder.broker.queues.desk import QueueCoordinator
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.settings import Config
@@ -90,7 +90,7 @@ class Node:
     idle_groups: IdleGroups
     kv: KvApi
     fetcher: Fetcher
-    queues: QueueDesk
+    queues: QueueCoordinator
     schemas: SchemaRegistry
     snapshots: NodeSnapshots | None
     """``None`` if the log store has no segment files."""
@@ -175,7 +175,7 @@ class Node:
     def standing_changed(self) -> None:
         """Handle a change of term, role or leader: discard leader-only state, then call the listeners."""
         self.rocket.standing_changed()
-        self.queues.standing_changed()
+        self.queues.leadership_changed()
         for tell in self.standing_listeners:
             tell()
 
@@ -328,7 +328,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,
-        queues=QueueDesk(broker, fetcher, levels),
+        queues=QueueCoordinator(broker, fetcher, levels),
         schemas=schemas,
         snapshots=snapshots,
         backups=Backups(broker, cleaner, flusher, snapshots, wall_clock_ms),

@@ -15,7 +15,7 @@ from msgspec import Meta, Struct
 
 from ayder.model.json_depth import MAX_JSON_DEPTH, TOO_DEEP, nests_too_deeply
 from ayder.model.records import NAME
-from ayder.model.saved_json import readable, value_fault
+from ayder.model.saved_json import describe_value_error, readable
 from ayder.schemas.errors import ALWAYS_READ_BYTES, MAY_BE_FRAMED, SchemaRefused, Undecodable, demand_few_parts
 
 __all__ = ["MAX_VALUE_BYTES", "STRICT", "Codec", "Decode", "Encoding", "Framing", "JsonCodec", "ReadOptions"]
@@ -81,7 +81,7 @@ class JsonCodec:
                 return _decode_json(text)
         except _NOT_JSON:
             pass
-        message = MAY_BE_FRAMED if _FRAMED_JSON.match(value) else value_fault(value, error)
+        message = MAY_BE_FRAMED if _FRAMED_JSON.match(value) else describe_value_error(value, error)
         raise Undecodable(f"not JSON: {message}") from None
 
 

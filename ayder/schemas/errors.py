@@ -13,7 +13,7 @@ import attrs
 import msgspec
 
 from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
-from ayder.model.saved_json import value_fault, with_line
+from ayder.model.saved_json import describe_value_error, with_line
 
 __all__ = [
     "ALWAYS_READ_BYTES",
@@ -110,7 +110,7 @@ def json_of(text: str | bytes) -> Any:
         return msgspec.json.decode(text)
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         data = text if isinstance(text, bytes) else text.encode(errors="surrogatepass")
-        raise Undecodable(f"not JSON: {with_line(value_fault(data, error), data)}") from error
+        raise Undecodable(f"not JSON: {with_line(describe_value_error(data, error), data)}") from error
 
 
 @attrs.frozen

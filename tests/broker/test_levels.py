@@ -60,7 +60,7 @@ def test_the_level_waits_for_every_member(level: int, peers: Any, saved: Any, co
     broker, connections = Broker(), network(**peers)
     with pytest.raises(AyderError, match=", ".join(nodes)) as refused:
         levels_of(broker, connections, saved).put_first(level, COMMAND)
-    assert (refused.value.code, refused.value.facts) == (code, {"nodes": nodes})
+    assert (refused.value.code, refused.value.details) == (code, {"nodes": nodes})
     assert broker.first == [] and connections.oldest_version == 1
 
 

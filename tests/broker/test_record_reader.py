@@ -121,7 +121,7 @@ def test_what_the_disk_lost_is_said_to_be_lost() -> None:
     log.store.read_runs = lambda *a, **k: []  # type: ignore[method-assign]
     with pytest.raises(AyderError) as caught:
         log.fetch(3, 10, 1000)
-    assert (caught.value.code, caught.value.facts) == (ErrorCode.STORAGE_DAMAGED, {"offset": 3})
+    assert (caught.value.code, caught.value.details) == (ErrorCode.STORAGE_DAMAGED, {"offset": 3})
 
 
 def test_a_rotten_run_is_storage_damage_and_not_an_accident() -> None:

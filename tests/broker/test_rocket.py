@@ -190,7 +190,7 @@ def test_rk4_memory_that_is_full_refuses_and_takes_again_when_there_is_room() ->
     partition, memory = topic.partitions[0], topic.partitions[0].memory
     with pytest.raises(AyderError) as caught:
         fill(partition)
-    assert caught.value.code is ErrorCode.MEMORY_FULL and caught.value.facts == {"limit_bytes": 20_000}
+    assert caught.value.code is ErrorCode.MEMORY_FULL and caught.value.details == {"limit_bytes": 20_000}
     assert 15_000 < memory.used_bytes <= 20_000 and memory.refused == 1
     full = partition.next_offset
     assert 50 < full < 200
@@ -314,8 +314,8 @@ def test_rk2_an_epoch_that_is_over_is_refused_whatever_is_asked() -> None:
     demand_epoch("e1", partition)
     with pytest.raises(AyderError) as caught:
         demand_epoch("e0", partition)
-    assert caught.value.code is ErrorCode.EPOCH_CHANGED and caught.value.facts == {"epoch": "e1"}
+    assert caught.value.code is ErrorCode.EPOCH_CHANGED and caught.value.details == {"epoch": "e1"}
     topic.end()
     with pytest.raises(AyderError) as caught:
         demand_epoch("e1", partition)
-    assert caught.value.facts == {"epoch": None}
+    assert caught.value.details == {"epoch": None}

@@ -364,8 +364,8 @@ def test_a_refusal_says_what_stands() -> None:
     block = encode_block([encode_command(CommitOffsets((CommitOffset(1, 0, "g", 1),))), keyed(0, b"y", b"k")])
     beyond, reused = state.apply(LogEntry(3, 1, EntryKind.BLOCK, 9, block), Placement(1, 0))
     assert isinstance(beyond, AyderError) and isinstance(reused, AyderError)
-    assert beyond.facts == {"offset": 1, "log_start_offset": 0, "high_watermark": 1}
-    assert reused.facts == {"offset": 0}
+    assert beyond.details == {"offset": 1, "log_start_offset": 0, "high_watermark": 1}
+    assert reused.details == {"offset": 0}
 
 
 @pytest.mark.parametrize(("committed", "lag"), [(-1, 7), (0, 7), (2, 7), (3, 6), (8, 1), (9, 0), (12, 0)])

@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 from ayder.broker.broker import Broker
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, KeyChange, Operation, Settle
 from ayder.broker.state.machine import StateMachine
-from ayder.broker.state.queues import StepsTaken
+from ayder.broker.state.queues import OpsApplied
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.config.loading import load_config
 from ayder.kv.commands import ANY_VERSION, KvDecided, KvDeleted, KvStored, encode_delete, encode_put, namespace_prefix, stored_key
@@ -27,7 +27,7 @@ from ayder.kv.transactions import NO_USE
 from ayder.model.commands import (
     KV_DELETE,
     KV_PUT,
-    QUEUE_STEPS,
+    QUEUE_OPS,
     CommitOffset,
     CommitOffsets,
     CreateTopic,
@@ -39,7 +39,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
+from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
 from ayder.model.runs import encode_records, encode_values
 from ayder.raft.driver import Driver
@@ -208,7 +208,7 @@ class Model:
                 if self.held.get(offset) != lease:
                     return ("refused", number)
                 del self.held[offset]
-                self.waiting |= {offset} if one.kind is StepKind.NACK else set()
+                self.waiting |= {offset} if one.kind is QueueOpKind.NACK else set()
             else:
                 assert isinstance(one, Commit)
                 place = (one.command.group, one.command.topic_id << 16 | one.command.partition)
@@ -226,7 +226,7 @@ def answered(wanted: Transaction, result: object) -> object:
     assert isinstance(result, KvDecided)
     outcome = decode_outcome(result.outcome)
     if outcome.error is not None:
-        return ("refused", outcome.error.facts["operation"])
+        return ("refused", outcome.error.details["operation"])
     offsets, versions = iter(outcome.offsets), iter(result.versions)
     return [
         next(offsets)[1] if isinstance(one, Append) else next(versions)
@@ -274,7 +274,7 @@ class Serial(RuleBasedStateMachine):
             max_size=2,
             unique_by=lambda one: one[:2],
         ),
-        settled=st.dictionaries(st.integers(0, 3), st.sampled_from([StepKind.ACK, StepKind.NACK]), max_size=2),
+        settled=st.dictionaries(st.integers(0, 3), st.sampled_from([QueueOpKind.ACK, QueueOpKind.NACK]), max_size=2),
         key=st.sampled_from([b"", b"", b"k1", b"k2"]),
         order=st.randoms(use_true_random=False),
     )
@@ -350,8 +350,8 @@ class Serial(RuleBasedStateMachine):
     @rule(offset=st.integers(0, 3))
     def lease(self, offset: int) -> None:
         body = QUEUE_HEAD.pack(self.state.queues.by_name[1, "q"].queue_id)
-        body += encode_step(Step(StepKind.LEASE, 0, offset, 1, 0, 1 << 40))
-        self.node.broker.submit(QUEUE_STEPS, body, Told(self.expect(lambda: StepsTaken([self.model.lease(offset)]))))
+        body += encode_op(QueueOp(QueueOpKind.LEASE, 0, offset, 1, 0, 1 << 40))
+        self.node.broker.submit(QUEUE_OPS, body, Told(self.expect(lambda: OpsApplied([self.model.lease(offset)]))))
 
     @rule()
     def propose(self) -> None:
@@ -467,7 +467,7 @@ def test_a_topic_that_is_deleted_meanwhile_refuses_everything() -> None:
     node.broker.proposals.transact(transaction(put(KEYS[0]), Append(UIDS[0], 0, None), waiter=Told(told.append)))
     node.write()
     error = decode_outcome(told[0].outcome).error
-    assert error is not None and (error.code, error.facts["operation"]) == (ErrorCode.TOPIC_NOT_FOUND, 1)
+    assert error is not None and (error.code, error.details["operation"]) == (ErrorCode.TOPIC_NOT_FOUND, 1)
     assert not node.broker.state.kv.revision
 
 

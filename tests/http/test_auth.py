@@ -28,7 +28,7 @@ def test_the_scheme_is_read_in_any_case_and_the_space_is_optional(header: bytes)
 def test_everything_else_is_refused_in_the_same_words(header: bytes | None) -> None:
     with pytest.raises(AyderError) as caught:
         authenticator("one", "two").authenticate(header)
-    assert (caught.value.code, caught.value.message, caught.value.facts) == (
+    assert (caught.value.code, caught.value.message, caught.value.details) == (
         ErrorCode.UNAUTHORIZED, "a valid token is needed, in the header 'Authorization: Bearer TOKEN'", {},
     )  # fmt: skip
 
@@ -107,7 +107,7 @@ def test_a_missing_scope_is_named_as_it_would_be_configured() -> None:
     for action, resource, scope in (("produce", "t", "produce:t"), ("admin", None, "admin"), ("describe", "t", "consume:t")):
         with pytest.raises(AyderError) as caught:
             Principal("p", ("kv",)).require(action, resource)
-        assert caught.value.code is ErrorCode.FORBIDDEN and caught.value.facts == {"scope": scope}
+        assert caught.value.code is ErrorCode.FORBIDDEN and caught.value.details == {"scope": scope}
 
 
 def test_answers_about_scopes_are_not_kept_without_bound() -> None:

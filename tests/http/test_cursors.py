@@ -69,7 +69,7 @@ def test_one_that_was_changed_or_cut_is_refused() -> None:
         assert refusal(made, text[:end]).code is ErrorCode.INVALID_REQUEST
     for at in range(len(text)):
         changed = text[:at] + (b"A" if text[at : at + 1] != b"A" else b"B") + text[at + 1 :]
-        assert refusal(made, changed).facts["parameter"] == "cursor"
+        assert refusal(made, changed).details["parameter"] == "cursor"
     for odd in (b"", b"0", b"x" * 50, b"a b", b"\xff", text + b"=", text * 2, b"%41"):
         assert refusal(made, odd).code is ErrorCode.INVALID_REQUEST
 
@@ -77,7 +77,7 @@ def test_one_that_was_changed_or_cut_is_refused() -> None:
 def test_one_of_another_topic_or_release_is_refused_with_the_reason() -> None:
     text = cursors().cursor(TopicPosition((1,)))
     again = refusal(cursors(index=9), text)
-    assert again.facts["topic_id"] == topic(index=9).identity(CLUSTER)
+    assert again.details["topic_id"] == topic(index=9).identity(CLUSTER)
     assert "deleted and created again" in again.message and topic().identity(CLUSTER) in again.message
     body = b"\2" + urlsafe_b64decode(text + b"=" * (-len(text) % 4))[1:-2]
     later = urlsafe_b64encode(body + (crc32(body) & 0xFFFF).to_bytes(2, "little")).rstrip(b"=")

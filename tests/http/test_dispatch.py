@@ -178,7 +178,7 @@ def test_integers_are_exact_and_bounded(number: int) -> None:
     else:
         with pytest.raises(AyderError) as caught:
             query.integer("n")
-        assert caught.value.facts["parameter"] == "n"
+        assert caught.value.details["parameter"] == "n"
 
 
 @pytest.mark.parametrize("text", ["+1", " 1", "1 ", "1_0", "0x1", "1.0", "1e1", "٣", "NaN", "--1", "-"])

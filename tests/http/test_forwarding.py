@@ -120,7 +120,7 @@ async def say_that_another_leads(stream: trio.SocketStream) -> None:
 async def test_a_leader_that_leads_no_more_did_surely_nothing() -> None:
     """Its client does not follow redirects: this node waits until it knows who leads, and asks there."""
     error = await failing("POST", say_that_another_leads)
-    assert error.code is ErrorCode.NO_QUORUM and error.facts["leader_url"]
+    assert error.code is ErrorCode.NO_QUORUM and error.details["leader_url"]
 
 
 async def test_a_leader_that_cannot_be_reached_did_surely_nothing() -> None:

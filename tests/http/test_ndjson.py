@@ -88,7 +88,7 @@ def test_a_batch_is_never_cut(line: bytes) -> None:
     assert len(split((line + b"\n") * 10, 10)) == 10
     with pytest.raises(AyderError) as caught:
         split((line + b"\n") * 11, 10)
-    assert (caught.value.code, caught.value.facts["max_records"]) == (ErrorCode.PAYLOAD_TOO_LARGE, 10)
+    assert (caught.value.code, caught.value.details["max_records"]) == (ErrorCode.PAYLOAD_TOO_LARGE, 10)
 
 
 @pytest.mark.parametrize("body", [b"a\n" * 4_000_000, b'"\n' * 4_000_000, b"{}\n" * 2_700_000])
@@ -172,7 +172,7 @@ def test_a_mistake_is_refused_with_its_line(line: bytes) -> None:
     with pytest.raises(AyderError) as caught:
         parse(b'{"value":"first"}', b"", line or b"{", b'{"value":"last"}')
     assert caught.value.code in (ErrorCode.INVALID_REQUEST, ErrorCode.INVALID_JSON)
-    assert caught.value.facts["line"] == 2
+    assert caught.value.details["line"] == 2
     assert caught.value.message.startswith("line 2: ")
 
 

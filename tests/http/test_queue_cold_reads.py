@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from ayder.broker.queues.line import Line
+from ayder.broker.queues.line import Dispatcher
 from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running
 
@@ -24,17 +24,17 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
 @pytest.fixture(autouse=True)
 def fail_on_spinning(monkeypatch: pytest.MonkeyPatch) -> None:
     """Count passes instead of waiting for a timeout."""
-    hand_out, idle = Line.hand_out, 0
+    acquire, idle = Dispatcher.acquire, 0
 
     def counted(*arguments):
         nonlocal idle
-        handout = hand_out(*arguments)
+        handout = acquire(*arguments)
         idle = 0 if handout.count else idle + 1
         if idle > MAX_PASSES_WITHOUT_RECORDS:
             pytest.fail("the receive loop spins")
         return handout
 
-    monkeypatch.setattr(Line, "hand_out", counted)
+    monkeypatch.setattr(Dispatcher, "acquire", counted)
 
 
 async def fill(client: Client, rng: random.Random, partitions: int) -> dict[tuple[int, int], str]:

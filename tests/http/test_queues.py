@@ -9,7 +9,7 @@ import msgspec
 import pytest
 import trio
 
-from ayder.broker.queues.desk import QueueDesk
+from ayder.broker.queues.desk import QueueCoordinator
 from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running, scoped_tokens
 
@@ -116,14 +116,14 @@ async def test_a_worker_whose_time_is_over_before_its_turn_gets_what_is_there(mo
     async with running() as client:
         await client.produce("t", b"0", b"1")
         assert values(await receive(client, "limit=1")) == ["0"]
-        (line,) = client.application._context.queues._lines.values()
+        (line,) = client.application._context.queues._dispatchers.values()
         got: list[dict[str, Any]] = []
 
         async def wait() -> None:
             got.extend(await receive(client, "wait_ms=20"))
 
-        monkeypatch.setattr(QueueDesk, "at_once", lambda *_: None)  # as if the record had to be read from the disk
-        async with line.turn, trio.open_nursery() as nursery:
+        monkeypatch.setattr(QueueCoordinator, "receive_nowait", lambda *_: None)  # as if the record had to be read from the disk
+        async with line.select_lock, trio.open_nursery() as nursery:
             nursery.start_soon(wait)
         assert values(got) == ["1"]
 
@@ -433,5 +433,5 @@ async def test_an_idle_queue_does_not_keep_its_last_block() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await receive(client)
-        (line,) = client.node.queues._lines.values()
-        assert (line.steps._open, line.steps._block) == (None, None)
+        (line,) = client.node.queues._dispatchers.values()
+        assert (line.batcher._open, line.batcher._block) == (None, None)

@@ -19,7 +19,7 @@ def refused(limiter: RateLimiter, who: Principal, now_s: float) -> dict[str, int
     with pytest.raises(AyderError) as caught:
         limiter.check(who, now_s)
     assert caught.value.code is ErrorCode.RATE_LIMITED
-    return caught.value.facts
+    return caught.value.details
 
 
 def test_a_token_without_limits_has_no_headers() -> None:

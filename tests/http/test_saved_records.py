@@ -105,7 +105,7 @@ def test_json_that_no_query_could_read_is_refused_with_its_place(body: bytes, sa
         return
     with pytest.raises(AyderError, match=said) as caught:
         values(body)
-    assert caught.value.facts["line"] == line
+    assert caught.value.details["line"] == line
 
 
 def test_a_batch_of_json_is_never_cut() -> None:

@@ -29,7 +29,7 @@ def once(
 
 def refusal(result: KvResult, code: ErrorCode) -> dict[str, object]:
     assert isinstance(result, AyderError) and result.code is code, result
-    return result.facts
+    return result.details
 
 
 def get(log: KvLog, key: bytes) -> KvEntry | None:

@@ -304,7 +304,7 @@ async def test_keys_expire_on_an_idle_node_and_are_removed(tmp_path: Path) -> No
         await put(client, b"stays", b"")
         await put(client, b"k", b"v", ttl_ms=300)
         error = await until_gone(client, b"k")
-        assert (error.code, error.facts) == (ErrorCode.KEY_NOT_FOUND, {"expired": True})
+        assert (error.code, error.details) == (ErrorCode.KEY_NOT_FOUND, {"expired": True})
         with trio.fail_after(20):
             while keys_of(client).store.keys > 1:
                 await trio.sleep(0.01)

@@ -30,7 +30,7 @@ keys = st.sampled_from(KEYS)
 
 def plain(result: Result) -> object:
     if isinstance(result, AyderError):
-        return (result.code.wire, result.facts.get("expected"), result.facts.get("current"))
+        return (result.code.wire, result.details.get("expected"), result.details.get("current"))
     return result
 
 

@@ -123,7 +123,7 @@ async def test_an_entry_that_needs_a_damaged_key_waits_for_it(tmp_path: Path, ha
         await filled(client)
         version = keys_of(client).get("ns", b"0300").version
         harm(tmp_path)
-        assert (await put(client, b"0300", b"no", expected=version + 1)).facts["current"] == version
+        assert (await put(client, b"0300", b"no", expected=version + 1)).details["current"] == version
         stored = await put(client, b"0300", b"yes", expected=version)
         assert type(stored) is KvStored and not client.node.broker.state.kv.damage
         await client.node.kv_flusher.flush()

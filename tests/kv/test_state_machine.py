@@ -28,7 +28,7 @@ def value(log: KvLog, key: bytes) -> bytes | None:
 
 def mismatch(result: object) -> tuple[int, int]:
     assert isinstance(result, AyderError) and result.code is ErrorCode.CAS_MISMATCH, result
-    return result.facts["expected"], result.facts["current"]
+    return result.details["expected"], result.details["current"]
 
 
 def version(result: object) -> int:
@@ -290,7 +290,7 @@ def test_a_compacted_revision_is_rejected_with_the_oldest_available() -> None:
     assert log.store.oldest_revision == 16
     with pytest.raises(AyderError) as refused:
         log.store.changes_since(14, NS, 10, 1 << 20)
-    assert (refused.value.code, refused.value.facts["oldest_revision"]) == (ErrorCode.REVISION_COMPACTED, 16)
+    assert (refused.value.code, refused.value.details["oldest_revision"]) == (ErrorCode.REVISION_COMPACTED, 16)
     assert [one.revision for one in log.store.changes_since(15, NS, 10, 1 << 20)[0]] == [16, 17, 18, 19, 20]
     with pytest.raises(AyderError) as refused:
         log.store.changes_since(21, NS, 10, 1 << 20)

@@ -119,7 +119,7 @@ async def assert_goes_on(path: Path, before: Seen) -> None:
     async with living(path) as client:
         assert seen(client) == before
         await put(client, b"goes on", b"yes")
-        assert (await put(client, b"goes on", b"yes", expected=0)).facts["current"] == before.facts[0] + 1
+        assert (await put(client, b"goes on", b"yes", expected=0)).details["current"] == before.facts[0] + 1
         await delete(client, b"goes on")
 
 

@@ -345,7 +345,7 @@ def without_membership(data: bytes) -> bytes:
         streams=streams_of(image),
         level=image.level,
         timestamps=image.timestamps,
-        queues=QueueTable.of(image.queues),
+        queues=QueueTable.from_image(image.queues),
         erasures=image.erasures,
     )
     return kept.encode()

@@ -17,7 +17,7 @@ import msgspec
 
 from ayder.model.commands import DeleteStream, PutStream, SetStreamState, StreamCommand, StreamStep
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.fence import RUNNING, Fence, judge
+from ayder.model.fence import RUNNING, Fence, check_fence
 from ayder.model.records import topic_of
 
 __all__ = ["Stream", "StreamChanged", "StreamStepped", "StreamTable"]
@@ -81,7 +81,7 @@ class StreamTable:
     def apply(self, command: StreamCommand, index: int, log_time_ms: int) -> StreamChanged | StreamStepped | AyderError:
         """Apply a command of the entry at ``index``. A step that does not count is no error: the result says so."""
         stream = self.by_name.get(command.name)
-        counts, _ = judge(None if stream is None else stream.fence, command)
+        counts, _ = check_fence(None if stream is None else stream.fence, command)
         if isinstance(command, StreamStep):
             if counts and stream is not None:
                 stream.seq, stream.facts, stream.stepped_at_ms = command.seq, command.facts, log_time_ms

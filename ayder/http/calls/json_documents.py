@@ -14,7 +14,7 @@ from typing import Final
 
 import msgspec
 
-from ayder.model.saved_json import json_fault
+from ayder.model.saved_json import describe_json_error
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["BrokenJson", "array_elements", "joined_objects"]
@@ -40,7 +40,7 @@ class BrokenJson(Exception):
 
 def _broken(text: bytes, at: int, error: msgspec.DecodeError) -> BrokenJson:
     """The exception for a mistake that was found in the value at ``at``."""
-    reason, _, place = json_fault(text[at:], error).partition(" (byte ")
+    reason, _, place = describe_json_error(text[at:], error).partition(" (byte ")
     number, _, habit = place.partition(")")
     return BrokenJson(reason + habit, at + int(number or 0))
 

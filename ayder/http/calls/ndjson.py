@@ -28,7 +28,7 @@ from ayder.model.csv_text import csv_objects
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import encode_headers
-from ayder.model.saved_json import json_fault
+from ayder.model.saved_json import describe_json_error
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
 __all__ = ["GivenRecord", "GivenValue", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
@@ -230,12 +230,12 @@ def parse_records(
             check_depth(line)
             records.append(typed_record(decode_in_steps(_decode_line, line, meter), max_key_bytes, max_headers))
         except AyderError as error:
-            raise AyderError(error.code, f"line {number}: {error.message}", **{**error.facts, "line": number}) from None
+            raise AyderError(error.code, f"line {number}: {error.message}", **{**error.details, "line": number}) from None
         except msgspec.ValidationError as error:
             said = refused_field(str(error), GivenRecord).message
             raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {said}", line=number) from None
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
-            message = f"line {number}: {json_fault(line, error)}"
+            message = f"line {number}: {describe_json_error(line, error)}"
             raise AyderError(ErrorCode.INVALID_REQUEST, message, line=number) from None
     return records
 

@@ -14,9 +14,9 @@ import attrs
 import msgspec
 
 from ayder.broker.queues import dead_letters
-from ayder.broker.queues.dead_letters import Letter
-from ayder.broker.queues.desk import USUAL_SETTINGS
-from ayder.broker.queues.facts import facts_of, records_in_flight
+from ayder.broker.queues.dead_letters import LeasedRecord
+from ayder.broker.queues.desk import DEFAULT_QUEUE_SETTINGS
+from ayder.broker.queues.facts import queue_stats, records_in_flight
 from ayder.broker.queues.redrive import redrive as redrive_letters
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
@@ -48,7 +48,7 @@ class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
     max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MOST_ATTEMPTS)] | None = None
     dead_letter: str | None = None
     backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MOST_MS)], ...], msgspec.Meta(max_length=100)] = (
-        USUAL_SETTINGS.backoff_ms
+        DEFAULT_QUEUE_SETTINGS.backoff_ms
     )
 
 
@@ -123,7 +123,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
-    facts = await facts_of(context.broker, queue)
+    facts = await queue_stats(context.broker, queue)
     now_ms = context.broker.driver.clock_ms()
     records = [
         {
@@ -137,7 +137,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     ]
     owners = {}
     if queue.settings.order == BY_PARTITION:
-        owners = {"workers": [queue.ledgers[partition.uid].owner or None for partition in topic.partitions]}
+        owners = {"workers": [queue.in_flight[partition.uid].owner or None for partition in topic.partitions]}
     body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(facts), **owners}
     return json_response({**body, "records": records})
 
@@ -166,12 +166,12 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return Work(run)
 
 
-def _chosen(conditions: list[Condition]) -> Callable[[Letter], bool]:
+def _chosen(conditions: list[Condition]) -> Callable[[LeasedRecord], bool]:
     passes = predicate(conditions) if conditions else None
     return (lambda _letter: True) if passes is None else (lambda letter: passes(_as_object(letter)))
 
 
-def _as_object(letter: Letter) -> dict[str, Any]:
+def _as_object(letter: LeasedRecord) -> dict[str, Any]:
     """What the conditions of a filter see of a dead letter."""
     try:
         demand_few_parts(letter.value)
@@ -197,7 +197,7 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
     async def run() -> Response:
         purged, commits = 0, []
         for number, partition in enumerate(topic.partitions):
-            ledger = queue.ledgers[partition.uid]
+            ledger = queue.in_flight[partition.uid]
             purged += partition.next_offset - ledger.frontier + ledger.size
             if partition.next_offset > 0:
                 commits.append(CommitOffset(topic.topic_id, number, group, partition.next_offset - 1, True))

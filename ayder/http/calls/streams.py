@@ -95,7 +95,7 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
         _authorize_stored(request, stream)
     except AyderError as refusal:
         if refusal.code is ErrorCode.FORBIDDEN:
-            refusal.facts["stream"] = name
+            refusal.details["stream"] = name
         raise
     return stream
 

@@ -28,7 +28,7 @@ from ayder.http.params import invalid
 from ayder.kv.api import MAX_TTL_MS
 from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import BACKOFF_MS, StepKind
+from ayder.model.queue_steps import BACKOFF_MS, QueueOpKind
 from ayder.model.records import Record, check_name
 from ayder.model.runs import encode_records
 
@@ -190,7 +190,7 @@ class Plan:
             self._add(body)
         except AyderError as error:
             message = f"operation {number}: {error.message}"
-            raise AyderError(error.code, message, **{**error.facts, "operation": number}) from None
+            raise AyderError(error.code, message, **{**error.details, "operation": number}) from None
         except UnicodeError:
             raise AyderError(ErrorCode.INVALID_JSON, f"operation {number}: json is not UTF-8", operation=number) from None
 
@@ -206,9 +206,9 @@ class Plan:
             case [CommitOperation() as commit]:
                 self._commit(commit)
             case [NackOperation() as nack]:
-                self._settle(nack, StepKind.NACK, BACKOFF_MS if nack.delay_ms is None else nack.delay_ms, nack.reason)
+                self._settle(nack, QueueOpKind.NACK, BACKOFF_MS if nack.delay_ms is None else nack.delay_ms, nack.reason)
             case [AckOperation() as ack]:
-                self._settle(ack, StepKind.ACK, 0)
+                self._settle(ack, QueueOpKind.ACK, 0)
             case _:
                 text = f"exactly one of {', '.join(OperationBody.__struct_fields__)} is needed"
                 raise AyderError(ErrorCode.INVALID_REQUEST, text)
@@ -285,13 +285,13 @@ class Plan:
         )
         return CommitAll(tuple([Commit(one.command, ANY) for one in commands]), body.cursor, expected)
 
-    def _settle(self, body: AckOperation, kind: StepKind, delay_ms: int, reason: str = "") -> None:
+    def _settle(self, body: AckOperation, kind: QueueOpKind, delay_ms: int, reason: str = "") -> None:
         topic = self._topic("consume", body.topic)
         queue = existing(self.context, topic, check_name("group", body.group))
         self._receipts += len(body.receipts)
         ranges = ranges_of(list(dict.fromkeys(body.receipts)), queue)
         self._receipt_ranges += len(ranges)
-        if kind is StepKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
+        if kind is QueueOpKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
             self.reasons[len(self.operations)] = reason
         self.operations.append(Settle(queue, kind, tuple(ranges), delay_ms))
 
@@ -309,9 +309,9 @@ class Plan:
             topic = context.broker.state.catalogue.by_id.get(given_back.queue.topic_id)
             if topic is None:
                 continue  # the operation is refused when it is judged
-            found = await context.queues.last_letters(given_back.queue, topic, given_back.ranges, reason, most)
+            found = await context.queues.plan_nack(given_back.queue, topic, given_back.ranges, reason, most)
             into = tuple({uid: None for uid, _ in found.records})
-            self.operations[number] = attrs.evolve(given_back, ranges=found.again, buried=found.last, into=into)
+            self.operations[number] = attrs.evolve(given_back, ranges=found.redeliver, buried=found.exhausted, into=into)
             for uid, record in found.records:
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)

@@ -35,7 +35,7 @@ from ayder.kv.idempotency import DIGEST_BYTES, Use
 from ayder.kv.transactions import NO_USE, first_outcome
 from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import StepKind
+from ayder.model.queue_steps import QueueOpKind
 
 __all__ = ["ROUTES", "TransactionBody"]
 
@@ -64,7 +64,7 @@ class _Receipt(WriteReceipt):
         error = outcome.error
         if error is not None:
             if self.detail.has_idempotency_key:
-                error.facts["duplicate"] = result.duplicate
+                error.details["duplicate"] = result.duplicate
             self.resolve(error_response(error))
             return
         tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
@@ -88,7 +88,7 @@ class _Receipt(WriteReceipt):
                 else:
                     found.append({"deleted": version > 0, **({"revision": version} if version else {})})
             elif isinstance(operation, Settle):
-                word = "acked" if operation.kind is StepKind.ACK else "nacked"
+                word = "acked" if operation.kind is QueueOpKind.ACK else "nacked"
                 found.append({word: sum(count for _, _, count, _ in operation.held)})
             elif isinstance(operation, CommitAll):
                 found.append({"committed_cursor": operation.cursor})
@@ -171,7 +171,7 @@ async def _check_values(context: Context, plan: Plan) -> None:
                 await context.schema_check.check_all(topic.schema, values)
             except AyderError as error:
                 if error.code is ErrorCode.SCHEMA_MISMATCH:
-                    error.facts["operation"] = numbers[error.facts["record"]]
+                    error.details["operation"] = numbers[error.details["record"]]
                 raise
 
 

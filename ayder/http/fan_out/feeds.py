@@ -149,7 +149,7 @@ class _Subscriber:
                     await feed.wait()
             await send(event("end", {"reason": reason}))
         except AyderError as error:
-            await send(event("error", {"error": error.code.wire, "message": error.message, **error.facts}))
+            await send(event("error", {"error": error.code.wire, "message": error.message, **error.details}))
         finally:
             feed.leave()
             self._place.leave()

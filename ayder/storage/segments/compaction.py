@@ -140,7 +140,7 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
                 continue
             run = Run(payload[at : at + length])
             base_offset = indexed.base_offset(run.uid, frame.position + FRAME_HEADER_BYTES + at)
-            if mask.names(run) if base_offset is None else mask.means(run.uid, base_offset, run):
+            if mask.has_erased_key(run) if base_offset is None else mask.erased_indexes(run.uid, base_offset, run):
                 return True
     return False
 

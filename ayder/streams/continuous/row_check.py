@@ -72,8 +72,8 @@ class RowCheck:
                 if error.code is not ErrorCode.SCHEMA_MISMATCH:
                     raise
                 which = f"schema {schema.name!r} of topic {topic!r}"
-                message = f"a row does not match {which}: {error.facts['path']}: {error.facts['reason']}"
-                raise AyderError(error.code, message, topic=topic, **error.facts) from None
+                message = f"a row does not match {which}: {error.details['path']}: {error.details['reason']}"
+                raise AyderError(error.code, message, topic=topic, **error.details) from None
             checked = schema
 
     def _schema(self, topic: str) -> TopicSchema | None:
@@ -87,7 +87,7 @@ class RowCheck:
         except AyderError as error:
             if error.code is not ErrorCode.SCHEMA_MISMATCH:
                 raise
-            return {name: fact for name, fact in error.facts.items() if name != "record"}
+            return {name: fact for name, fact in error.details.items() if name != "record"}
         return None
 
 

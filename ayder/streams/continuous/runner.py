@@ -196,7 +196,7 @@ class StreamRunner:
         """Discard a step that does not fit in a log entry, and go back to the last applied one."""
         if max_changes == 1:
             raise StreamFailed(
-                f"the result of a single record exceeds the maximum log entry size of {error.facts['max_bytes']} bytes; "
+                f"the result of a single record exceeds the maximum log entry size of {error.details['max_bytes']} bytes; "
                 "select fewer fields, or raise cluster.max_frame_bytes and raft.max_queued_bytes"
             ) from error
         parts = await self._begin()

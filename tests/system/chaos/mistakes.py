@@ -188,14 +188,14 @@ Broker.step = apart
 
 NO_FENCE = """
 import ayder.kv.state_machine, ayder.broker.state.streams as table
-judge = table.judge
+judge = table.check_fence
 
 def careless(fence, command):
     if fence is not None and type(command) is table.StreamStep:
         return True, fence._replace(seq=command.seq)
     return judge(fence, command)
 
-table.judge = ayder.kv.state_machine.judge = careless
+table.check_fence = ayder.kv.state_machine.check_fence = careless
 """
 
 REPLAYS = """

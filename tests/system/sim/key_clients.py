@@ -160,7 +160,7 @@ class KeyClients:
     def failed(self, call: KeyCall, error: AyderError) -> None:
         """Refused, a condition that did not hold, or nobody knows."""
         if error.code is ErrorCode.CAS_MISMATCH:
-            self._mismatch(call, int(str(error.facts["current"])))
+            self._mismatch(call, int(str(error.details["current"])))
         elif error.code.outcome is Outcome.NOT_APPLIED:
             call.refusals += 1
             self._world.schedule(0.2 * self._world.knobs.election_ms, self._give_up, call, call.attempts)

@@ -152,8 +152,8 @@ class TransactionClients:
                 self._ends[partition] = max(self._ends[partition], offset + 1)
             self._committed[attempt.first] = max(self._committed[attempt.first], max(0, attempt.offset))
         elif answer.code is ErrorCode.CONDITION_FAILED:
-            current = answer.facts["current"]
-            known = self._ends if answer.facts["operation"] == 0 else self._committed
+            current = answer.details["current"]
+            known = self._ends if answer.details["operation"] == 0 else self._committed
             known[attempt.first] = NOTHING if current is None else int(str(current))
         self._world.schedule(self._rng.expovariate(1 / self._world.knobs.delay_ms), self._next, attempt)
 
@@ -202,7 +202,7 @@ class TransactionClients:
         self.refused += 1
         before = [one for one in states if one[0] < attempt.index][-1:]
         met = [one for one in states if one[0] == attempt.index] + before
-        column = 1 if attempt.answer.facts["operation"] == 0 else 2
+        column = 1 if attempt.answer.details["operation"] == 0 else 2
         found = [state[column][attempt.first] for state in met]
-        current = attempt.answer.facts["current"]
+        current = attempt.answer.details["current"]
         assert (NOTHING if current is None else current) in found, ("X-3: refused for what was not so", attempt, found)
