@@ -1,4 +1,4 @@
-"""CSV files as spreadsheets save them, as JSON objects."""
+"""Conversion of CSV files, as spreadsheets export them, to JSON objects."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def test_one_table_saved_in_many_ways(data: bytes) -> None:
 
 @pytest.mark.parametrize("delimiter", [",", ";", "\t", "|"])
 @pytest.mark.parametrize("quoting", [csv.QUOTE_MINIMAL, csv.QUOTE_ALL])
-def test_the_delimiter_is_found_beside_those_in_texts(delimiter: str, quoting: Any) -> None:
+def test_the_delimiter_is_detected_despite_other_delimiters_in_cells(delimiter: str, quoting: Any) -> None:
     table = [["Betrag, EUR", "tax; rate", "note"], ["5 EUR", "a, b", 'say "hi"'], ["two\nlines", "x;y", "tab\there"]]
     file = io.StringIO(newline="")
     csv.writer(file, delimiter=delimiter, quoting=quoting).writerows(table)
@@ -63,7 +63,7 @@ def test_true_and_false_as_excel_and_python_write_them() -> None:
 
 
 def test_codes_of_one_column_have_one_type() -> None:
-    """A post code, and an article: as numbers, some of them would find no partner in a join with the same codes in JSON."""
+    """Postcodes and article numbers: if some became numbers, they would not match the same codes from JSON in a join."""
     data = b"zip,article,n,at,size\n01067,4711,3,2026-03-01,12\n80331,TEE-1,,7,12 kg\n,,1.5,,n/a\n"
     assert list(csv_objects(data, 10)) == [
         b'{"zip":"01067","article":"4711","n":3,"at":"2026-03-01","size":12}',
@@ -75,16 +75,16 @@ def test_codes_of_one_column_have_one_type() -> None:
 @pytest.mark.parametrize(
     ("data", "said"),
     [
-        (b"a,b\n1,2\n1,2,3\n", "line 3: it has 3 values, and the first line names 2 columns"),
-        (b"a,b\n1\n", "line 2: it has 1 values"),
+        (b"a,b\n1,2\n1,2,3\n", "line 3: the row has 3 values, but the first line names 2 columns"),
+        (b"a,b\n1\n", "line 2: the row has 1 values"),
         (b"sep=,\na,a\n", "line 2: two columns are named 'a'"),
         (b"a,,b\n", "line 1: column 2 has no name"),
-        (b"Sales 2026\n\na;b\n1;2\n", "line 3: it has 2 values, and the first line only 'Sales 2026': remove what is above"),
+        (b"Sales 2026\n\na;b\n1;2\n", "line 3: the row has 2 values, but the first line has only 'Sales 2026'; remove any"),
         (b'a,b\n"1,2\n', "line 2: unexpected end"),
         (b"a,b\nM\xfcller,1\n", r"line 2, byte 2 \(0xfc\) is not UTF-8"),
     ],
 )
-def test_a_mistake_is_named_with_its_line(data: bytes, said: str) -> None:
+def test_an_error_names_its_line(data: bytes, said: str) -> None:
     with pytest.raises(ValueError, match=said):
         list(csv_objects(data, 10))
 
@@ -118,7 +118,7 @@ def test_a_wide_header_takes_linear_time_and_has_a_limit() -> None:
     header = b",".join(b"c%d" % number for number in range(100_000))
     with pytest.raises(ValueError, match="two columns are named 'c99999'"):
         csv_objects(header.removeprefix(b"c0,") + b",c99999", 10)
-    with pytest.raises(ValueError, match="line 1: it has more than 100000 columns"):
+    with pytest.raises(ValueError, match="line 1: the row has more than 100000 columns"):
         csv_objects(header + b",x", 10)
 
 

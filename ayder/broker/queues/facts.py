@@ -1,7 +1,4 @@
-"""How a queue stands: for people who look at it, and for the metrics.
-
-Must not know: HTTP, names of metrics.
-"""
+"""Queue statistics for the status endpoint and for metrics."""
 
 from __future__ import annotations
 
@@ -18,51 +15,51 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
 from ayder.storage.interface import RunEntry
 
-__all__ = ["InFlight", "QueueFacts", "facts_of", "records_in_flight", "sample"]
+__all__ = ["InFlightRecord", "QueueStats", "queue_stats", "records_in_flight", "sample"]
 
 
 @attrs.frozen(slots=True)
-class QueueFacts:
-    """Counts of records, by what the queue has yet to do with them."""
+class QueueStats:
+    """A queue's record counts by state. The field names are also JSON fields of the status response."""
 
     ready: int
-    """Never read yet."""
+    """Records that the queue has not read yet."""
     in_flight: int
-    """With a worker."""
+    """Records that are leased to a worker."""
     delayed: int
-    """Read, and not with a worker: their delay or backoff lasts, or records of their key come first."""
+    """Records that were read but are not leased: they wait for a delay, a backoff or an earlier record with the same key."""
     dead: int
     removed: int
     oldest_ms: int | None
-    """For how long the oldest unfinished record has been in the topic; ``None``: there is none."""
+    """Age of the oldest unacknowledged record in milliseconds, or ``None`` if there is none."""
 
 
 @attrs.frozen(slots=True)
-class InFlight:
-    """One record that is with a worker, or waits."""
+class InFlightRecord:
+    """A record that is leased to a worker or is waiting for delivery."""
 
     partition: int
     offset: int
     attempt: int
     leased: bool
     until_ms: int
-    """Log time: when the lease or the delay ends."""
+    """Log time at which the lease or the delay expires."""
 
 
-async def facts_of(broker: Broker, queue: Queue) -> QueueFacts:
-    """The counts, with the age of the oldest record, whose time may have to be read from the disk."""
+async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
+    """Return a queue's statistics. Finding the age of the oldest record may require a disk read."""
     state, ready, floors = broker.state, 0, list[tuple[int, int]]()
-    for uid, ledger in queue.ledgers.items():
+    for uid, records in queue.in_flight.items():
         partition = state.catalogue.partition(uid)
         if partition is not None:
-            ready += max(0, partition.next_offset - ledger.frontier)
-            if ledger.floor < partition.next_offset:
-                floors.append((uid, ledger.floor))
-    leased = sum(ledger.leased for ledger in queue.ledgers.values())
-    waiting = sum(ledger.size for ledger in queue.ledgers.values()) - leased
+            ready += max(0, partition.next_offset - records.frontier)
+            if records.floor < partition.next_offset:
+                floors.append((uid, records.floor))
+    leased = sum(records.leased for records in queue.in_flight.values())
+    waiting = sum(records.size for records in queue.in_flight.values()) - leased
     oldest = await trio.to_thread.run_sync(partial(_first_time, broker.store.find_run, floors)) if floors else None
     age_ms = None if oldest is None else max(0, broker.driver.clock_ms() - oldest)
-    return QueueFacts(ready, leased, waiting, queue.dead, queue.removed, age_ms)
+    return QueueStats(ready, leased, waiting, queue.dead, queue.removed, age_ms)
 
 
 def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
@@ -70,25 +67,25 @@ def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tu
     return min((entry.log_time_ms for entry in found if entry is not None), default=None)
 
 
-def records_in_flight(queue: Queue, most: int) -> list[InFlight]:
-    """The first records of each partition that are with a worker or wait, up to ``most``."""
-    return list(islice(_each(queue), most))
+def records_in_flight(queue: Queue, limit: int) -> list[InFlightRecord]:
+    """Return up to ``limit`` leased or waiting records, ordered by partition and offset."""
+    return list(islice(_each(queue), limit))
 
 
-def _each(queue: Queue) -> Iterator[InFlight]:
-    for uid, ledger in queue.ledgers.items():
-        for chunk in ledger.chunks:
+def _each(queue: Queue) -> Iterator[InFlightRecord]:
+    for uid, records in queue.in_flight.items():
+        for chunk in records.chunks:
             for offset, until_ms, lease, attempts in zip(chunk.offsets, chunk.until, chunk.leases, chunk.attempts, strict=True):
-                yield InFlight(partition_of(uid), offset, attempts, lease > 0, until_ms)
+                yield InFlightRecord(partition_of(uid), offset, attempts, lease > 0, until_ms)
 
 
-async def sample(broker: Broker, most: int) -> dict[tuple[str, str], QueueFacts]:
-    """The facts of the first ``most`` queues, by group and topic."""
+async def sample(broker: Broker, limit: int) -> dict[tuple[str, str], QueueStats]:
+    """Return the statistics of the first ``limit`` queues, keyed by group and topic name."""
     found, time_slice = {}, TimeSlice()
-    for queue in list(islice(broker.state.queues.by_id.values(), most)):
+    for queue in list(islice(broker.state.queues.by_id.values(), limit)):
         topic = broker.state.catalogue.by_id.get(queue.topic_id)
         if topic is not None:
-            found[queue.group, topic.name] = await facts_of(broker, queue)
+            found[queue.group, topic.name] = await queue_stats(broker, queue)
         if time_slice.is_over:
             await time_slice.next()
     return found

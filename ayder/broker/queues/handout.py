@@ -1,7 +1,4 @@
-"""Records on their way to a worker: read already, and leased as soon as the log has it.
-
-Owns: which step of the command stands for which records. Must not know: how they were chosen, how they are shown.
-"""
+"""The options and the result of a receive request, and helpers for pages of records."""
 
 from __future__ import annotations
 
@@ -11,21 +8,32 @@ from typing import Final, Protocol
 import attrs
 
 from ayder.broker.queues.delays import Delivery, delivery_of
-from ayder.broker.queues.open_steps import Outcome, Taker
+from ayder.broker.queues.open_steps import OpWaiter, Outcome
 from ayder.broker.record_reader import Page, Slice
 from ayder.model.errors import AyderError
-from ayder.model.queue_steps import Step
+from ayder.model.queue_steps import QueueOp
 from ayder.model.runs import HEADERS
 
-__all__ = ["Both", "Handout", "Leased", "Settlement", "Wanted", "deliveries", "has_headers", "nothing", "part_of", "weight_of"]
+__all__ = [
+    "AckAndReceiveWaiter",
+    "LeasedBatch",
+    "LeasedRange",
+    "ReceiveOptions",
+    "Settlement",
+    "deliveries",
+    "empty_batch",
+    "has_headers",
+    "page_bytes",
+    "slice_page",
+]
 
 
 _NOT_DELAYED: Final[Delivery] = (0, "")
 
 
 @attrs.frozen(slots=True)
-class Wanted:
-    """What a worker asks for."""
+class ReceiveOptions:
+    """The parameters of a worker's receive request."""
 
     limit: int
     max_bytes: int
@@ -34,103 +42,106 @@ class Wanted:
 
 
 @attrs.define(slots=True, eq=False)
-class Leased:
-    """Consecutive records of one partition that belong to a worker. ``attempts``: of each; ``None``: it is the first for all."""
+class LeasedRange:
+    """Consecutive records of one partition under one lease.
+
+    ``attempts`` holds each record's attempt number, or is ``None`` if all of them are first deliveries.
+    """
 
     page: Page
     lease: int = 0
     attempts: list[int] | None = None
 
 
-class Handout:
-    """What one call of a worker gets. Implements ``Taker``."""
+class LeasedBatch:
+    """The records selected for one receive request, and the operations that lease them. Implements ``OpWaiter``.
 
-    __slots__ = ("_pages", "_settled", "count", "has_old", "leased", "on_done", "steps")
+    The records have already been read, but are not leased until the operations have been applied.
+    """
 
-    def __init__(self, settled: Callable[[Handout, bool], None]) -> None:
-        """``settled`` is called with whether all steps counted, before ``on_done``."""
-        self._settled = settled
+    __slots__ = ("_on_resolved", "_pages", "count", "leased", "may_redeliver", "on_done", "ops")
+
+    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None]) -> None:
+        """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
+        self._on_resolved = on_resolved
         self._pages: dict[int, Page] = {}
-        """By the number of its step."""
-        self.steps: list[Step] = []
+        """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
+        self.ops: list[QueueOp] = []
         self.count = 0
-        self.has_old = False
-        """Whether some of the records were given out before."""
-        self.leased: list[Leased] = []
-        """Filled in once the leases are applied."""
+        self.may_redeliver = False
+        """Whether any of the records was read earlier, and so may be a redelivery."""
+        self.leased: list[LeasedRange] = []
+        """The leases that were granted. Empty until the operations have been applied."""
         self.on_done: Callable[[AyderError | None], None] | None = None
 
-    def add(self, step: Step, page: Page | None) -> None:
-        """A step, and the records that it leases."""
+    def add(self, op: QueueOp, page: Page | None) -> None:
+        """Add an operation, together with the records that it leases, if any."""
         if page is not None:
-            self._pages[len(self.steps)] = page
-            self.count += step.count
-        self.steps.append(step)
+            self._pages[len(self.ops)] = page
+            self.count += op.count
+        self.ops.append(op)
 
     @property
     def slices(self) -> list[Slice]:
         """The records that were chosen, whether or not their leases will be granted."""
         return [piece for page in self._pages.values() for piece in page.slices]
 
-    def taken(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
-        """See ``Taker``. Leases that were refused, because something came in between, are left out."""
+    def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
+        """Record the leases that were granted, omitting those rejected because of a concurrent change."""
         for number, page in self._pages.items():
             lease = outcomes[number]
             if lease:
                 assert isinstance(lease, int), lease
-                self.leased.append(Leased(page, lease))
-        self._settled(self, 0 not in outcomes)
-        self._tell(None)
+                self.leased.append(LeasedRange(page, lease))
+        self._on_resolved(self, 0 not in outcomes)
+        self._notify(None)
 
     def failed(self, error: AyderError) -> None:
-        """See ``Taker``."""
-        self._settled(self, False)
-        self._tell(error)
+        self._on_resolved(self, False)
+        self._notify(error)
 
-    def _tell(self, error: AyderError | None) -> None:
-        """Call ``on_done``, and forget it: who waits refers to this object, and a circle would wait for the garbage collector."""
+    def _notify(self, error: AyderError | None) -> None:
+        """Call ``on_done`` and clear it. The callback refers back to this batch, so keeping it would leave a reference cycle."""
         on_done, self.on_done = self.on_done, None
         if on_done is not None:
             on_done(error)
 
 
-class Settlement(Taker, Protocol):
-    """What a worker says of the records that it had before."""
+class Settlement(OpWaiter, Protocol):
+    """Acknowledgements of earlier records, which a worker sends together with its next receive request."""
 
     @property
-    def steps(self) -> Sequence[Step]:
-        """One for each lease."""
+    def ops(self) -> Sequence[QueueOp]:
+        """One operation for each lease."""
         ...
 
 
-class Both:
-    """Divides the outcomes of one request. Implements ``Taker``."""
+class AckAndReceiveWaiter:
+    """Splits the outcomes of a combined request between its acknowledgements and its leases. Implements ``OpWaiter``."""
 
-    __slots__ = ("_before", "_handout")
+    __slots__ = ("_batch", "_settlement")
 
-    def __init__(self, before: Settlement, handout: Handout) -> None:
-        self._before = before
-        self._handout = handout
+    def __init__(self, settlement: Settlement, batch: LeasedBatch) -> None:
+        self._settlement = settlement
+        self._batch = batch
 
-    def taken(self, outcomes: Sequence[Outcome], log_index: int) -> None:
-        """See ``Taker``."""
-        count = len(self._before.steps)
-        self._before.taken(outcomes[:count], log_index)
-        self._handout.taken(outcomes[count:], log_index)
+    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+        count = len(self._settlement.ops)
+        self._settlement.applied(outcomes[:count], log_index)
+        self._batch.applied(outcomes[count:], log_index)
 
     def failed(self, error: AyderError) -> None:
-        """See ``Taker``."""
-        self._before.failed(error)
-        self._handout.failed(error)
+        self._settlement.failed(error)
+        self._batch.failed(error)
 
 
-def nothing() -> Handout:
-    """What a worker gets when nobody looked."""
-    return Handout(lambda _handout, _all_counted: None)
+def empty_batch() -> LeasedBatch:
+    """Return a batch with no records that belongs to no dispatcher."""
+    return LeasedBatch(lambda _batch, _all_succeeded: None)
 
 
-def part_of(page: Page, first: int, count: int) -> Page:
-    """Some consecutive records of a page."""
+def slice_page(page: Page, first: int, count: int) -> Page:
+    """Return the ``count`` records of ``page`` that start at offset ``first``."""
     if first == page.start_offset and count == page.count:
         return page
     slices = []
@@ -143,20 +154,20 @@ def part_of(page: Page, first: int, count: int) -> Page:
 
 
 def has_headers(page: Page) -> bool:
-    """Whether a record of a page may have headers."""
+    """Return whether any record in ``page`` may have headers."""
     for piece in page.slices:  # noqa: SIM110 - most pages of a worker have one run
         if piece.cached.run.flags & HEADERS:
             return True
     return False
 
 
-def weight_of(page: Page) -> int:
-    """The bytes of a page's records."""
+def page_bytes(page: Page) -> int:
+    """Return the size in bytes of the values, keys and headers in ``page``."""
     return sum(piece.cached.run.weight_until(piece.last) - piece.cached.run.weight_until(piece.first) for piece in page.slices)
 
 
 def deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
-    """When each record of a page may be delivered, and to whom; ``correction_ms`` is that of today's timestamps."""
+    """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction."""
     for piece in page.slices:
         cached = piece.cached
         log_time_ms = cached.timestamp_ms - cached.correction_ms
