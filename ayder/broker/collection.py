@@ -1,9 +1,9 @@
-"""Collection of log segments: which are deleted, rewritten or joined so that disk space comes back and their number stays small.
+"""Segment garbage collection: deletes, rewrites and merges log segments to free disk space and limit their number.
 
-Owns: what is worth it, and the order in which it needs the least room. Must not know: when collections run, which segments they
-may touch (``log_cleaner.py``), formats, Trio. Worker threads call everything here.
+This module decides which segments are worth collecting, and orders them so that the least free space is needed.
+``log_cleaner.py`` decides when to collect and which segments are eligible. Everything here runs in worker threads.
 
-Each operation is crash-safe by itself, and one that finds no room leaves the old segment for the next round.
+Each operation is crash-safe on its own. One that runs out of disk space leaves the old segment for the next round.
 """
 
 from __future__ import annotations
@@ -27,24 +27,24 @@ _JOIN_RATIO = 2
 
 
 LogStarts = dict[int, tuple[int, ...]]
-"""The log starts of each topic's partitions, by topic id."""
+"""The log start offsets of each topic's partitions, by topic id."""
 
 
 @attrs.frozen(slots=False)
 class SegmentCollector:
-    """Collects segments of one log store."""
+    """Garbage-collects the segments of one log store."""
 
     store: LogStore
     starts: LogStarts
-    """Topics that are not in here are deleted."""
+    """Log start offsets. A topic that is missing here has been deleted."""
     live_ratio: float
-    """A segment is rewritten when less than this share of it would remain."""
+    """A segment is rewritten when less than this fraction of it would remain."""
     max_bytes: int
-    """Segments are joined up to this size."""
+    """Maximum size of a merged segment."""
 
     @cached_property
     def log_starts(self) -> Mapping[int, int]:
-        """The log start of each partition by uid."""
+        """The log start offset of each partition, by uid."""
         return {
             partition_uid(topic_id, number): start
             for topic_id, starts in self.starts.items()
@@ -52,9 +52,10 @@ class SegmentCollector:
         }
 
     def _weigh(self, info: SegmentInfo) -> tuple[int, int]:
-        """About how large a segment would be with its retained runs only, and the bytes of its other runs.
+        """Estimate a segment's size with only its retained runs, and the size of its other runs, in bytes.
 
-        A damaged segment stays as it is, and so does one that went or changed meanwhile.
+        A segment that is damaged, or was deleted or changed concurrently, is reported as fully retained so that it is left
+        alone.
         """
         store, segment_id = self.store, info.segment_id
         try:
@@ -62,7 +63,9 @@ class SegmentCollector:
                 return store.compacted_bytes(segment_id, self.log_starts), store.dead_bytes(segment_id, self.log_starts)
             return store.live_bytes(segment_id, self.log_starts), 0
         except CorruptLog as damage:
-            logger.error("a damaged segment stays as it is", extra={"segment": segment_id, "damage": str(damage)})
+            logger.error(
+                "cannot collect a damaged segment; leaving it unchanged", extra={"segment": segment_id, "damage": str(damage)}
+            )
         except LookupError:
             pass
         return info.size_bytes, 0
@@ -71,14 +74,15 @@ class SegmentCollector:
         return remaining == 0 or remaining < self.live_ratio * info.size_bytes
 
     def worth_collecting(self, infos: Sequence[SegmentInfo]) -> list[SegmentInfo]:
-        """Those that hold little or nothing retained, the emptiest first: on a full disk each makes room for the next."""
+        """Return the segments that retain little or nothing, emptiest first, so that each frees space for the next."""
         found = sorted(((self._weigh(info)[0], info) for info in infos), key=lambda one: one[0])
         return [info for remaining, info in found if self._is_worth_it(info, remaining)]
 
     def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
-        """Bytes of records that collecting these segments would free once they are sealed and covered by two checkpoints.
+        """Return the record bytes that collecting these segments would free once they are sealed and covered by two checkpoints.
 
-        With ``export_bytes``, other commands count too, as far as they exceed the size of the KV export that replaces them.
+        If ``export_bytes`` is given, other commands count too, to the extent that they exceed the KV export that replaces
+        them.
         """
         weighed = [(info, *self._weigh(info)) for info in infos]
         found = [(info.size_bytes - remaining, dead) for info, remaining, dead in weighed if self._is_worth_it(info, remaining)]
@@ -86,36 +90,46 @@ class SegmentCollector:
         return records if export_bytes is None else max(records, sum(freed for freed, _ in found) - export_bytes)
 
     def collect(self, info: SegmentInfo) -> int:
-        """Delete or rewrite a segment. Returns the bytes freed."""
+        """Delete or rewrite a segment and return the number of bytes freed."""
         try:
             if self.store.live_bytes(info.segment_id, self.log_starts) == 0:
                 return self.store.drop_segment(info.segment_id)
             return self.store.rewrite_segment(info.segment_id, self.log_starts)
-        except StorageFull as full:  # a deletion, too, records the number of the segment; the next round tries again
-            logger.warning("no room to collect a segment", extra={"segment": info.segment_id, "reason": str(full)})
-        except CorruptLog as damage:  # the old file stays, and its readers get an error
-            logger.error("a damaged segment stays as it is", extra={"segment": info.segment_id, "damage": str(damage)})
+        except StorageFull as full:  # even a deletion needs space, to record the segment id; the next round retries
+            logger.warning(
+                "not enough disk space to collect a segment; will retry", extra={"segment": info.segment_id, "reason": str(full)}
+            )
+        except CorruptLog as damage:  # the old file is kept, and reads from it fail
+            logger.error(
+                "cannot collect a damaged segment; leaving it unchanged",
+                extra={"segment": info.segment_id, "damage": str(damage)},
+            )
         return 0
 
     def join(self, segment_ids: Sequence[int]) -> int:
-        """Make one segment of neighbours. Returns the bytes freed."""
+        """Merge adjacent segments into one and return the number of bytes freed."""
         store = self.store
         if not frees_space(store):
             return 0
         try:
             return store.join_segments(segment_ids, self.log_starts)
         except StorageFull as full:
-            logger.warning("no room to join segments", extra={"segments": list(segment_ids), "reason": str(full)})
+            logger.warning(
+                "not enough disk space to merge segments; will retry", extra={"segments": list(segment_ids), "reason": str(full)}
+            )
         except CorruptLog as damage:
-            logger.error("damaged segments stay as they are", extra={"segments": list(segment_ids), "damage": str(damage)})
+            logger.error(
+                "cannot merge damaged segments; leaving them unchanged",
+                extra={"segments": list(segment_ids), "damage": str(damage)},
+            )
         return 0
 
 
 def neighbours_to_join(infos: Sequence[SegmentInfo], allowed: Collection[int], max_bytes: int) -> list[list[int]]:
-    """The ids of ``allowed`` segments that are worth joining, in groups of neighbours; ``infos`` are all, oldest first.
+    """Return groups of adjacent ``allowed`` segment ids that are worth merging. ``infos`` lists all segments, oldest first.
 
-    A segment joins newer ones that together have half its size or more. So a record is copied a logarithmic number of times, and
-    what remains is either about ``max_bytes`` large or more than twice as large as the next one.
+    A segment is merged with newer ones that together are at least half its size. A record is therefore copied a logarithmic
+    number of times, and each remaining segment is either close to ``max_bytes`` or more than twice as large as the next.
     """
     found: list[list[int]] = []
     sizes: list[int] = []

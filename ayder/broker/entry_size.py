@@ -24,7 +24,7 @@ _MESSAGE_OVERHEAD_BYTES: Final = 64 * KIB
 _ENCODING_OVERHEAD_BYTES: Final = MIB
 """``raft.max_queued_bytes`` may equal the largest request body, whose encoded form is slightly larger."""
 _ESTIMATE_MARGIN_BYTES: Final = 512 * KIB
-"""The size of a block that is still gathering commands is an estimate."""
+"""Safety margin, because the size of a block that is still accepting commands is only an estimate."""
 _MAX_STORED_BYTES: Final = 1 << 30
 """Lengths and positions within an entry are stored in 32 bits."""
 
@@ -52,12 +52,12 @@ class EntryLimits:
 
     @classmethod
     def of(cls, config: Config) -> EntryLimits:
-        """The limits that follow from a node's settings."""
+        """Derive the limits from a node's settings."""
         standalone = min(config.raft.max_queued_bytes + _ENCODING_OVERHEAD_BYTES, _MAX_STORED_BYTES)
         replicated = min(standalone, config.cluster.max_frame_bytes - _MESSAGE_OVERHEAD_BYTES)
         return cls(standalone, replicated, min(config.raft.max_block_bytes, replicated - _ESTIMATE_MARGIN_BYTES))
 
 
 def encoded_size(commands: Iterable[tuple[int, bytes]]) -> int:
-    """The number of bytes that encoded commands add to a block."""
+    """Return the number of bytes that these encoded commands add to a block."""
     return sum(len(body) + COMMAND_HEADER_BYTES for _, body in commands)

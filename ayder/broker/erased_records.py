@@ -1,7 +1,7 @@
-"""What readers of this node must not see, though its files may still hold it: records that were erased.
+"""Hides erased records from readers while this node's files may still contain them.
 
-Owns: how far this node has written its files anew, the mask for reads from disk, who forgets records that are in memory. Must not
-know: the rule (``model/erasing.py``), files.
+Tracks how far this node has rewritten its files, builds the mask that filters reads from disk, and evicts erased records from
+caches. ``model/erasing.py`` defines which records an erasure matches.
 """
 
 from __future__ import annotations
@@ -15,33 +15,36 @@ __all__ = ["ErasedRecords"]
 
 
 class ErasedRecords:
-    """``known`` gives the erasures of the replicated state; ``hide_history`` is the first of ``histories``."""
+    """This node's progress on erasures.
+
+    ``known`` returns the erasures in the replicated state. ``hide_history`` is the first callback in ``histories``.
+    """
 
     def __init__(self, known: Callable[[], tuple[Erasure, ...]], hide_history: Callable[[], None]) -> None:
         self._known = known
         self.histories = [hide_history]
-        """Called when keys of the key-value store were erased: show the changes so far to no watcher."""
+        """Callbacks that hide the change history from KV watchers after KV keys are erased."""
         self._masked: tuple[Erasure, ...] | None = None
-        """The erasures for which the mask was made."""
+        """The erasures from which the current mask was built."""
         self._mask = Mask()
         self.done_index: LogIndex = 0
-        """Of erasures up to here no file of this node has anything left."""
-        self.has_older_parts = False
-        """Whether parts of a snapshot are here that a leader sent before it was done itself."""
+        """No file on this node contains data from erasures up to this log index."""
+        self.has_stale_partial_snapshot = False
+        """Whether this node holds a partial snapshot that a leader sent before it had finished erasing."""
         self.replacements = 0
-        """How often other files took the place of those that this node had."""
+        """How many times this node's files have been replaced, for example by a snapshot."""
         self.keys_until: LogIndex = 0
-        """The newest erasure for which the files of the key-value store were written anew."""
+        """The newest erasure for which the KV store's files were rewritten."""
         self.keys_index: LogIndex = 0
-        """The entry of the export that was made then."""
+        """Log index of the KV export made by that rewrite."""
         self.holders: list[Callable[[Collection[int]], None]] = []
-        """Called with partition uids: drop the records of these partitions that are in memory."""
+        """Callbacks that evict the cached records of the given partition uids."""
         self.leftovers: list[Callable[[], bool]] = []
-        """Each frees some memory of what was dropped, and returns whether there is more."""
+        """Callbacks that each free some evicted records and return whether any remain."""
 
     @property
     def mask(self) -> Mask:
-        """For reads from disk. As long as nothing changes it is the same object."""
+        """The filter for reads from disk. The same object is returned until the set of pending erasures changes."""
         known = self._known()
         if known is not self._masked:
             self._masked, self._mask = known, Mask(one for one in known if one.index > self.done_index)
@@ -49,12 +52,12 @@ class ErasedRecords:
 
     @property
     def clean_index(self) -> LogIndex:
-        """What this node tells others: of erasures up to here it has nothing left at all."""
-        return 0 if self.has_older_parts else self.done_index
+        """The progress reported to other nodes: no data from erasures up to this index remains, even in partial snapshots."""
+        return 0 if self.has_stale_partial_snapshot else self.done_index
 
     def forget(self, erasures: Sequence[Erasure]) -> None:
-        """These erasures count from now on."""
-        if erasures and erasures[0].index <= self.done_index:  # the log was cut or replaced, and is applied again
+        """Start hiding the data of these erasures by evicting it from caches and from the KV history."""
+        if erasures and erasures[0].index <= self.done_index:  # the log was truncated or replaced and is being replayed
             self.reach(0)
         uids = {uid for erasure in erasures for uid in erasure.ends}
         for forget in self.holders if uids else ():
@@ -63,7 +66,7 @@ class ErasedRecords:
             self.hide_history()
 
     def reach(self, index: LogIndex) -> None:
-        """The files of this node have nothing left of erasures up to ``index``; 0: they are others, and nobody has looked."""
+        """Record that this node's files are clean of erasures up to ``index``. Pass 0 after the files were replaced."""
         self.done_index, self._masked = index, None
         if not index:
             self.replacements += 1
@@ -72,6 +75,6 @@ class ErasedRecords:
             self.hide_history()
 
     def hide_history(self) -> None:
-        """Show no watcher what changed so far in the key-value store."""
+        """Hide all KV store changes so far from watchers."""
         for hide in self.histories:
             hide()

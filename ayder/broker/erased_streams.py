@@ -1,8 +1,7 @@
-"""Says which continuous queries may still remember what was erased.
+"""Determines which continuous queries may still hold erased data in their state.
 
-Their operators keep groups and records in the key-value store. A query that had read an erased topic searches that state
-(``streams/continuous/erased_state.py``), and puts a mark beside it. Owns: the mark, who owes it. Must not know: what operators
-remember.
+Query operators keep groups and records in the KV store. A query that has read an affected topic scans that state
+(``streams/continuous/erased_state.py``) and then stores a marker next to it.
 """
 
 from __future__ import annotations
@@ -16,32 +15,33 @@ from ayder.kv.commands import STREAM_STATE, namespace_prefix
 from ayder.model.entries import LogIndex
 from ayder.model.erasing import Erasure
 
-__all__ = ["STATE_KEY_BYTES", "are_clean", "have_read", "mark_key", "owed_by", "state_prefix"]
+__all__ = ["STATE_KEY_BYTES", "are_clean", "have_read", "mark_key", "pending_erasures", "state_prefix"]
 
 STATE_KEY_BYTES: Final = 8
-"""Behind ``state_prefix`` stands a number, big-endian."""
+"""Size of the big-endian number that follows ``state_prefix`` in each key."""
 _MARK: Final = b"\xff" * STATE_KEY_BYTES
 
 
 def state_prefix(incarnation: int) -> bytes:
-    """The prefix of the stored keys that hold the operators' state of one incarnation of a query."""
+    """Return the KV key prefix for the operator state of one incarnation of a query."""
     return namespace_prefix(STREAM_STATE) + incarnation.to_bytes(8, "big")
 
 
 def mark_key(incarnation: int) -> bytes:
-    """The stored key behind all of that state. It has the index of the last erasure for which the state was searched."""
+    """Return the marker's key, which sorts after all operator state. Its value is the index of the last erasure processed."""
     return state_prefix(incarnation) + _MARK
 
 
 def have_read(state: StateMachine, topic_ids: Collection[int]) -> bool:
-    """Whether the state of any continuous query may come from these topics."""
+    """Return whether the state of any continuous query may derive from these topics."""
     return any(not stream.topic_ids.isdisjoint(topic_ids) for stream in state.streams.by_name.values()) or _has_orphans(state)
 
 
-def owed_by(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:
-    """The erasures for which the state of a query has yet to be searched; all up to ``done_index`` are known to be done.
+def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:
+    """Return the erasures that a query has yet to apply to its state. Those up to ``done_index`` are known to be complete.
 
-    A query that has not read anything yet owes them too: then it is known that what it reads came later. Raises ``KvDamaged``.
+    A query that has not read anything yet must process them too, which proves that whatever it reads came later. Raises
+    ``KvDamaged``.
     """
     known = state.erasures.known
     after = max(stream.created_index, done_index)
@@ -54,12 +54,12 @@ def owed_by(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[E
 
 
 def are_clean(state: StateMachine, done_index: LogIndex) -> bool:
-    """Whether no continuous query remembers anything erased, nor is state of a deleted one left. Raises ``KvDamaged``."""
-    return not any(owed_by(state, one, done_index) for one in state.streams.by_name.values()) and not _has_orphans(state)
+    """Return whether all queries have applied all erasures and no deleted query's state remains. Raises ``KvDamaged``."""
+    return not any(pending_erasures(state, one, done_index) for one in state.streams.by_name.values()) and not _has_orphans(state)
 
 
 def _has_orphans(state: StateMachine) -> bool:
-    """Whether there is state of queries that were deleted; the leader deletes it soon."""
+    """Return whether any state of deleted queries remains. The leader removes it shortly."""
     existing = {stream.incarnation for stream in state.streams.by_name.values()}
     space, after = namespace_prefix(STREAM_STATE), b""
     while page := state.kv.page(space, after, 1, 1).entries:

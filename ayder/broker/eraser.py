@@ -1,9 +1,7 @@
-"""The task that erases records from the files of this node, after readers have stopped to see them.
+"""The background task that removes erased records from this node's files, after they have been hidden from readers.
 
-Each node does so by itself. Members tell how far they are, so that a leader can say what is left.
-
-Owns: when it is tried, what is known of the other members. Must not know: which segments may be written anew
-(``log_cleaner.py``), formats, HTTP.
+Each node does this independently. Members report their progress so that the leader can tell which of them are not finished.
+``log_cleaner.py`` decides which segments may be rewritten.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.erased_streams import are_clean, have_read
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.state.erasures import ErasureBegun
 from ayder.kv.backend import KvDamaged
@@ -35,23 +33,26 @@ __all__ = ["Eraser"]
 
 logger = logging.getLogger("ayder.eraser")
 
-_LOOK_INTERVAL_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 _RETRY_S: Final = 5.0
 _ENTRIES_FOR_FOLLOWERS: Final = 200
-_PARTS_LOOK_S: Final = 5.0
+_PARTS_CHECK_INTERVAL_S: Final = 5.0
 _KEPT_PARTS_S: Final = 60.0
-"""So long the parts of an interrupted snapshot may wait to be continued, where they may hold what was erased."""
+"""How long, in seconds, a partial snapshot that may contain erased data is kept for its transfer to resume."""
 
 
 class Eraser:
-    """``told`` gives what other nodes have said: up to which erasure they are done."""
+    """Starts erasures and completes them on this node.
+
+    ``peer_progress`` returns the newest erasure that each other node has reported as complete.
+    """
 
     def __init__(
         self,
         broker: Broker,
         cleaner: LogCleaner,
-        levels: CommandLevels,
-        told: Callable[[], Mapping[NodeId, LogIndex]],
+        levels: FeatureLevels,
+        peer_progress: Callable[[], Mapping[NodeId, LogIndex]],
         *,
         new_salt: Callable[[], bytes],
         directory: str,
@@ -59,30 +60,31 @@ class Eraser:
         self._broker = broker
         self._cleaner = cleaner
         self._levels = levels
-        self._told = told
+        self._peer_progress = peer_progress
         self._new_salt = new_salt
         self._directory = directory
         self.done_listeners: list[Callable[[], None]] = []
-        """Called when the files of this node have nothing left of what was erased."""
-        self.queries_at_rest: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
-        """Makes a block in which no continuous query computes anything from what is about to be erased."""
+        """Called when this node's files no longer contain any erased data."""
+        self.suspend_queries: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+        """Returns a context manager that suspends continuous queries, so that they derive nothing from data about to be erased.
+        """
         self._state_gone: tuple[LogIndex, int, LogIndex] = (0, 0, 0)
-        """An erasure, ``replacements`` then, and an entry: behind it no continuous query remembers anything of the erasure."""
+        """(erasure index, ``replacements`` at the time, log index after which no continuous query holds that erasure's data)."""
         self._parts_since: float | None = None
-        """Since when parts of a snapshot are known to be here."""
+        """When a partial snapshot was first seen on this node."""
         self._sent_after: LogIndex = 0
-        """Up to which erasure all others were done when none was here."""
-        self._next_look = 0.0
+        """The newest erasure that all other nodes had completed when there was last no partial snapshot here."""
+        self._next_parts_check = 0.0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Erase until cancelled."""
+        """Complete pending erasures until cancelled."""
         if self._directory:
-            self._broker.erased.has_older_parts = await trio.to_thread.run_sync(has_received, self._directory)
+            self._broker.erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
             self._broker.erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
         task_status.started()
-        owed_entries = _ENTRIES_FOR_FOLLOWERS
+        noop_entries_left = _ENTRIES_FOR_FOLLOWERS
         while True:
-            await trio.sleep_until(next_wake(trio.current_time(), _LOOK_INTERVAL_S))
+            await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))
             known, erased = self._broker.state.erasures.known, self._broker.erased
             for free_some in erased.leftovers:
                 has_more = free_some()
@@ -90,19 +92,19 @@ class Eraser:
                     await trio.lowlevel.checkpoint()
                     has_more = free_some()
             if known and self._directory:
-                await self._look_for_parts(known[-1].index)
+                await self._check_partial_snapshot(known[-1].index)
             if not known or known[-1].index <= erased.done_index:
-                if owed_entries and self._is_awaited():
-                    owed_entries -= 1
+                if noop_entries_left and self._is_awaited():
+                    noop_entries_left -= 1
                     await self._cleaner.append_entry()
                 continue
-            owed_entries = _ENTRIES_FOR_FOLLOWERS
+            noop_entries_left = _ENTRIES_FOR_FOLLOWERS
             before, until = erased.replacements, self._gone_from_state(known[-1].index)
             if until and not (await self._cleaner.erase(erased.mask, until) and await self._reach(known[-1].index, before)):
                 await trio.sleep(_RETRY_S)
 
     def _gone_from_state(self, index: LogIndex) -> LogIndex:
-        """The entry up to which files are written anew for an erasure; 0 while a continuous query may remember it."""
+        """Return the log index up to which files must be rewritten for an erasure, or 0 while a query may still hold its data."""
         erased, state = self._broker.erased, self._broker.state
         if self._state_gone[:2] != (index, erased.replacements):
             try:
@@ -111,41 +113,41 @@ class Eraser:
             except KvDamaged:
                 return 0
             if erased.mask.deleted:
-                erased.hide_history()  # the queries deleted rows of their tables
+                erased.hide_history()  # the queries have deleted rows from their tables
             self._state_gone = (index, erased.replacements, state.applied_index if erased.mask.deleted else index)
         return self._state_gone[2]
 
     def _is_awaited(self) -> bool:
-        """Whether this node leads others that are not done yet: each of their checkpoints takes a new entry."""
+        """Return whether this node leads followers that are still erasing. Each of their checkpoints needs a new entry."""
         driver, known = self._broker.driver, self._broker.state.erasures.known
         return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
 
-    async def _look_for_parts(self, index: LogIndex) -> None:
-        """Parts of a snapshot that were sent before the sender had erased are copies too, if the transfer was interrupted."""
+    async def _check_partial_snapshot(self, index: LogIndex) -> None:
+        """Check for an interrupted snapshot transfer, which may contain data that its sender had not yet erased."""
         now, snapshots = trio.current_time(), self._broker.driver.snapshots
         if snapshots is None:
-            self._broker.erased.has_older_parts = False
-        if snapshots is None or now < self._next_look:
+            self._broker.erased.has_stale_partial_snapshot = False
+        if snapshots is None or now < self._next_parts_check:
             return
-        self._next_look = now + _PARTS_LOOK_S
-        others_done = min(self._told().values(), default=0)
+        self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
+        others_done = min(self._peer_progress().values(), default=0)
         if not await trio.to_thread.run_sync(has_received, self._directory):
             self._parts_since, self._sent_after = None, others_done
         elif self._parts_since is None:
             self._parts_since = now
-        elif now - self._parts_since > _KEPT_PARTS_S and self._broker.erased.has_older_parts:
+        elif now - self._parts_since > _KEPT_PARTS_S and self._broker.erased.has_stale_partial_snapshot:
             snapshots.receiver.let_go()
-        self._broker.erased.has_older_parts = self._parts_since is not None and self._sent_after < index
+        self._broker.erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
 
     async def _older_copies_released(self) -> None:
-        """Wait until every file is let go that was pinned for a backup, the archive or a follower before it was written anew."""
+        """Wait until all files that were pinned for a backup, the archive or a follower before the rewrite are released."""
         older = await trio.to_thread.run_sync(pinned_files, self._directory)
         while older:
-            await trio.sleep(_LOOK_INTERVAL_S)
+            await trio.sleep(_POLL_INTERVAL_S)
             older &= await trio.to_thread.run_sync(pinned_files, self._directory)
 
     async def _reach(self, index: LogIndex, replacements: int) -> bool:
-        """The files have nothing left; returns False where others took their place meanwhile."""
+        """Record that erasures up to ``index`` are complete. Return False if the files were replaced in the meantime."""
         erased = self._broker.erased
         if self._directory:
             await self._older_copies_released()
@@ -153,33 +155,36 @@ class Eraser:
                 await trio.to_thread.run_sync(save_erased, self._directory, index)
                 if erased.replacements != replacements:
                     await trio.to_thread.run_sync(forget_erased, self._directory)
-            except OSError as error:  # the next start looks again
-                logger.info("it was not saved how far this node has erased", extra={"reason": str(error)})
-            self._next_look = 0.0
-            await self._look_for_parts(index)  # some may have come since the last look
+            except OSError as error:  # the files are checked again at the next start
+                logger.info(
+                    "could not save erasure progress; the files will be checked again at the next start",
+                    extra={"reason": str(error)},
+                )
+            self._next_parts_check = 0.0
+            await self._check_partial_snapshot(index)  # a transfer may have started since the last check
         if erased.replacements != replacements:
             return False
         erased.reach(index)
-        for tell in self.done_listeners:
-            tell()
-        logger.info("what was erased is gone from the files of this node", extra={"until": index})
+        for listener in self.done_listeners:
+            listener()
+        logger.info("erased data has been removed from this node's files", extra={"until": index})
         return True
 
     def prepare(self) -> None:
-        """Call it before the first step of an erasure. Raises ``AyderError`` (not_supported) where none is possible."""
+        """Raise the feature level; call this before starting an erasure. Raises ``AyderError`` (not_supported)."""
         if not erases_records(self._broker.store):
-            raise AyderError(ErrorCode.NOT_SUPPORTED, "the log store of this node cannot erase records")
-        self._broker.proposals.put_first(self._levels.demand(ERASE_LEVEL))
+            raise AyderError(ErrorCode.NOT_SUPPORTED, "this node's log store cannot erase records")
+        self._broker.proposals.put_first(self._levels.require(ERASE_LEVEL))
 
     async def begin(self, keys: Sequence[bytes], topic_ids: Sequence[int], *, deleted: Mapping[bytes, LogIndex]) -> Erasure:
-        """Erase the records that the topics have with these keys. On return nobody sees them any more. Raises ``AyderError``.
+        """Erase the records with these keys from these topics. They are invisible on return. Raises ``AyderError``.
 
-        ``deleted``: keys of the key-value store, and the entries that deleted them.
+        ``deleted`` maps KV keys to the log index of the entry that deleted them.
         """
         known = self._broker.state.erasures.known
-        salt = known[-1].salt if known else self._new_salt()  # one salt: then a reader hashes each key once
+        salt = known[-1].salt if known else self._new_salt()  # sharing one salt lets a reader hash each key only once
         digests = [digest_of(salt, key) for key in keys] + [digest_of_stored(salt, key, at) for key, at in deleted.items()]
-        async with self.queries_at_rest():
+        async with self.suspend_queries():
             has_deleted = bool(deleted) or have_read(self._broker.state, topic_ids)
             command = Erase(tuple(topic_ids), salt, tuple(digests), has_deleted, min(self.reached().values()))
             result, _ = await self._broker.execute(command)
@@ -187,7 +192,7 @@ class Eraser:
         return result.erasure
 
     def reached(self) -> dict[NodeId, LogIndex]:
-        """For each member the newest erasure of which it has nothing left, as far as this node knows; 0: none."""
-        consensus, told = self._broker.driver.consensus, self._told()
-        found = {name: told.get(name, 0) for name in sorted(consensus.membership.members)}
+        """Return the newest erasure that each member is known to have completed, or 0 for none."""
+        consensus, peer_progress = self._broker.driver.consensus, self._peer_progress()
+        found = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
         return {**found, consensus.node_id: self._broker.erased.clean_index}

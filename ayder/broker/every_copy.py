@@ -1,6 +1,4 @@
-"""Callbacks of those who wait until every voter has an entry on disk (``ack=all``).
-
-Owns: their order and deadlines. Must not know: Raft, records.
+"""Waiters for ``ack=all`` writes, which complete when every voter has the entry on disk.
 
 Invariant: each callback is called exactly once.
 """
@@ -13,49 +11,49 @@ from typing import NamedTuple
 
 from ayder.model.entries import LogIndex
 
-__all__ = ["EveryCopy"]
+__all__ = ["AckAllWaiters"]
 
 
-class _Awaited(NamedTuple):
-    """An entry that all voters should hold. ``number`` keeps those of one index in order."""
+class _Waiter(NamedTuple):
+    """One waiter. ``number`` keeps waiters for the same index in arrival order."""
 
     log_index: LogIndex
     number: int
     deadline_ns: int
-    tell: Callable[[bool], None]
+    callback: Callable[[bool], None]
 
 
-class EveryCopy:
-    """Callbacks of ``ack=all``: each waits until every voter has an applied entry on disk."""
+class AckAllWaiters:
+    """Callbacks that each wait until every voter has an already applied entry on disk."""
 
     def __init__(self) -> None:
-        self._heap: list[_Awaited] = []
+        self._heap: list[_Waiter] = []
         self._number = 0
 
     def __bool__(self) -> bool:
         return bool(self._heap)
 
-    def add(self, index: LogIndex, deadline_ns: int, tell: Callable[[bool], None]) -> None:
-        """Call ``tell(True)`` once every voter has ``index``, ``tell(False)`` at the deadline or when this node stops leading."""
+    def add(self, index: LogIndex, deadline_ns: int, callback: Callable[[bool], None]) -> None:
+        """Call ``callback(True)`` once every voter has ``index``, or ``callback(False)`` on timeout or loss of leadership."""
         self._number += 1
-        heapq.heappush(self._heap, _Awaited(index, self._number, deadline_ns, tell))
+        heapq.heappush(self._heap, _Waiter(index, self._number, deadline_ns, callback))
 
     def release(self, everywhere_index: LogIndex) -> None:
-        """Every voter has all entries up to ``everywhere_index`` on disk."""
+        """Complete the waiters for entries up to ``everywhere_index``, which every voter now has on disk."""
         while self._heap and self._heap[0].log_index <= everywhere_index:
-            heapq.heappop(self._heap).tell(True)
+            heapq.heappop(self._heap).callback(True)
 
     def expire(self, now_ns: int) -> None:
-        """Call back those past their deadline (monotonic clock)."""
+        """Fail the waiters whose deadline, on the monotonic clock, has passed."""
         late = [awaited for awaited in self._heap if awaited.deadline_ns <= now_ns]
         if late:
             self._heap = [awaited for awaited in self._heap if awaited.deadline_ns > now_ns]
             heapq.heapify(self._heap)
         for awaited in late:
-            awaited.tell(False)
+            awaited.callback(False)
 
-    def give_up(self) -> None:
-        """This node stopped leading: followers no longer tell it what they hold."""
+    def fail_all(self) -> None:
+        """Fail all waiters after a loss of leadership, because followers no longer report their progress to this node."""
         unresolved, self._heap = self._heap, []
         for awaited in unresolved:
-            awaited.tell(False)
+            awaited.callback(False)

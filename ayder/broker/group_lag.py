@@ -1,10 +1,9 @@
-"""Lag of consumer groups for the metrics: exact for the groups that are shown, and a running sum for all others.
+"""Consumer group lag for metrics: exact for the groups that are reported individually, and a running total for the rest.
 
-Owns: how much of the groups one scrape looks at. Must not know: metrics, HTTP.
-
-The records that a group has yet to process in a topic are those behind its committed offsets, and all of the partitions where it
-committed nothing. A node may have millions of committed offsets, and a scrape must not take time for each: beyond the groups that
-are shown, every scrape looks at the next few thousand partitions, and their sum is published when all were seen.
+A group's lag in a topic is the number of records after its committed offsets, including all records of partitions in which it
+has not committed. A node may have millions of committed offsets, too many to visit in one scrape. Each scrape therefore
+visits only the next several thousand partitions of the remaining groups, and their total is published after each complete
+pass.
 """
 
 from __future__ import annotations
@@ -22,27 +21,27 @@ __all__ = ["GroupLag"]
 
 _UIDS_AT_ONCE: Final = 4096
 _REST: Final = 20_000
-"""Partitions of groups beyond those shown that one scrape looks at."""
+"""Number of partitions that one scrape visits for the groups that are not reported individually."""
 
 
 class GroupLag:
-    """The lag by group and topic."""
+    """Computes lag by consumer group and topic."""
 
     def __init__(self, broker: Broker, rocket: RocketTopics) -> None:
         self._broker = broker
         self._rocket = rocket
         self._seen = 0
-        """How many groups beyond those shown were looked at since the sum was published."""
+        """Number of remaining groups visited since their total was last published."""
         self._sum = 0
         self._published: int | None = None
 
-    async def sample(self, most: int) -> tuple[dict[tuple[str, str], int], int | None]:
-        """Up to ``most`` pairs of group and topic with their lag, and the sum of all others; ``None``: there are no others."""
+    async def sample(self, limit: int) -> tuple[dict[tuple[str, str], int], int | None]:
+        """Return the lag of up to ``limit`` (group, topic) pairs, and the total for all others or ``None`` if there are none."""
         shown: dict[tuple[str, str], int] = {}
         groups, time_slice = self._names(), TimeSlice()
         for number, group in enumerate(groups):
             found = await self._lags(group, time_slice)
-            if len(shown) + len(found) > most:
+            if len(shown) + len(found) > limit:
                 return shown, await self._rest(groups[number:], time_slice)
             for topic, (lag, _) in found.items():
                 shown[group, topic] = lag
@@ -54,7 +53,7 @@ class GroupLag:
         return [*sealed, *(name for name in rocket if name not in sealed)]
 
     async def _rest(self, groups: list[str], time_slice: TimeSlice) -> int:
-        """Look at the next groups of those that are not shown; the sum of the last whole pass, or of the first one so far."""
+        """Visit the next remaining groups. Return the total of the last complete pass, or of the first pass so far."""
         walked = 0
         for group in islice(groups, min(self._seen, len(groups)), None):
             if walked >= _REST:
@@ -68,7 +67,7 @@ class GroupLag:
         return self._sum if self._published is None else self._published
 
     async def _lags(self, group: str, time_slice: TimeSlice) -> dict[str, tuple[int, int]]:
-        """Topic → lag of the group there, and the number of its partitions."""
+        """Return the group's lag and the partition count, by topic name."""
         found = {}
         for topic_id in await self._topics(group, time_slice):
             topic = self._broker.state.catalogue.by_id.get(topic_id)
@@ -83,7 +82,7 @@ class GroupLag:
         return found
 
     async def _topics(self, group: str, time_slice: TimeSlice) -> list[int]:
-        """The ids of the topics in which the group has committed."""
+        """Return the ids of the topics in which the group has committed offsets."""
         uids = [*self._broker.state.groups.committed.get(group, ()), *self._rocket.groups.committed.get(group, ())]
         topic_ids: dict[int, None] = {}
         for start in range(0, len(uids), _UIDS_AT_ONCE):

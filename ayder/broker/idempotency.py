@@ -1,8 +1,8 @@
-"""The leader's part in remembering every idempotency key for two minutes (ADR 0011).
+"""The leader's role in remembering every idempotency key for two minutes (ADR 0011).
 
-Writes with idempotency keys raise the feature level and put the leader's policy into the log. While a member may be too old for
-that, they go on with the ordinary window. After a burst of keys, a background task makes sure that their memory and KV storage
-are freed even if nothing else is written.
+Writes with idempotency keys raise the feature level and put the leader's policy into the log. While any member may be too old
+to support that, they use the ordinary window. After a burst of keys, a background task frees their memory and KV storage even
+if nothing else is written.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.state.key_window import KEY_BYTES, CompactWindow
 from ayder.broker.state.partition import Partition
 from ayder.config.settings import Config
@@ -37,9 +37,9 @@ logger = logging.getLogger("ayder.idempotency")
 MINIMUM_S: Final = 120
 """Every key is remembered this long by default: four times the Python client's retry period."""
 WRITES_BEFORE_LEVEL_2 = 1_000
-"""Writes with a key that a leader takes before it raises the level, so that trying out an upgrade does not rule out a downgrade.
+"""Number of idempotent writes before a leader raises the feature level, so that a trial upgrade can still be rolled back.
 
-The ordinary window is 16 times as large, so the minimum is in force long before any of these keys could be pushed out.
+The ordinary window is 16 times as large, so the minimum lifetime applies long before any of these keys could be evicted.
 """
 _PROPOSE_INTERVAL_NS: Final = 50_000_000
 _CHECK_INTERVAL_S: Final = 1.0
@@ -48,16 +48,16 @@ _COMMAND_TIMEOUT_NS: Final = 5_000_000_000
 _NAMESPACES_AT_ONCE: Final = 500
 _KV_KEYS_AT_ONCE: Final = 500
 _KV_KEY_BYTES: Final = 300
-"""Typical storage of one idempotency key in the KV store."""
+"""Typical size of one idempotency key in the KV store."""
 _KV_SHARE: Final = 4
-"""Keys beyond the ordinary windows may fill one part in this many of ``kv.map_bytes``."""
+"""Keys beyond the ordinary windows may use up to ``kv.map_bytes`` divided by this number."""
 
 
 def configured_policy(config: Config) -> SetIdempotencyPolicy:
-    """The policy for this node's settings.
+    """Return the idempotency policy for this node's settings.
 
-    A topic records its window size but not whether that was chosen, so the minimum applies to every topic with the default size,
-    unless the operator has set exactly that size.
+    A topic records its window size but not whether it was set explicitly. The minimum lifetime therefore applies to every
+    topic with the default size, unless the operator has configured exactly that size.
     """
     topics = config.topics
     is_set = config.origins.get("topics.idempotency_window_entries", "default") != "default"
@@ -66,9 +66,9 @@ def configured_policy(config: Config) -> SetIdempotencyPolicy:
 
 
 class IdempotencyKeeper:
-    """Proposes the policy and cleans up after bursts. ``clock_ms`` gives log time."""
+    """Proposes the idempotency policy and cleans up after bursts of keys. ``clock_ms`` returns log time."""
 
-    def __init__(self, broker: Broker, levels: CommandLevels, kv: KvApi, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, levels: FeatureLevels, kv: KvApi, clock_ms: Callable[[], int]) -> None:
         self._broker = broker
         self._levels = levels
         self._clock_ms = clock_ms
@@ -88,7 +88,7 @@ class IdempotencyKeeper:
         kv.idempotency_window = self.kv_window
 
     def propose_policy(self) -> None:
-        """Called for each write with a key: put this leader's policy ahead of it, if that is due and every member supports it."""
+        """Insert this leader's policy ahead of an idempotent write, if it is due and every member supports it."""
         broker = self._broker
         if broker.state.catalogue.key_limits.policy == self._policy or not broker.driver.ready:
             return
@@ -102,7 +102,7 @@ class IdempotencyKeeper:
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)
 
     def kv_window(self, namespace: bytes, is_new: bool) -> Window:
-        """The window for a KV write or transaction. Raises ``AyderError`` (memory_full) if a new key cannot be remembered."""
+        """Return the window for a KV write or transaction. Raises ``AyderError`` (memory_full) if a new key does not fit."""
         self.propose_policy()
         if is_new and namespace in self._full_namespaces:
             raise AyderError(
@@ -130,7 +130,7 @@ class IdempotencyKeeper:
         def excess_bytes() -> int:
             windows = (partition.window for partition in rocket_partitions())
             rocket = sum(window.excess_bytes for window in windows if isinstance(window, CompactWindow))
-            return max(state.catalogue.key_limits.excess_bytes, rocket)  # each has the limit to itself
+            return max(state.catalogue.key_limits.excess_bytes, rocket)  # sealed and rocket topics each have their own limit
 
         supply("ayder_idempotency_memory_bytes", memory_bytes)
         supply("ayder_idempotency_excess_bytes", excess_bytes)
@@ -139,7 +139,7 @@ class IdempotencyKeeper:
 
     # -- after a burst --------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Free forgotten keys while this node leads, until cancelled."""
+        """Free expired keys whenever this node is the leader, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._repeat, self._release_partition_keys)
             nursery.start_soon(self._repeat, self._release_kv_keys)
@@ -161,7 +161,7 @@ class IdempotencyKeeper:
                 logger.info("cannot free idempotency keys now; retrying", extra={"reason": error.message})
 
     async def _release_partition_keys(self) -> bool:
-        """Partitions free keys as log time passes, which it does only with entries: append one if the log is idle."""
+        """Append an entry if the log is idle: partitions free keys as log time advances, which it does only with entries."""
         state, now_ms = self._broker.state, self._clock_ms()
         if not state.catalogue.has_forgotten_keys(now_ms):
             return False
@@ -171,7 +171,7 @@ class IdempotencyKeeper:
         return True
 
     async def _release_kv_keys(self) -> bool:
-        """Note whether the KV store holds too many idempotency keys, and remove a bounded number of forgotten ones."""
+        """Record whether the KV store holds too many idempotency keys, and remove a bounded number of expired ones."""
         excess = await self._kv_excess()
         is_full = self._kv_window.minimum_s > 0 and sum(excess.values()) >= self._max_kv_excess
         self._full_namespaces = frozenset(excess if is_full else ())
@@ -184,7 +184,7 @@ class IdempotencyKeeper:
         return has_removed
 
     async def _kv_excess(self) -> dict[bytes, int]:
-        """By namespace, the number of keys beyond its ordinary window."""
+        """Return the number of keys beyond the ordinary window, by namespace."""
         store, term = self._broker.state.kv, self._broker.driver.consensus.current_term
         if store.damage:
             return {}
@@ -202,7 +202,7 @@ class IdempotencyKeeper:
         return excess
 
     async def _watch_all_namespaces(self) -> None:
-        """An earlier leader may have left an excess in any of them."""
+        """Watch every namespace, because a previous leader may have left excess keys in any of them."""
         after: bytes | None = b""
         while after is not None:
             page = self._broker.state.kv.page(HEADS, after, _NAMESPACES_AT_ONCE, 1 << 20)

@@ -1,8 +1,7 @@
-"""Removes consumer groups that nobody uses: those idle for longer than a setting allows, and those that read like new ones.
+"""Removes unused consumer groups: those idle for longer than ``topics.group_idle_ms``, and those whose offsets are obsolete.
 
-A group exists as long as it has a committed offset, so jobs that make up a name each time would fill ``topics.max_groups``.
-
-Owns: which groups are idle, the task that removes them. Must not know: HTTP, the rules of a commit.
+A group exists as long as it has a committed offset, so jobs that use a new group name each time would eventually reach
+``topics.max_groups``.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.records import partition_of, topic_of
 
-__all__ = ["IdleGroups", "outlived_groups", "removal", "remove_groups"]
+__all__ = ["IdleGroups", "obsolete_groups", "removal", "remove_groups"]
 
 logger = logging.getLogger("ayder.groups")
 
@@ -31,14 +30,14 @@ _INTERVAL_S: Final = 60.0
 _MAX_GROUPS_PER_ROUND: Final = 1_000
 _MAX_COMMITS_PER_ENTRY: Final = 2_000
 """Keeps an entry small and quick to apply: a group can have an offset in every partition of every topic."""
-_MOST_SEARCHED: Final = 20_000
-"""Groups that one request looks at to find room for a new one."""
+_MAX_SEARCHED: Final = 20_000
+"""Maximum number of groups that one request examines when looking for one to evict."""
 
 
 def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
-    """The commits that make a group unknown in these partitions: a reset to the start removes it where it stands there already.
+    """Yield the commits that remove a group from the partitions in ``committed``, which holds its offsets by uid.
 
-    ``committed`` has its offsets by uid. One commit too many would make it known again.
+    One reset moves the group to the start of a partition, and a second one removes it. A third would add it again.
     """
     for uid, offset in committed.items():
         for _ in range(1 if offset == AT_START else 2):
@@ -46,9 +45,9 @@ def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
 
 
 async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
-    """Remove the committed offsets and queues of groups, in as many entries as that takes, and return the index of the last.
+    """Remove the groups' committed offsets and queues, using as many entries as needed, and return the last log index.
 
-    Raises ``AyderError``; its outcome is unknown if a part was already removed.
+    Raises ``AyderError``, whose outcome is "unknown" if the removal is partly done.
     """
     log_index = 0
     try:
@@ -63,7 +62,7 @@ async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
 
 
 def _removal_commands(state: StateMachine, names: Iterable[str]) -> Iterator[CommitOffsets | DeleteQueue]:
-    """Each command is built from the state after the previous one, because groups may commit in between."""
+    """Yield the removal commands lazily, from the current state, because groups may commit between two commands."""
     commits, removed = list[CommitOffset](), set[str]()
     for group in names:
         removed.add(group)
@@ -78,48 +77,53 @@ def _removal_commands(state: StateMachine, names: Iterable[str]) -> Iterator[Com
     yield from [DeleteQueue(queue.queue_id) for queue in state.queues.by_id.values() if queue.group in removed]
 
 
-def outlived_groups(state: StateMachine, most: int) -> dict[str, dict[int, int]]:
-    """Up to ``most`` groups that read like new ones, because every record they had processed is gone; with their offsets.
-    Those with a queue have its settings to keep."""
+def obsolete_groups(state: StateMachine, limit: int) -> dict[str, dict[int, int]]:
+    """Return up to ``limit`` groups, with their offsets, whose processed records have all been removed by retention.
+
+    Such a group reads exactly like a new one. Groups with a queue are excluded so that the queue settings are kept.
+    """
     found: dict[str, dict[int, int]] = {}
     queues = {queue.group for queue in state.queues.by_id.values()}
-    for group, offsets in islice(state.groups.committed.items(), _MOST_SEARCHED):
-        if len(found) >= most:
+    for group, offsets in islice(state.groups.committed.items(), _MAX_SEARCHED):
+        if len(found) >= limit:
             break
-        if group not in queues and all(_has_outlived(state, uid, offset) for uid, offset in offsets.items()):
+        if group not in queues and all(_is_obsolete(state, uid, offset) for uid, offset in offsets.items()):
             found[group] = dict(offsets)
     return found
 
 
-def _has_outlived(state: StateMachine, uid: int, offset: int) -> bool:
+def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
     partition = state.catalogue.partition(uid)
     return partition is not None and offset < partition.log_start_offset
 
 
 class IdleGroups:
-    """Removes groups that neither read nor committed for ``topics.group_idle_ms``; 0: never. ``clock_ms`` gives log time."""
+    """Removes groups that have neither read nor committed for ``topics.group_idle_ms`` (0 disables this).
+
+    ``clock_ms`` returns log time.
+    """
 
     def __init__(self, broker: Broker, clock_ms: Callable[[], int]) -> None:
         self._broker = broker
         self._clock_ms = clock_ms
         self._idle_ms = broker.config.topics.group_idle_ms
         self._read_at: dict[str, int] = {}
-        """When each group read last, as far as this node knows; groups that it does not know begin when it looks first."""
+        """Log time of each group's last read on this node. A group with no recorded activity is timed from its first sweep."""
 
     def has_read(self, group: str) -> None:
-        """A consumer of this group reads."""
+        """Record that a consumer in this group is reading."""
         if self._idle_ms:
             self._read_at[group] = self._clock_ms()
 
     async def run(self) -> None:
-        """Look every minute, until cancelled."""
+        """Sweep once a minute until cancelled."""
         while self._idle_ms:
             await trio.sleep_until(next_wake(trio.current_time(), _INTERVAL_S))
             if self._broker.driver.ready:
                 try:
                     await self.sweep()
-                except AyderError as error:  # the next turn tries again
-                    logger.info("idle groups stay for now", extra={"reason": error.message})
+                except AyderError as error:  # the next sweep retries
+                    logger.info("could not remove idle consumer groups; will retry", extra={"reason": error.message})
 
     async def sweep(self) -> None:
         """Remove the groups that have been idle for too long. Raises ``AyderError``."""

@@ -1,7 +1,7 @@
 """Feature levels: a new command enters the log only when every member supports it (ADR 0032).
 
-A node stops at a command that it does not know, so during a rolling upgrade the oldest member decides what the log may hold. The
-replicated state records the level, which the leader raises when a command first needs it.
+A node stops when it meets an unknown command, so during a rolling upgrade the oldest member determines what the log may
+contain. The replicated state records the feature level, which the leader raises when a command first needs it.
 """
 
 from __future__ import annotations
@@ -13,20 +13,23 @@ from ayder.model.commands import Command, RaiseLevel
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["CommandLevels"]
+__all__ = ["FeatureLevels"]
 
 
-class CommandLevels:
-    """Raises the feature level. ``member_levels()`` gives the highest level of each other member, or ``None`` if unknown."""
+class FeatureLevels:
+    """Raises the feature level on demand.
+
+    ``member_levels()`` returns the highest level that each other member supports, or ``None`` where that is unknown.
+    """
 
     def __init__(self, broker: Broker, member_levels: Callable[[], Mapping[NodeId, int | None]]) -> None:
         self._broker = broker
         self._member_levels = member_levels
 
-    def demand(self, level: int) -> tuple[RaiseLevel, ...]:
-        """The commands that must precede one of ``level``.
+    def require(self, level: int) -> tuple[RaiseLevel, ...]:
+        """Return the commands that must precede a command that needs feature level ``level``.
 
-        Raises ``AyderError``: not_supported if a member runs an older release; no_quorum, which clients retry, if the only
+        Raises ``AyderError``: not_supported if a member runs an older release, or no_quorum, which clients retry, if the only
         obstacle is a member that has not connected yet.
         """
         if self._broker.state.level >= level:
@@ -43,5 +46,5 @@ class CommandLevels:
         return (RaiseLevel(level),)
 
     def put_first(self, level: int, command: Command) -> None:
-        """Put a command ahead of everything that is not proposed yet, without waiting for its result. Raises as ``demand``."""
-        self._broker.proposals.put_first((*self.demand(level), command))
+        """Insert a command ahead of all unproposed commands, without waiting for its result. Raises like ``require``."""
+        self._broker.proposals.put_first((*self.require(level), command))

@@ -1,18 +1,18 @@
-"""Background cleaning of the log: seals full segments, writes checkpoints, and collects segments to free disk space.
+"""Background log maintenance: seals full segments, writes checkpoints, and collects segments to free disk space.
 
-Owns: when each of these happens, and the order of sealing and checkpoints. Must not know: formats, HTTP, which records are too
-old (``retention.py``), what is worth collecting (``collection.py``). The name is Kafka's.
+This module schedules the work. ``retention.py`` decides which records to delete, and ``collection.py`` which segments are
+worth collecting.
 
-Space is freed only in segments before two checkpoints, so nothing that a restart needs, and nothing retained, is ever dropped.
-What a deletion frees may lie after them, even in the open segment. Then that segment is ended early, and checkpoints follow until
-both are beyond it. Each of them takes a new entry: a leader appends one without effect where clients append none, and goes on for
-a while, because its followers need them too.
+Space is freed only in segments that precede two checkpoints, so neither retained records nor anything needed for a restart is
+dropped. Deleted records may lie after those checkpoints, even in the open segment. In that case the segment is rolled early,
+and checkpoints are written until both are past it. Each checkpoint needs a new log entry, so an idle leader appends no-op
+entries, and keeps doing so for a while because its followers need them too.
 
-On a full disk the order is the one that needs the least room: what lies behind the checkpoints goes first, the emptiest segment
-before all others, then the rest. The log store's reserve pays for this work, and client writes are refused meanwhile.
+On a full disk, work is ordered to need the least free space: segments before the checkpoints come first, starting with the
+emptiest. This work uses the log store's reserved space, and client writes are rejected until it is done.
 
-Invariants: a segment is sealed before the checkpoint at its end is written, so that a restart finds either its footer or the
-entries to rebuild it from; one collection runs at a time.
+Invariants: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
+entries from which to rebuild it. Only one collection runs at a time.
 """
 
 from __future__ import annotations
@@ -44,68 +44,71 @@ __all__ = ["LogCleaner", "LogDependent"]
 logger = logging.getLogger("ayder.log_cleaner")
 
 _COLLECT_INTERVAL_S = 2.0
-_COLLECT_SHARE, _MAX_REST_S = 20, 8.0
-"""After a reclamation that took a second, the next one waits this many, but not longer than that."""
+_PAUSE_FACTOR, _MAX_PAUSE_S = 20, 8.0
+"""After reclaiming space, pause for this multiple of the time that it took, up to the maximum in seconds."""
 _FULL_RETRY_S = 1.0
 _FULL_S = 60.0
-"""So long after the last refused write, every byte on the disk counts."""
+"""The disk is treated as full for this many seconds after the last rejected write."""
 _ENCODING_PAUSE_S = 0.001
-_SEALED_LOOK_S = 0.02
+_SEALED_POLL_S = 0.02
 _RECLAIM_S = 60.0
-"""A reclamation ends after this time, and another one goes on."""
+"""Maximum time, in seconds, that one attempt to reclaim space spends on checkpoints. The next attempt continues."""
 _FOLLOWER_RECLAIM_S = 5.0
-"""The same for a node that does not lead. It waits for entries, on a full disk takes none meanwhile, and others need its vote."""
-_ENTRY_LOOK_S, _ENTRY_LOOKS = 0.1, 30
-"""How often a follower looks for an entry from the leader, without which it cannot write the next checkpoint."""
+"""The same limit for a follower, which on a full disk accepts no entries while it waits, although its vote is needed."""
+_ENTRY_POLL_S, _ENTRY_POLLS = 0.1, 30
+"""Interval and number of checks while a follower waits for the entry that it needs for its next checkpoint."""
 _ENTRIES_FOR_FOLLOWERS = 60
-_FOLLOWER_LOOKS = 100
+_FOLLOWER_POLLS = 100
 _MIN_WASTE_BYTES = 256 << 10
 _MIN_WASTE_SHARE = 16
-"""A segment is ended early when that frees this much, and one byte of so many in the log."""
+"""A segment is rolled early only if that frees at least ``_MIN_WASTE_BYTES`` and the log size divided by this number."""
 _MIN_ASKED_BYTES = 4 << 10
-"""The same when an operator asks for it, or the disk is full."""
+"""The lower threshold, in bytes, that applies when an operator asks to reclaim space or the disk is full."""
 _FULL_LIVE_RATIO = 0.95
 _MIN_LAG_BYTES = 1 << 20
-"""So much log costs a follower less than any snapshot."""
+"""Sending a follower this many bytes of log is always cheaper than sending a snapshot."""
 _LOG_OVERHEAD = 2
-"""Bytes in the log for each of a small record."""
+"""Ratio of a small record's size in the log to the size of its data."""
 
 
 class LogDependent(Protocol):
-    """A part of the state that checkpoints do not hold: after a crash it is rebuilt from the log."""
+    """State that is not stored in checkpoints and is rebuilt from the log after a crash, such as the KV store."""
 
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:
-        """Those of ``segments`` that it no longer needs; two checkpoints cover the log up to ``limit``. Raises ``CorruptLog``."""
-        ...
+        """Return the ``segments`` that are no longer needed. Two checkpoints cover the log up to ``limit``.
 
-    async def export_changes(self, needed_until: LogIndex) -> LogIndex:
-        """Have a copy of this part that stands behind all its changes so far; returns the entry at which it was made, or 0.
-
-        Raises ``StorageFull``, ``CorruptLog``.
+        Raises ``CorruptLog``.
         """
         ...
 
-    async def write_anew(self) -> LogIndex:
-        """Write the files of this part anew, without what was deleted; returns the entry of the copy that was made then, or 0.
+    async def export_changes(self, needed_until: LogIndex) -> LogIndex:
+        """Ensure that an export includes all changes so far, and return its log index, or 0.
 
-        Only older copies still have it. Raises as ``export_changes``.
+        Raises ``StorageFull`` or ``CorruptLog``.
+        """
+        ...
+
+    async def rewrite_files(self) -> LogIndex:
+        """Rewrite the files without deleted data, and return the log index of the resulting export, or 0.
+
+        Afterwards only older exports contain that data. Raises like ``export_changes``.
         """
         ...
 
     async def drop_exports_before(self, index: LogIndex) -> None:
-        """Delete the older copies. Both checkpoints must be beyond ``index``."""
+        """Delete exports older than ``index``. Both checkpoints must already be past it."""
         ...
 
     async def flush_until(self, index: LogIndex) -> None:
-        """Write what was applied up to ``index``, where a checkpoint is about to stand: a restart replays only what follows."""
+        """Persist changes up to ``index`` before a checkpoint is written there, since a restart replays only later entries."""
         ...
 
 
 class LogCleaner:
-    """The background tasks of one node's log: sealing, retention, collection, scrubbing.
+    """Runs the background tasks for one node's log: sealing, retention, collection and scrubbing.
 
-    ``clock_ms`` is the wall clock, milliseconds since 1970; ``keys`` is the key-value store; ``scrub_sources`` list files to be
-    scrubbed beside the log and the checkpoints.
+    ``clock_ms`` returns milliseconds since the Unix epoch, ``keys`` is the KV store, and ``scrub_sources`` list files to
+    scrub in addition to the log and the checkpoints.
     """
 
     def __init__(
@@ -125,21 +128,21 @@ class LogCleaner:
         self._collecting = trio.Lock()
         self._sealing = trio.Lock()
         self.collectable_index = collectable_index
-        """Two checkpoints cover the log up to here, so segments before it may go: one of the two may be damaged."""
+        """Two checkpoints cover the log up to this index, so earlier segments can be collected even if one is damaged."""
         self._checkpoint_index = collectable_index
         self._checkpoint_bytes = 0
         self._wanted_index: LogIndex = 0
-        """Deletions released space before this entry: both checkpoints shall be beyond it."""
+        """Both checkpoints must move past this index, because deletions have released space before it."""
         self._full_at = -_FULL_S
-        self._has_found_room = False
-        """Whether the last look found room for writes that were refused."""
+        self._has_found_space = False
+        """Whether the last check found disk space for writes that were being rejected."""
         self._seen_versions: tuple[int, ...] = ()
         self._seen_positions: tuple[object, ...] | None = None
-        """See ``_has_moved``."""
+        """The positions that ``_has_moved`` saw last."""
         self._kept_starts: LogStarts = {}
-        """See ``keeping_records``."""
+        """Log start offsets pinned by ``keeping_records``."""
         self.archived_index: Callable[[], LogIndex | None] = lambda: None
-        """The last entry in the archive that this node writes; ``None``: it writes none."""
+        """Returns the index of the last archived entry, or ``None`` if this node is not writing an archive."""
         self.retention = RetentionEnforcer(broker, clock_ms)
         storage = broker.config.storage
         self.scrubber = Scrubber(
@@ -151,15 +154,15 @@ class LogCleaner:
         )
 
     def _scrubs(self) -> list[Scrub]:
-        """Worker. See ``Scrubber``."""
+        """List the log and checkpoint files to scrub. Runs in a worker thread."""
         return [*self._store.scrubs(), *self._checkpoints.scrubs()]
 
     def _is_busy(self) -> bool:
-        """Whether the disk has more urgent work than a scrub."""
+        """Return whether the disk has more urgent work than scrubbing."""
         return self._broker.proposals.queued_blocks > 1 or self._sealing.locked() or self._collecting.locked()
 
     async def run(self) -> None:
-        """All loops, until cancelled; a failed seal or checkpoint ends the node."""
+        """Run all background loops until cancelled. A failure to seal or checkpoint stops the node."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._seal_loop, name="seal loop")
             nursery.start_soon(self.retention.run, name="retention loop")
@@ -176,17 +179,17 @@ class LogCleaner:
                 self._broker.segment_ended.set()
 
     async def seal_ended(self) -> bool:
-        """Seal every segment whose last entry was applied, then write a checkpoint of the newest of those states.
+        """Seal every fully applied segment, then write a checkpoint at the end of the newest one.
 
-        Returns False when the disk is full. That does not end the node (guarantee S-9): what is not sealed stays in the list, and
-        a restart replays more until it is.
+        Returns False if the disk is full. That does not stop the node (guarantee S-9): unsealed segments stay queued, and a
+        restart replays more of the log until they are sealed.
         """
         async with self._sealing:
             try:
                 while self._broker.segment_ends:
                     await self._seal_oldest()
             except StorageFull as full:
-                logger.warning("no room to seal a segment; it will be tried again", extra={"reason": str(full)})
+                logger.warning("not enough disk space to seal a segment; will retry", extra={"reason": str(full)})
                 return False
             return True
 
@@ -195,7 +198,7 @@ class LogCleaner:
         end = ends[0]
         if self._is_unsealed(end.segment_id):
             await trio.to_thread.run_sync(self._seal, end)
-        if len(ends) == 1 and end.applied_index > self._checkpoint_index:  # else a newer one is there, or will be
+        if len(ends) == 1 and end.applied_index > self._checkpoint_index:  # otherwise a newer checkpoint exists or will follow
             if self._keys is not None:
                 await self._keys.flush_until(end.applied_index)
             await trio.to_thread.run_sync(self._write_checkpoint, end)
@@ -203,7 +206,7 @@ class LogCleaner:
         ends.popleft()
 
     def _seal(self, end: SegmentEnd) -> None:
-        """Worker. Pauses as ``_write_checkpoint`` does."""
+        """Seal a segment. Runs in a worker thread and pauses like ``_write_checkpoint``."""
         end.state.collect(partial(time.sleep, _ENCODING_PAUSE_S))
         end_offsets, log_starts = end.state.offsets()
         if frees_space(self._store):
@@ -211,7 +214,7 @@ class LogCleaner:
         self._store.seal(end.segment_id, end_offsets)
 
     def _write_checkpoint(self, end: SegmentEnd) -> None:
-        """Worker. Pauses between pieces: encoding holds the interpreter lock, which the event loop needs."""
+        """Write a checkpoint in a worker thread, pausing between chunks so that the event loop can take the GIL."""
         state = end.state.encode(partial(time.sleep, _ENCODING_PAUSE_S))
         self._checkpoint_bytes = len(state)
         self._checkpoints.write(end.applied_index, state, end.keys_mark)
@@ -220,9 +223,10 @@ class LogCleaner:
         return any(info.segment_id == segment_id and not info.sealed for info in self._store.segments())
 
     async def seal_until(self, target: LogIndex) -> None:
-        """End the open segment early; on return every entry up to ``target`` is in a sealed segment and behind a checkpoint.
+        """Roll the open segment, and return once every entry up to ``target`` is sealed and covered by a checkpoint.
 
-        Waits until the entries are applied: the caller bounds the time. Raises ``StorageFull``, ``AyderError`` (shutting_down).
+        This waits for the entries to be applied, so the caller must set a timeout. Raises ``StorageFull`` or ``AyderError``
+        (shutting_down).
         """
         broker, store = self._broker, self._store
         store.end_segment()
@@ -230,63 +234,63 @@ class LogCleaner:
         while True:
             broker.segment_rolled()
             if not await self.seal_ended():
-                raise StorageFull("no room to seal a segment")
+                raise StorageFull("not enough disk space to seal a segment")
             if all(info.sealed for info in store.segments() if info.last_index and info.first_index <= target):
                 return
             if broker.shutting_down:
                 raise AyderError(ErrorCode.SHUTTING_DOWN, "the node is stopping")
-            await trio.sleep(_SEALED_LOOK_S)
+            await trio.sleep(_SEALED_POLL_S)
             if store.segments()[-1].first_index <= target:
-                store.end_segment()  # the disk had no room for a new segment
+                store.end_segment()  # retry, since the disk had no space for a new segment
                 broker.driver.tend_log()
 
     # -- collect --------------------------------------------------------------------------------------------------
     async def _collect_loop(self) -> None:
-        rested_at = 0.0
-        last_index = owed_entries = 0
+        paused_until = 0.0
+        last_index = noop_entries_left = 0
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _COLLECT_INTERVAL_S))
-            had_room, self._has_found_room = self._has_found_room, await self._look_for_room()
-            if self._has_found_room and not had_room:
-                continue  # a reclamation would keep that room to itself: first comes what was refused
+            had_space, self._has_found_space = self._has_found_space, await self._resume_writes()
+            if self._has_found_space and not had_space:
+                continue  # let the rejected writes go first: reclaiming would take that space for itself
             started, idle = trio.current_time(), last_index == self._store.last_index
             last_index = self._store.last_index
             if (not idle or self._is_full()) and frees_space(self._store):
                 await trio.to_thread.run_sync(self._store.has_room)  # the reserve grows with the open segment
-            if started >= rested_at and self._has_moved():
-                owed_entries = _ENTRIES_FOR_FOLLOWERS
-            elif started < rested_at or not (self._is_full() or (self._covered_index < self._wanted_index and not idle)):
-                if owed_entries and idle and self._broker.driver.ready and not self._broker.driver.alone:
-                    owed_entries -= 1
+            if started >= paused_until and self._has_moved():
+                noop_entries_left = _ENTRIES_FOR_FOLLOWERS
+            elif started < paused_until or not (self._is_full() or (self._covered_index < self._wanted_index and not idle)):
+                if noop_entries_left and idle and self._broker.driver.ready and not self._broker.driver.alone:
+                    noop_entries_left -= 1
                     await self.append_entry()
                 continue
             await self.reclaim(self._enough_bytes())
             if self._covered_index >= self._wanted_index:
                 now = trio.current_time()
-                rested_at = now + min(_MAX_REST_S, _COLLECT_SHARE * (now - started))
+                paused_until = now + min(_MAX_PAUSE_S, _PAUSE_FACTOR * (now - started))
 
     def _has_moved(self) -> bool:
-        """Whether a log start, a checkpoint or the archive has moved since the last call."""
+        """Return whether a log start offset, a checkpoint or the archive has advanced since the last call."""
         held = self._held_segments()
         versions = (self._broker.state.trim_version, self.collectable_index, held)
         if versions == self._seen_versions:
             return False
         before, self._seen_versions = self._seen_positions, versions
-        # With the number of topics ever created, so that one which came and went in between counts.
+        # Include the next topic id, to detect a topic that was created and deleted between two calls.
         self._seen_positions = (self._log_starts(), self.collectable_index, self._broker.state.catalogue.next_topic_id, held)
         return self._seen_positions != before
 
     def _enough_bytes(self) -> int:
-        """How much a reclamation that ends segments early must free."""
+        """Return the minimum number of freed bytes that justifies rolling segments early."""
         if self._is_full():
             return _MIN_ASKED_BYTES
         total = sum(info.size_bytes for info in self._store.segments())
         return max(_MIN_WASTE_BYTES, total // _MIN_WASTE_SHARE, 2 * self._checkpoint_bytes)
 
     async def reclaim(self, enough_bytes: int = _MIN_ASKED_BYTES) -> int:
-        """Free what deletions have released, wherever in the log it is. Returns the bytes freed.
+        """Free the space of deleted records anywhere in the log, and return the number of bytes freed.
 
-        Where at least ``enough_bytes`` lie behind the checkpoints, segments are ended early to get at them.
+        If at least ``enough_bytes`` of that space lies after the checkpoints, segments are rolled early to reach it.
         """
         freed = await self.collect()
         if not frees_space(self._store) or not self._may_collect:
@@ -298,35 +302,37 @@ class LogCleaner:
             if waste < enough_bytes:
                 return freed
             self._wanted_index = self._broker.applied_index
-        async with self._reserve_lent():
+        async with self._using_reserve():
             with trio.move_on_after(_RECLAIM_S if self._broker.driver.ready else _FOLLOWER_RECLAIM_S):
                 await self._cover_wanted()
         return freed + await self.collect()
 
     async def _cover_wanted(self) -> None:
-        """Write checkpoints until both are beyond the wanted entry, or something is missing for the next one."""
+        """Write checkpoints until both are past ``_wanted_index``, or until there is no entry or disk space for the next."""
         try:
             while self._covered_index < self._wanted_index and await self._has_open_entry():
                 await self.seal_until(self._store.last_index)
         except StorageFull as full:
-            logger.warning("no room to reclaim space; it will be tried again", extra={"reason": str(full)})
+            logger.warning(
+                "not enough disk space to write the checkpoints needed to reclaim space; will retry", extra={"reason": str(full)}
+            )
         except AyderError:
             pass  # the node is stopping
 
     async def _has_open_entry(self) -> bool:
-        """Whether the open segment has an entry, so that it can be ended. A leader appends one, a follower waits for one."""
+        """Return whether the open segment has an entry and can be rolled. A leader appends one; a follower waits for one."""
         store = self._store
         if not store.segments()[-1].last_index:
             if self._broker.driver.ready:
                 return await self.append_entry()
-            for _ in range(_ENTRY_LOOKS):
-                await trio.sleep(_ENTRY_LOOK_S)
+            for _ in range(_ENTRY_POLLS):
+                await trio.sleep(_ENTRY_POLL_S)
                 if store.segments()[-1].last_index:
                     break
         return store.segments()[-1].last_index > 0
 
     async def append_entry(self) -> bool:
-        """Append an entry without effect, of a kind that a full disk takes."""
+        """Append a no-op entry, of a kind that is accepted on a full disk, and return whether that succeeded."""
         try:
             await self._broker.execute(TrimPartitions(()))
         except AyderError:
@@ -334,16 +340,16 @@ class LogCleaner:
         return True
 
     async def collect(self) -> int:
-        """Free what lies behind both checkpoints: delete, rewrite and join sealed segments. Returns the bytes freed.
+        """Delete, rewrite and merge the sealed segments before both checkpoints, and return the number of bytes freed.
 
-        A segment whose rewrite finds no room on the disk stays as it is.
+        A segment is left unchanged if there is not enough disk space to rewrite it.
         """
         if not self._may_collect:
             return 0
         async with self._collecting:
             collector = self._collector()
             freed = 0
-            async with self._reserve_lent():
+            async with self._using_reserve():
                 wanted = await trio.to_thread.run_sync(collector.worth_collecting, self._covered())
                 released = await self._released(wanted)
                 for info in released:
@@ -356,9 +362,9 @@ class LogCleaner:
             return freed
 
     async def _export_keys_for(self, held: Sequence[SegmentInfo]) -> None:
-        """On a full disk, begin to free segments that only the KV store needs: export it, and ask for checkpoints after that.
+        """On a full disk, export the KV store and request checkpoints, to release segments that only the KV store needs.
 
-        Otherwise they would wait for checkpoints that only new writes bring about, and those are refused.
+        Otherwise those segments would wait for checkpoints that only new writes trigger, and new writes are being rejected.
         """
         if self._keys is None or not held or not self._is_full() or self._covered_index < self._wanted_index:
             return
@@ -369,9 +375,9 @@ class LogCleaner:
                 logger.warning("cannot export the KV store, so log segments are retained", extra={"reason": str(full)})
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
-        """Write segments anew that hold records which ``mask`` means, from before entry ``until``.
+        """Rewrite the segments up to log index ``until`` that contain records matching ``mask``.
 
-        Returns whether none is left. Else something is missing: a checkpoint, room, or the archive lacks the entries.
+        Returns False if some remain because a checkpoint is missing, the disk is full, or the entries are not archived yet.
         """
         store = self._store
         if not erases_records(store) or not self._may_collect:
@@ -391,22 +397,22 @@ class LogCleaner:
                 if not await self._covered_until(await self._keys.export_changes(self.collectable_index)):
                     return False
                 released = await self._released(found)
-            async with self._collecting, self._reserve_lent():
+            async with self._collecting, self._using_reserve():
                 if self._broker.erased.replacements != replacements:
-                    return False  # a snapshot was installed, and its segments have the same numbers
+                    return False  # a snapshot was installed, and its segments reuse the same ids
                 for info in released:
                     await trio.to_thread.run_sync(store.erase_records, info.segment_id, self._collector().log_starts, mask)
             return len(released) == len(found)
-        except (CorruptLog, LookupError, StorageFull) as error:  # a segment that was collected meanwhile cannot be looked up
-            logger.warning("erased records are still in the log; it will be tried again", extra={"reason": str(error)})
+        except (CorruptLog, LookupError, StorageFull) as error:  # LookupError: the segment was collected concurrently
+            logger.warning("erased records are still in the log; will retry", extra={"reason": str(error)})
             return False
 
     async def _forget_deleted_keys(self, keys: LogDependent, until: LogIndex) -> bool:
-        """Have the files of the key-value store written anew, once for each erasure; returns whether that is all."""
+        """Rewrite the KV store's files, once per erasure, and return whether all older exports are gone too."""
         erased = self._broker.erased
         if erased.keys_until < until:
-            async with self._collecting:  # until then no snapshot may take the place of the keys
-                erased.keys_index = await keys.write_anew()
+            async with self._collecting:  # no snapshot may replace the KV store during the rewrite
+                erased.keys_index = await keys.rewrite_files()
                 erased.keys_until = until
         if not await self._covered_until(erased.keys_index):
             return False
@@ -414,22 +420,22 @@ class LogCleaner:
         return True
 
     async def _followers_reach(self, index: LogIndex) -> None:
-        """Wait for followers that lag a little: entries that are written anew can only reach them by a snapshot."""
+        """Wait briefly for lagging followers, because rewritten entries can only be sent to them in a snapshot."""
         driver = self._broker.driver
-        for _ in range(_FOLLOWER_LOOKS):
+        for _ in range(_FOLLOWER_POLLS):
             if driver.alone or not driver.ready or driver.consensus.everywhere_index >= index:
                 break
-            await trio.sleep(_ENTRY_LOOK_S)
+            await trio.sleep(_ENTRY_POLL_S)
 
     def _end_of(self, index: LogIndex) -> LogIndex:
-        """The last entry of the segment that holds ``index``."""
+        """Return the index of the last entry in the segment that contains ``index``."""
         return max((info.end_index for info in self._store.segments() if info.first_index <= index), default=0)
 
     async def _covered_until(self, index: LogIndex) -> bool:
-        """Have both checkpoints beyond ``index``; returns whether all that is needed lets the log up to there go."""
+        """Move both checkpoints past ``index``, and return whether nothing needs the log up to there any more."""
         if self._covered_index < index:
             self._wanted_index = max(self._wanted_index, index)
-            async with self._reserve_lent():
+            async with self._using_reserve():
                 with trio.move_on_after(_RECLAIM_S):
                     await self._cover_wanted()
         driver = self._broker.driver
@@ -438,13 +444,13 @@ class LogCleaner:
 
     @property
     def _may_collect(self) -> bool:
-        """False where a follower may need these entries and no snapshot can replace them."""
+        """Whether collection is allowed. It is not if a follower may need old entries and snapshots are unavailable."""
         return self._broker.driver.alone or self._broker.driver.snapshots is not None
 
     def _log_starts(self) -> LogStarts:
         present = self._broker.state.catalogue.log_starts()
         for topic_id, kept in self._kept_starts.items():
-            present[topic_id] = (*kept, *present.get(topic_id, ())[len(kept) :])  # it may have got more partitions since
+            present[topic_id] = (*kept, *present.get(topic_id, ())[len(kept) :])  # partitions may have been added since
         return present
 
     def _collector(self) -> SegmentCollector:
@@ -455,43 +461,43 @@ class LogCleaner:
         return SegmentCollector(self._store, self._log_starts(), ratio, max_bytes)
 
     def _covered(self) -> list[SegmentInfo]:
-        """The segments that may go."""
+        """Return the segments that are eligible for collection."""
         limit = self._collection_limit()
         return [info for info in self._store.segments() if info.sealed and info.end_index <= limit]
 
     async def _released(self, segments: list[SegmentInfo]) -> list[SegmentInfo]:
-        """Those that the key-value store does not need, in the same order."""
+        """Return the ``segments`` that the KV store no longer needs, in the same order."""
         if self._keys is None or not segments:
             return segments
         released = await self._keys.release(sorted(segments, key=lambda info: info.segment_id), self.collectable_index)
         return [info for info in segments if info in released]
 
     async def _groups(self, max_bytes: int) -> list[list[int]]:
-        """The segments to be joined.
+        """Return groups of segment ids to merge.
 
-        The one that ends at the older checkpoint stays by itself: a snapshot made of that checkpoint ends with it.
+        The segment that ends at the older checkpoint is never merged, because a snapshot of that checkpoint must end with it.
         """
         if not frees_space(self._store) or self._is_full():
             return []
         covered = {info.segment_id: info for info in self._covered() if info.end_index < self.collectable_index}
         segments = self._store.segments()
         wanted = [covered[one] for group in neighbours_to_join(segments, covered, max_bytes) for one in group]
-        # Nobody can read entries before the first whole segment any more.
+        # Entries before the first complete segment are no longer readable anyway.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
         kept = {info.segment_id for info in whole} - {info.segment_id for info in await self._released(whole)}
         return neighbours_to_join(segments, {info.segment_id for info in wanted} - kept, max_bytes)
 
     @property
     def _covered_index(self) -> LogIndex:
-        """Segments that end at or before this index may go, as far as checkpoints are concerned."""
-        # If the newest checkpoint is damaged, a member makes a snapshot of the one before, with the segment that ends there.
+        """The checkpoints allow collecting segments that end at or before this index."""
+        # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
         return self.collectable_index if self._broker.driver.alone else max(0, self.collectable_index - 1)
 
     def _collection_limit(self) -> LogIndex:
-        """Segments that end at or before this index may go.
+        """Return the index at or before which a segment must end to be collected.
 
-        In a cluster the newest ``storage.follower_lag_bytes`` stay for followers that lag a little, unless a snapshot is smaller,
-        and all that follows a pinned snapshot stays for the follower that installs it.
+        In a cluster, the newest ``storage.follower_lag_bytes`` of log are kept for lagging followers unless a snapshot would
+        be smaller. Everything after a pinned snapshot is kept for the follower that is installing it.
         """
         driver = self._broker.driver
         limit = min(self._covered_index, self._archive_limit())
@@ -508,7 +514,10 @@ class LogCleaner:
         return 0
 
     def _archive_limit(self) -> LogIndex:
-        """Entries behind this index stay for the archive, up to ``archive.max_lag_bytes`` of log; on a full disk none does."""
+        """Return the index after which entries are kept until they are archived.
+
+        None are kept if the disk is full or the backlog exceeds ``archive.max_lag_bytes``.
+        """
         archived, last = self.archived_index(), self._store.last_index
         if archived is None or self._is_full():
             return last
@@ -516,14 +525,14 @@ class LogCleaner:
         return archived if waiting <= self._broker.config.archive.max_lag_bytes else last
 
     def _held_segments(self) -> int:
-        """How many segments would go, if they were archived."""
+        """Return the number of segments that are kept only because they are not archived yet."""
         limit = self._archive_limit()
         if limit >= self._covered_index:
             return 0
         return sum(limit < info.end_index <= self._covered_index for info in self._store.segments())
 
     def _snapshot_bytes(self) -> int:
-        """How much log a snapshot can replace at its price; none of it is worth its room on a full disk."""
+        """Return the amount of log, in bytes, that costs as much to send as a snapshot, or 0 if the disk is full."""
         if self._is_full():
             return 0
         state = self._broker.state
@@ -532,17 +541,14 @@ class LogCleaner:
 
     # -- full disk ------------------------------------------------------------------------------------------------
     def _is_full(self) -> bool:
-        """Whether the disk was full not long ago."""
+        """Return whether the disk has been full recently."""
         reserve = reserve_of(self._store)
         if self._broker.driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
             self._full_at = trio.current_time()
         return trio.current_time() < self._full_at + _FULL_S
 
-    async def _look_for_room(self) -> bool:
-        """Have a member of a cluster take writes again: it refuses them until it knows that there is room.
-
-        Returns whether there is, and writes were refused.
-        """
+    async def _resume_writes(self) -> bool:
+        """Resume writes on a cluster member that is rejecting them, if there is disk space again. Return whether they resumed."""
         store, driver = self._store, self._broker.driver
         if driver.alone or not driver.refuse_until_ns:
             return False
@@ -552,8 +558,8 @@ class LogCleaner:
         return True
 
     @asynccontextmanager
-    async def _reserve_lent(self) -> AsyncIterator[None]:
-        """On a full disk, a block that may use the reserved room, and in which clients get none."""
+    async def _using_reserve(self) -> AsyncIterator[None]:
+        """On a full disk, let the enclosed code use the reserved space, and keep clients from using any space meanwhile."""
         store = self._store
         if not frees_space(store) or not self._is_full():
             yield
@@ -568,24 +574,24 @@ class LogCleaner:
     # -- snapshots ------------------------------------------------------------------------------------------------
     @contextmanager
     def keeping_records(self) -> Iterator[None]:
-        """A block in which no record is collected that is retained when it begins, even if it is deleted meanwhile.
+        """Keep every currently retained record on disk until the context exits, even if it is deleted in the meantime.
 
-        A checkpoint written in it still counts such records, and a backup has no later entry that deletes them.
+        A checkpoint written inside the context still lists such records, and a backup has no later entry that deletes them.
         """
         self._kept_starts = self._log_starts()
         try:
             yield
         finally:
             self._kept_starts = {}
-            self._seen_versions, self._seen_positions = (), None  # so that they are collected now
+            self._seen_versions, self._seen_positions = (), None  # trigger a collection of the records that were kept
 
     @asynccontextmanager
-    async def resting(self) -> AsyncIterator[None]:
-        """A block in which nothing is sealed, checkpointed or collected. Waits for what is under way."""
+    async def paused(self) -> AsyncIterator[None]:
+        """Pause sealing, checkpoints and collection inside the context, after waiting for work in progress."""
         async with self._sealing, self._collecting:
             yield
 
     def log_replaced(self, checkpoint_index: LogIndex) -> None:
-        """An installed snapshot replaced the log: it begins after this checkpoint, which is the only one."""
+        """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
         self.collectable_index, self._checkpoint_index, self._wanted_index = 0, checkpoint_index, 0
         self._broker.erased.reach(0)

@@ -1,8 +1,7 @@
-"""The operations of a transaction, and whether each can take effect.
+"""Transaction operations and the conditions under which each can take effect.
 
-Owns: their conditions. Must not know: HTTP, when a transaction is judged (``transactions.py``).
-
-What an operation looks at and changes has names: any hashable value. By them the transactions of one block are kept apart.
+Each operation identifies the state that it reads and changes with hashable values. ``transactions.py`` uses them to detect
+conflicts between transactions in the same block.
 """
 
 from __future__ import annotations
@@ -21,32 +20,32 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
 from ayder.model.records import partition_uid
 
-__all__ = ["ANY", "NOTHING", "Append", "Commit", "CommitAll", "KeyChange", "Operation", "Scene", "Settle"]
+__all__ = ["ANY", "NOTHING", "Append", "Commit", "CommitAll", "KeyChange", "Operation", "Settle", "TransactionView"]
 
 ANY: Final = -2
-"""As the offset that a commit expects: whatever it is."""
+"""Expected offset that matches any committed offset."""
 NOTHING: Final = -1
-"""As an expected offset: the group has committed none."""
+"""Expected offset that matches only if the group has not committed one."""
 _SETTLED: Final = "settled"
-"""Begins the name of a committed offset that follows from acknowledgements."""
+"""Prefix of the conflict identifier for a committed offset that is moved by queue acknowledgements."""
 
 
-class Scene:
-    """The state that a transaction will find: the applied one, and what earlier transactions of the same block change."""
+class TransactionView:
+    """The state that a transaction will see: the applied state plus the changes of earlier transactions in its block."""
 
     def __init__(self, state: StateMachine, now_ms: int) -> None:
         self.state = state
         self.now_ms = now_ms
-        """Log time; that of the entry is not earlier."""
+        """The current log time, a lower bound for that of the entry."""
         self.changed: set[Hashable] = set()
-        """What earlier transactions change, as ``Operation.changes`` names it."""
+        """The ``Operation.changes`` identifiers of earlier transactions in the block."""
         self.appended: dict[int, int] = {}
-        """Records that they append, by partition uid."""
+        """Number of records that earlier transactions in the block append, by partition uid."""
         self.own: dict[int, int] = {}
-        """Records that the present one appends."""
+        """Number of records that the current transaction appends, by partition uid."""
 
     def end(self, uid: int) -> int:
-        """The offset of the next record. Raises ``AyderError`` where the topic was deleted."""
+        """Return the offset of the partition's next record. Raises ``AyderError`` if the topic was deleted."""
         partition = self.state.catalogue.partition(uid)
         if partition is None:
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted; nothing happened")
@@ -57,17 +56,17 @@ class Operation(Protocol):
     """One operation of a transaction."""
 
     @property
-    def looks_at(self) -> Collection[Hashable]:
-        """What its verdict depends on, besides the ends of partitions."""
+    def reads(self) -> Collection[Hashable]:
+        """Identifiers of the state that the operation's outcome depends on, other than partition end offsets."""
         ...
 
     @property
     def changes(self) -> Collection[Hashable]:
-        """What it changes."""
+        """Identifiers of the state that the operation changes."""
         ...
 
-    def judge(self, scene: Scene) -> None:
-        """Raise ``AyderError`` if it cannot take effect."""
+    def evaluate(self, view: TransactionView) -> None:
+        """Raise ``AyderError`` if the operation cannot take effect."""
         ...
 
 
@@ -77,51 +76,48 @@ def _failed(message: str, **facts: object) -> AyderError:
 
 @attrs.frozen(slots=True)
 class Append:
-    """Append a record: number ``place`` of those that the transaction has for this partition."""
+    """Append a record. ``place`` is its position among the transaction's records for this partition."""
 
     uid: int
     place: int
     expected: int | None
-    """The offset that it must get."""
-    looks_at: tuple[Hashable, ...] = ()
+    """The offset that the record must receive, if any."""
+    reads: tuple[Hashable, ...] = ()
     changes: tuple[Hashable, ...] = ()
 
-    def judge(self, scene: Scene) -> None:
-        """See ``Operation``."""
-        offset = scene.end(self.uid) + self.place
+    def evaluate(self, view: TransactionView) -> None:
+        offset = view.end(self.uid) + self.place
         if self.expected is not None and offset != self.expected:
             raise _failed(f"the record would get offset {offset}, not {self.expected}", expected=self.expected, current=offset)
 
 
 @attrs.frozen(slots=True)
 class KeyChange:
-    """Put or delete a key: an encoded command without a condition."""
+    """Put or delete a KV key, as an encoded unconditional command."""
 
     key: bytes
-    """Stored key."""
+    """The key in its stored form."""
     tag: int
     body: bytes
     expected: int | None
-    """The version that it must have; 0: it must be absent."""
+    """The version that the key must have, or 0 if it must not exist."""
 
     @property
-    def looks_at(self) -> tuple[Hashable, ...]:
-        """See ``Operation``."""
+    def reads(self) -> tuple[Hashable, ...]:
         return () if self.expected is None else (self.key,)
 
     @property
     def changes(self) -> tuple[Hashable, ...]:
-        """See ``Operation``."""
         return (self.key,)
 
-    def judge(self, scene: Scene) -> None:
-        """See ``Operation``. Raises ``KvDamaged`` too."""
+    def evaluate(self, view: TransactionView) -> None:
+        """Check the key's version. Raises ``AyderError`` or ``KvDamaged``."""
         if self.expected is None:
             return
-        kv = scene.state.kv
+        kv = view.state.kv
         if kv.damage and not kv.is_certain(self.key):
             raise KvDamaged(kv.damage)
-        version = kv.version_at(self.key, scene.now_ms)
+        version = kv.version_at(self.key, view.now_ms)
         if version != self.expected:
             found = f"has version {version}" if version else "does not exist"
             raise _failed(f"the key {found}", expected=self.expected, current=version)
@@ -129,15 +125,14 @@ class KeyChange:
 
 @attrs.frozen(slots=True)
 class Commit:
-    """Commit an offset. One that goes back cannot take effect, so it refuses the transaction."""
+    """Commit an offset. An offset lower than the committed one fails the transaction."""
 
     command: CommitOffset
     expected: int
-    """The committed offset that it must replace; ``NOTHING``, ``ANY``."""
+    """The offset that must currently be committed, or ``NOTHING`` or ``ANY``."""
 
     @property
     def commands(self) -> tuple[CommitOffset, ...]:
-        """The commits of this operation."""
         return (self.command,)
 
     @property
@@ -145,105 +140,104 @@ class Commit:
         return partition_uid(self.command.topic_id, self.command.partition)
 
     @property
-    def looks_at(self) -> tuple[Hashable, ...]:
-        """See ``Operation``."""
+    def reads(self) -> tuple[Hashable, ...]:
         place = self.command.group, self._uid
         return place, (_SETTLED, *place)
 
     @property
     def changes(self) -> tuple[Hashable, ...]:
-        """See ``Operation``."""
         return ((self.command.group, self._uid),)
 
-    def judge(self, scene: Scene) -> None:
-        """See ``Operation``."""
+    def evaluate(self, view: TransactionView) -> None:
         command, uid = self.command, self._uid
-        end = scene.end(uid) + scene.own.get(uid, 0)
+        end = view.end(uid) + view.own.get(uid, 0)
         if command.offset >= end:
             raise AyderError(
                 ErrorCode.OFFSET_BEYOND_END, f"offset {command.offset} is not below the end of the partition; nothing happened",
                 offset=command.offset, high_watermark=end,
             )  # fmt: skip
-        current = scene.state.groups.get(command.group, uid)
+        current = view.state.groups.get(command.group, uid)
         committed = NOTHING if current is None else current
         if self.expected not in (ANY, committed):
             raise _failed(f"the group has committed {_offset(current)}", expected=_known(self.expected), current=current)
         if committed > command.offset:
-            raise _failed(f"the group has committed {_offset(current)}, and does not go back", current=current)
-        objection = scene.state.queues.objection(command.group, uid, scene.now_ms)
+            raise _failed(
+                f"the group has committed {_offset(current)}, and a committed offset cannot move backwards", current=current
+            )
+        objection = view.state.queues.objection(command.group, uid, view.now_ms)
         if objection is not None:
             raise objection
 
 
 @attrs.frozen(slots=True)
 class CommitAll:
-    """Commit what was read before a cursor, in all partitions of a topic."""
+    """Commit everything before a cursor, in all partitions of a topic."""
 
     parts: Sequence[Commit]
     cursor: str
     expected: Sequence[int]
-    """The offsets at which the group must read on, one for each partition, so that nobody else has committed; empty: anywhere."""
+    """The group's required next offset in each partition, which detects concurrent commits. Empty means unconditional."""
 
     @property
     def commands(self) -> tuple[CommitOffset, ...]:
-        """The commits of this operation. A partition of which nothing was read has none."""
+        """The commits to apply, omitting partitions from which nothing was read."""
         return tuple([part.command for part in self.parts if part.command.offset >= 0])
 
     @property
-    def looks_at(self) -> set[Hashable]:
-        """See ``Operation``."""
-        return {place for part in self.parts for place in part.looks_at}
+    def reads(self) -> set[Hashable]:
+        return {place for part in self.parts for place in part.reads}
 
     @property
     def changes(self) -> set[Hashable]:
-        """See ``Operation``."""
         return {place for part in self.parts for place in part.changes}
 
-    def judge(self, scene: Scene) -> None:
-        """See ``Operation``."""
+    def evaluate(self, view: TransactionView) -> None:
         for part, expected in zip(self.parts, self.expected, strict=False):
-            self._demand_place(scene, part.command, expected)
+            self._require_position(view, part.command, expected)
         for part in self.parts:
             if part.command.offset >= 0:
-                part.judge(scene)
+                part.evaluate(view)
 
     @staticmethod
-    def _demand_place(scene: Scene, command: CommitOffset, expected: int) -> None:
+    def _require_position(view: TransactionView, command: CommitOffset, expected: int) -> None:
         uid = partition_uid(command.topic_id, command.partition)
-        scene.end(uid)
-        partition = scene.state.catalogue.partition(uid)
-        committed = scene.state.groups.get(command.group, uid)
+        view.end(uid)
+        partition = view.state.catalogue.partition(uid)
+        committed = view.state.groups.get(command.group, uid)
         start = 0 if partition is None else partition.log_start_offset
         current = max(start, 0 if committed is None else committed + 1)
         if current != max(start, expected):
-            text = f"the group reads partition {command.partition} from offset {current} on"
+            text = f"the group's next offset in partition {command.partition} is {current}"
             raise _failed(text, partition=command.partition, expected=expected, current=current)
 
 
 @attrs.frozen(slots=True)
 class Settle:
-    """Acknowledge records of a queue, or give them back: all are still held by their leases."""
+    """Acknowledge or nack queue records, all of which must still be held under their leases."""
 
     queue: Queue
     kind: StepKind
     """``ACK`` or ``NACK``."""
     ranges: tuple[tuple[int, int, int, int], ...]
-    """Consecutive records of one lease: partition, first offset, count, lease."""
+    """Ranges of consecutive records under one lease, as (partition, first offset, count, lease)."""
     delay_ms: int = 0
-    """How long records that are given back wait."""
+    """Delay before nacked records are redelivered."""
     buried: tuple[tuple[int, int, int, int], ...] = ()
-    """Those that were given back after their last attempt; the transaction appends a dead letter of each."""
+    """Ranges nacked on their last attempt. The transaction appends a dead letter for each record."""
     into: tuple[int, ...] = ()
-    """The partitions that get them, by uid: they must still be there."""
+    """Uids of the dead-letter partitions, which must still exist."""
 
     @property
     def held(self) -> tuple[tuple[int, int, int, int], ...]:
-        """All that must be held."""
+        """All ranges whose leases must still be held."""
         return self.ranges + self.buried
 
     @property
     def _places(self) -> set[Hashable]:
-        """The records; in a queue ordered by partition the partitions, since each record there depends on those before it."""
+        """Conflict identifiers of the records, or of their partitions in a queue ordered by partition.
+
+        In such a queue, each record depends on those before it.
+        """
         number, ordered = self.queue.queue_id, self.queue.settings.order == BY_PARTITION
         return {
             (number, partition) if ordered else (number, partition, offset)
@@ -256,28 +250,25 @@ class Settle:
         return {(self.queue.group, partition_uid(self.queue.topic_id, partition)) for partition, *_ in self.held}
 
     @property
-    def looks_at(self) -> set[Hashable]:
-        """See ``Operation``."""
+    def reads(self) -> set[Hashable]:
         return self._places | self._groups
 
     @property
     def changes(self) -> set[Hashable]:
-        """See ``Operation``."""
         return self._places | {(_SETTLED, *place) for place in self._groups}
 
-    def judge(self, scene: Scene) -> None:
-        """See ``Operation``."""
+    def evaluate(self, view: TransactionView) -> None:
         refused = [
             (offset, reason)
-            for offset, reason in scene.state.queues.refusals(self.queue.queue_id, self.held)
+            for offset, reason in view.state.queues.refusals(self.queue.queue_id, self.held)
             if self.kind is StepKind.ACK or reason != TOO_EARLY
         ]
         if refused:
             offset, reason = refused[0]
-            text = f"the receipt of the record at offset {offset} is refused ({reason}); nothing happened"
+            text = f"the receipt for the record at offset {offset} was rejected ({reason}); nothing happened"
             raise AyderError(ErrorCode.LEASE_LOST, text, offset=offset, reason=reason, refused=len(refused))
         for uid in self.into:
-            scene.end(uid)
+            view.end(uid)
 
     @property
     def command(self) -> tuple[int, bytes]:
@@ -290,7 +281,7 @@ class Settle:
 
 
 def _offset(committed: int | None) -> str:
-    return "nothing here" if committed is None else f"offset {committed}"
+    return "no offset in this partition" if committed is None else f"offset {committed}"
 
 
 def _known(expected: int) -> int | None:

@@ -1,13 +1,11 @@
-"""The read path: pages of records from memory, or from disk in a worker thread, and long-polls.
+"""The read path: fetches pages of records from memory, or from disk in a worker thread, and implements long polling.
 
-Owns: what a page holds and where it ends, where a reader starts. Must not know: HTTP, encodings, how anything is written.
+A page is a list of slices of runs, built without copying or decoding. Only applied records are served, so a record that has
+been returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A rocket partition holds all of its
+records in memory itself.
 
-A page is a list of slices of runs; nothing is copied or decoded to make one. Only applied records are served, so a record that a
-page has shown stays there after any crash, until retention removes it (guarantees C-1, C-2, D-3). All records of a rocket
-partition are in memory, in the partition itself.
-
-Invariants: a page is contiguous; ``next_offset`` never passes a record that is not in the page; a page holds at least one record
-if there is any at or after the start; the event loop never touches the disk.
+Invariants: a page is contiguous. ``next_offset`` never skips a record that is not in the page. A page contains at least one
+record if any exists at or after its start. The event loop never accesses the disk.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ __all__ = ["Fetcher", "Page", "Slice", "coalesce"]
 logger = logging.getLogger("ayder.fetch")
 
 _READ_AHEAD_RECORDS = 1000
-"""A read from disk takes at least this much, so that the next pages are in memory."""
+"""Minimum number of records requested from disk, so that the following pages are served from memory."""
 _READ_AHEAD_BYTES = 256 << 10
 _COLD_READERS = 2
 _SMALL_RUN_RECORDS = 100
@@ -53,7 +51,7 @@ class Slice:
 
     @property
     def weight(self) -> int:
-        """Bytes of its records, as ``max_bytes`` of a page counts them."""
+        """Size of the slice's records in bytes, as counted against a page's ``max_bytes``."""
         weight_until = self.cached.run.weight_until
         return weight_until(self.last) - weight_until(self.first)
 
@@ -71,21 +69,21 @@ class Page:
 
     @property
     def count(self) -> int:
-        """Records in the page."""
+        """Number of records in the page."""
         return self.next_offset - self.start_offset if self.slices else 0
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to tell a reader who waits."""
+        """Whether the page has nothing to return to a long-polling reader."""
         return not self.slices
 
     @property
     def truncated(self) -> bool:
-        """Whether more is there to read now."""
+        """Whether more records are available immediately."""
         return self.next_offset < self.high_watermark
 
     def first(self, limit: int, max_bytes: int) -> Page:
-        """The first records of this page that fit into ``limit`` and ``max_bytes``, at least one."""
+        """Return a page of the leading records that fit within ``limit`` and ``max_bytes``, with at least one record."""
         page = attrs.evolve(self, next_offset=self.start_offset, slices=[])
         stop = min(self.next_offset, self.start_offset + limit)
         for whole in self.slices:
@@ -100,7 +98,7 @@ class Page:
 
 
 class Fetcher:
-    """Reads pages for all consumers of a node; at most two reads from disk run at a time."""
+    """Reads pages for all of a node's consumers. At most two disk reads run at a time."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -109,10 +107,10 @@ class Fetcher:
         broker.erased.leftovers.append(self._read_cache.free_some)
         self._limiter = trio.CapacityLimiter(_COLD_READERS)
         self.cold_reads = 0
-        """Reads that went to the disk since start (metrics)."""
+        """Number of disk reads since startup, for metrics."""
 
     def from_memory(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page | None:
-        """A page, if all of it is in memory, else ``None``. An offset at or beyond the end gives an empty page."""
+        """Return a page if all of it is in memory, otherwise ``None``. The page is empty at or past the high watermark."""
         start = max(offset, partition.log_start_offset)
         end = partition.next_offset
         page = Page(partition.uid, start, start, partition.log_start_offset, end, [])
@@ -135,12 +133,12 @@ class Fetcher:
         return page
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
-        """The run with this record, if it is in memory."""
+        """Return the run that contains this offset, if it is in memory."""
         uid = partition.uid
         return self._broker.tail.find(uid, offset) or self._read_cache.find(uid, offset, touch=True)
 
     def one_from_memory(self, partition: Partition, offset: int) -> Page | None:
-        """As ``from_memory`` for a page of one record, which is as large as it is. ``offset`` must be there."""
+        """Like ``from_memory``, but for a single record of any size. The record at ``offset`` must exist."""
         uid = partition.uid
         cached = self.run_in_memory(partition, offset)
         if cached is None:
@@ -150,10 +148,11 @@ class Fetcher:
         return Page(uid, offset, offset + 1, partition.log_start_offset, partition.next_offset, slices)
 
     async def fetch(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page:
-        """A page, from memory or from disk.
+        """Return a page from memory or from disk.
 
-        Raises ``AyderError``: storage_damaged where the disk lost records, topic_not_found when the topic was deleted meanwhile,
-        no_quorum where this node restarted from a checkpoint and has yet to apply the trims that removed these records.
+        Raises ``AyderError``: storage_damaged if records are missing from the disk, topic_not_found if the topic was deleted
+        during the read, or no_quorum if this node restarted from a checkpoint and has not yet applied the trims that removed
+        the records.
         """
         while True:
             page = self.from_memory(partition, offset, limit, max_bytes)
@@ -165,7 +164,7 @@ class Fetcher:
                 return page
 
     async def _read(self, partition: Partition, start: int, limit: int, max_bytes: int) -> list[CachedRun]:
-        """Runs from disk, read by a worker; none where retention removed them meanwhile."""
+        """Read runs from disk in a worker thread. The result is empty if retention removed them in the meantime."""
         self.cold_reads += 1
         read = partial(
             self._broker.store.read_runs,
@@ -180,16 +179,18 @@ class Fetcher:
                 mask = erased.mask
                 find = partial(_visible, read, mask, corrections)
                 runs = await trio.to_thread.run_sync(find, limiter=self._limiter)
-                if mask is erased.mask:  # else records were erased meanwhile
+                if mask is erased.mask:  # otherwise records were erased during the read, so repeat it
                     return runs
         except CorruptLog as damage:
             if partition.log_start_offset > start or not self.is_live(partition):
                 return []
-            logger.error("a record cannot be read", extra={"partition": partition.uid, "offset": start, "reason": str(damage)})
+            logger.error(
+                "cannot read a record from the log", extra={"partition": partition.uid, "offset": start, "reason": str(damage)}
+            )
             raise _lost(start) from damage
 
     def _page_of(self, partition: Partition, runs: list[CachedRun], asked: int, limit: int, max_bytes: int) -> Page | None:
-        """The page that ``runs`` make; ``None`` when retention removed all of it meanwhile: read again from the new log start."""
+        """Build a page from ``runs``. Return ``None`` if retention has removed them all and the read must be repeated."""
         log_start, end = partition.log_start_offset, partition.next_offset
         start = max(asked, log_start)
         page = Page(partition.uid, start, start, log_start, end, [])
@@ -208,7 +209,7 @@ class Fetcher:
             full = bytes_left <= 0
         if at == start < stop:
             if not self.is_live(partition):
-                raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted while it was read")
+                raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted while it was being read")
             if log_start <= asked:
                 raise self._missing(start)
             return None
@@ -216,32 +217,32 @@ class Fetcher:
         return page
 
     def _missing(self, offset: int) -> AyderError:
-        """The error for a record that the state counts as retained and that is not in the log."""
+        """Return the error for a record that should be retained but is not in the log."""
         if self._broker.may_lack_records:
-            text = f"this node is still applying its log; offset {offset} may have been trimmed since: ask again, or another node"
+            text = f"this node is still applying its log, and offset {offset} may have been deleted; retry, or use another node"
             return AyderError(ErrorCode.NO_QUORUM, text)
         return _lost(offset)
 
     async def wait_for_records(self, partition: Partition, offset: int, deadline: float) -> None:
-        """Wait for a record at ``offset``, until the deadline (``trio.current_time``), the end of the topic or of the node."""
+        """Wait until ``offset`` exists, the topic is deleted, the node stops, or ``deadline`` (Trio's clock) passes."""
         await self.wait_while(lambda: partition.next_offset <= offset, partition, partition.uid, deadline)
 
     async def wait_while(self, is_idle: Callable[[], bool], partition: Partition, uid: int, deadline: float) -> None:
-        """Wait until ``is_idle`` is false, which is asked when ``uid`` has grown, or until the end as ``wait_for_records``."""
+        """Wait until ``is_idle()`` is false, checking whenever ``uid`` receives records. Ends early like ``wait_for_records``."""
         with trio.move_on_at(deadline):
             while is_idle() and self.is_live(partition) and not self._broker.shutting_down:
                 await self._broker.grown(uid).wait()
 
     def is_live(self, partition: Partition) -> bool:
-        """Whether the partition's topic still exists; for a rocket partition, whether its epoch still holds."""
+        """Return whether the partition's topic still exists or, for a rocket partition, whether its epoch is current."""
         if isinstance(partition, RocketPartition):
             return partition.live
         return self._broker.state.catalogue.partition(partition.uid) is partition
 
     async def offset_at_time(self, partition: Partition, time_ms: int) -> int:
-        """The first offset whose timestamp is at or after ``time_ms``; the end when all are older. Exact to one run.
+        """Return the first offset with a timestamp at or after ``time_ms``, or the high watermark if there is none.
 
-        Timestamps that producers chose do not count.
+        The result is accurate to one run. Timestamps supplied by producers are ignored.
         """
         spans = list(log_times_from(self._broker.state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
@@ -258,7 +259,7 @@ class Fetcher:
 
 
 def _visible(read: Callable[[], list[RunRead]], mask: Mask, corrections: tuple[Stretch, ...]) -> list[CachedRun]:
-    """Worker. What ``read`` finds, without the records that were erased."""
+    """Call ``read`` and filter out erased records. Runs in a worker thread."""
     found = read()
     if mask:
         found = [RunRead(entry, mask.applied(Run(data).uid, entry.base_offset, data)) for entry, data in found]
@@ -266,7 +267,7 @@ def _visible(read: Callable[[], list[RunRead]], mask: Mask, corrections: tuple[S
 
 
 def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tuple[int, int | None]]) -> RunEntry | None:
-    """The first run in any of these spans of log time."""
+    """Return the first run that falls within any of these spans of log time."""
     for first_ms, end_ms in spans:
         entry = find(first_ms)
         if entry is None or end_ms is None or entry.log_time_ms < end_ms:
@@ -275,19 +276,21 @@ def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tu
 
 
 def _lost(offset: int) -> AyderError:
-    return AyderError(ErrorCode.STORAGE_DAMAGED, f"offset {offset} is retained but the log does not hold it", offset=offset)
+    return AyderError(
+        ErrorCode.STORAGE_DAMAGED, f"offset {offset} should be retained but is missing from this node's log", offset=offset
+    )
 
 
 def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> list[CachedRun]:
-    """Runs as read from disk, with neighbouring small ones merged: then the cost of a page depends on its records alone.
+    """Merge adjacent small runs read from disk, so that a page's cost depends on its records and not on their batching.
 
-    ``corrections`` make their timestamps of their log times.
+    ``corrections`` convert log times to timestamps.
     """
     cached: list[CachedRun] = []
     small: list[tuple[RunRead, Run]] = []
     """Small runs with contiguous offsets, to be merged."""
     correction_ms = 0
-    """Of the small runs."""
+    """The timestamp correction shared by the runs in ``small``."""
     for read in reads:
         run = Run(read.data)
         its_correction_ms = correction_at(corrections, read.entry.log_time_ms) if corrections else 0
@@ -322,9 +325,9 @@ def _cached(read: RunRead, correction_ms: int) -> CachedRun:
 
 
 def _cut(cached: CachedRun, at: int, stop: int, bytes_left: int, *, first_of_page: bool) -> tuple[Slice | None, int]:
-    """The slice of a run from offset ``at`` to ``stop`` that fits into ``bytes_left``, and the bytes left after it.
+    """Return the slice of a run from offset ``at`` to ``stop`` that fits in ``bytes_left``, and the bytes remaining.
 
-    ``None`` where no record fits; the first slice of a page has at least one record.
+    The slice is ``None`` if no record fits, except that the first slice of a page always has at least one record.
     """
     first = at - cached.base_offset
     last = min(cached.count, stop - cached.base_offset)

@@ -1,10 +1,8 @@
-"""Retention: moves the log start of partitions that hold records older, or more bytes, than their policy allows.
+"""Retention: advances the log start offset of partitions that exceed their age or size limit.
 
-Owns: which partitions are over their limits, and where their log starts move. Must not know: how disk space is freed
-(``log_cleaner.py``), formats, HTTP.
-
-The leader decides, by its clock, but the trim goes through the log like any command: every node has the same log start at the
-same index, and a restart changes nothing (guarantee T-2, ADR 0007).
+The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
+same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
+disk space afterwards.
 """
 
 from __future__ import annotations
@@ -30,16 +28,16 @@ __all__ = ["RetentionEnforcer"]
 logger = logging.getLogger("ayder.log_cleaner")
 
 _MAX_TRIMS = 250
-"""Partitions that one command trims."""
-_LOOKED_AT_IN_ONE_TURN = 1000
-"""Partitions with a limit; others get their turn in between."""
+"""Maximum number of partitions that one command trims."""
+_CHECKS_PER_YIELD = 1000
+"""Number of partitions to check before yielding to other tasks."""
 _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
-"""A worker that computes without a pause takes the interpreter from the event loop at each of its system calls."""
+"""The worker thread pauses regularly; otherwise it would take the GIL from the event loop at every system call."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class _Excess:
-    """A partition over a limit: keep runs at or after ``horizon_ms``, and at most ``max_bytes`` (0: no limit)."""
+    """A partition that exceeds a limit. Keep the runs at or after ``horizon_ms``, up to ``max_bytes`` (0 for no limit)."""
 
     uid: int
     log_start_offset: int
@@ -51,7 +49,7 @@ class _Excess:
 
 
 class RetentionEnforcer:
-    """Compares partitions with their policies and proposes trims. ``clock_ms`` is the wall clock, milliseconds since 1970."""
+    """Checks partitions against their retention policies and proposes trims. ``clock_ms`` returns Unix time in ms."""
 
     def __init__(self, broker: Broker, clock_ms: Callable[[], int]) -> None:
         self._broker = broker
@@ -61,7 +59,7 @@ class RetentionEnforcer:
         self._with_policy: list[tuple[Partition, Retention]] = []
         """Partitions that have a limit, as of ``_policy_version``."""
         self._oldest_run_ms: dict[int, tuple[int, int]] = {}
-        """What looking up the oldest run gave, by partition uid: log start, log time of the run there."""
+        """Cached (log start offset, log time of the run at that offset), by partition uid."""
 
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
@@ -72,20 +70,20 @@ class RetentionEnforcer:
                 await self._broker.retention_due.wait()
             self._broker.retention_due = trio.Event()
             if not self._broker.driver.ready:
-                continue  # another node leads and decides
+                continue  # only the leader enforces retention
             try:
                 await self.enforce()
-            except AyderError as error:  # refused or not committed in time: it is due again at the next turn
-                logger.warning("retention could not be applied", extra={"reason": error.message})
+            except AyderError as error:  # rejected or timed out; the next check retries
+                logger.warning("could not enforce retention; will retry", extra={"reason": error.message})
                 await trio.sleep(interval_s)
 
     async def enforce(self) -> None:
         """Trim every partition that is over a limit. Raises ``AyderError``."""
         now_ms, limited = self._clock_ms(), self._limited()
-        due = self._due(limited[:_LOOKED_AT_IN_ONE_TURN], now_ms)
-        for at in range(_LOOKED_AT_IN_ONE_TURN, len(limited), _LOOKED_AT_IN_ONE_TURN):
+        due = self._due(limited[:_CHECKS_PER_YIELD], now_ms)
+        for at in range(_CHECKS_PER_YIELD, len(limited), _CHECKS_PER_YIELD):
             await trio.lowlevel.checkpoint()
-            due += self._due(limited[at : at + _LOOKED_AT_IN_ONE_TURN], now_ms)
+            due += self._due(limited[at : at + _CHECKS_PER_YIELD], now_ms)
         if not due:
             return
         trims = await trio.to_thread.run_sync(self._plan, due)
@@ -93,7 +91,7 @@ class RetentionEnforcer:
             await self._broker.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
-        """The partitions that have a limit."""
+        """Return the partitions that have a retention limit."""
         state = self._broker.state
         if state.policy_version != self._policy_version:
             self._policy_version = state.policy_version
@@ -101,7 +99,7 @@ class RetentionEnforcer:
         return self._with_policy
 
     def _due(self, limited: list[tuple[Partition, Retention]], now_ms: int) -> list[_Excess]:
-        """Those of them that are over it."""
+        """Return the partitions in ``limited`` that may exceed their limit."""
         due = []
         for partition, retention in limited:
             max_bytes, ttl_ms = retention.max_bytes or 0, retention.ttl_ms or 0
@@ -129,7 +127,7 @@ class RetentionEnforcer:
         for topic in catalogue.by_id.values():
             common = merge_retention(catalogue.default_retention, topic.retention)
             if not (topic.partition_retention or common.ttl_ms or common.max_bytes):
-                continue  # most topics: a node may have hundreds of thousands of partitions
+                continue  # the common case, which must be fast: a node may have hundreds of thousands of partitions
             for number, partition in enumerate(topic.partitions):
                 own = topic.partition_retention.get(number)
                 retention = common if own is None else merge_retention(common, own)
@@ -139,21 +137,22 @@ class RetentionEnforcer:
         self._oldest_run_ms.clear()
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
-        """Whether the oldest retained run may be older than ``horizon_ms``; False only where an earlier look-up says so."""
+        """Return whether the oldest retained run may be older than ``horizon_ms``. Only a cached lookup can rule that out."""
         known = self._oldest_run_ms.get(partition.uid)
         return known is None or known[0] != partition.log_start_offset or known[1] < horizon_ms
 
     def _plan(self, due: list[_Excess]) -> list[TrimPartition]:
-        """Worker: the trims that bring each partition within its limits."""
+        """Return the trims that bring each partition within its limits. Runs in a worker thread."""
         trims = []
         for number, excess in enumerate(due, 1):
             if number % _PLANNED_BEFORE_PAUSE == 0:
                 time.sleep(_PAUSE_S)
             try:
                 offset, bytes_before = self._new_log_start(excess)
-            except CorruptLog as damage:  # readers of those records get an error; other partitions are trimmed
+            except CorruptLog as damage:  # reads of those records fail, but other partitions are still trimmed
                 logger.error(
-                    "retention met damage and leaves the partition as it is", extra={"uid": excess.uid, "damage": str(damage)}
+                    "cannot enforce retention on a damaged partition; skipping it",
+                    extra={"uid": excess.uid, "damage": str(damage)},
                 )
                 continue
             if offset > excess.log_start_offset:
@@ -161,7 +160,7 @@ class RetentionEnforcer:
         return trims
 
     def _new_log_start(self, excess: _Excess) -> tuple[int, int]:
-        """An offset, and the record bytes that the partition had taken before it; so do the two below."""
+        """Return the new log start offset and the total record bytes before it. The next two methods return the same pair."""
         offset, bytes_before = self._after_horizon(excess)
         if excess.max_bytes and excess.bytes_taken - bytes_before > excess.max_bytes:
             return self._within_size(excess)
@@ -180,7 +179,7 @@ class RetentionEnforcer:
         return excess.log_start_offset, before_start
 
     def _within_size(self, excess: _Excess) -> tuple[int, int]:
-        """The first record of the longest suffix that fits into ``max_bytes``, exact to the record."""
+        """Find the first record of the longest suffix of the partition that fits in ``max_bytes``."""
         target = excess.bytes_taken - excess.max_bytes
         entry = self._store.find_bytes(excess.uid, target)
         if entry is None:
@@ -194,12 +193,12 @@ class RetentionEnforcer:
         return entry.base_offset + keep_from, entry.bytes_before + run.bytes_until(keep_from)
 
     def _run_at(self, uid: int, offset: int) -> Run | None:
-        """The run that begins at ``offset``; ``None`` when it was trimmed and collected meanwhile."""
+        """Return the run that begins at ``offset``, or ``None`` if it has been trimmed and collected in the meantime."""
         reads = self._store.read_runs(uid, offset, max_records=1, max_bytes=1)
         return Run(reads[0].data) if reads and reads[0].entry.base_offset == offset else None
 
     async def bytes_before(self, partition: Partition, offset: int) -> int:
-        """Record bytes that the partition had taken before ``offset``: a trim to that offset carries them."""
+        """Return the total record bytes appended to the partition before ``offset``, which a trim command must include."""
         if offset < partition.next_offset:
             read = partial(self._store.read_runs, partition.uid, offset, max_records=1, max_bytes=1)
             reads = await trio.to_thread.run_sync(read) if offset > partition.log_start_offset else []

@@ -1,17 +1,16 @@
-"""Records of rocket topics: partitions that are in memory only.
+"""In-memory storage for rocket topics: offsets, records, idempotency keys and retention.
 
-Owns: offsets, records, idempotency keys and retention of a rocket topic during one epoch. Must not know: the log, leadership,
-clocks (the caller passes log time), randomness (the caller passes the epoch's name), waiters, HTTP.
+An *epoch* is the lifetime of one topic in one process while that process is the leader. Nothing is written to disk or
+replicated, so all records are lost when the epoch ends (guarantee RK-1, ADR 0021). The caller supplies log time and epoch
+names.
 
-An epoch is one life of one topic in one process while that process leads. All records are lost when it ends: nothing is ever
-written or replicated (guarantee RK-1, ADR 0021).
+Records that consist only of a value accumulate in an open chunk. A full chunk is encoded as a columnar run, which reduces the
+overhead to about ten bytes per record. A run that arrives already encoded is a chunk of its own. Readers get the same
+``CachedRun`` type as from the log's run cache. An object's *charge* is the memory accounted for it, in bytes.
 
-Bare values gather in an open chunk, which becomes a columnar run when it is full, so that a record costs about ten bytes beside
-its own; a run that arrives whole is a chunk by itself. Readers get the same ``CachedRun`` as from the log's run cache.
-
-Invariants: within an epoch offsets go up by one and are never used twice, not even those of deleted records; chunks are
-contiguous from the one that holds ``log_start_offset`` to ``next_offset``; ``RocketMemory.used_bytes`` is the sum of the charges
-of chunks and keys, and a request that would exceed the limit changes nothing; times never go back within a partition.
+Invariants: within an epoch, offsets increase by one and are never reused, even after deletion. Chunks are contiguous from the
+one containing ``log_start_offset`` to ``next_offset``. ``RocketMemory.used_bytes`` is the sum of the charges of all chunks
+and keys, and a request that would exceed the limit changes nothing. Times never decrease within a partition.
 """
 
 from __future__ import annotations
@@ -32,45 +31,45 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import PartitionUid, partition_of, partition_uid, topic_of
 from ayder.model.runs import DIGEST_BYTES, TIMESTAMPS, Run, encode_run
 
-__all__ = ["RocketPartition", "RocketTopic", "Taken", "demand_epoch"]
+__all__ = ["AppendResult", "RocketPartition", "RocketTopic", "require_epoch"]
 
 CHUNK_RECORDS: Final = 256
 CHUNK_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024
-"""Dropped chunks at the beginning of the list that are removed from it together."""
+"""Number of dropped chunks at the front of the list that triggers its compaction."""
 _RELEASED_KEYS: Final = 1024
-"""Idempotency keys of one partition that one sweep frees at most."""
+"""Maximum number of idempotency keys that one sweep frees per partition."""
 
 
 class _Chunk(CachedRun, kw_only=True):
-    """A run in memory with its charge. Its columns stay encoded: as lists they would take more memory than small values."""
+    """An in-memory run and its charge. Its columns stay encoded, since lists would take more memory than small values do."""
 
     bytes_before: int
     last_ms: int
     """Log time at which the last record arrived."""
     stamped: bool
-    """Whether the run has a timestamp for each record: its arrival with the correction."""
+    """Whether the run stores a timestamp for each record: its arrival time plus the correction."""
     charge: int
 
     @property
     def run(self) -> Run:
-        """The run, decoded at each call."""
+        """The run, decoded on every access."""
         return Run(self.payload)
 
     def first_at(self, time_ms: int) -> int:
-        """Place of the first record that arrived at or after log time ``time_ms``, which is at most ``last_ms``."""
+        """Return the position of the first record that arrived at or after log time ``time_ms`` (at most ``last_ms``)."""
         times = self.run.timestamps(0, self.count) if self.stamped else None
         return 0 if times is None else bisect_left(times, time_ms + self.correction_ms)
 
     def first_beyond(self, bytes_before: int) -> tuple[int, int]:
-        """The first place with at least ``bytes_before`` record bytes of the partition before it, and these bytes exactly."""
+        """Return the first position preceded by at least ``bytes_before`` record bytes, and the exact byte count."""
         until = self.run.bytes_until
         first = bisect_left(range(self.count), bytes_before - self.bytes_before, key=until)
         return first, self.bytes_before + until(first)
 
 
 class RocketPartition(Partition):
-    """One partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention; 0: no limit."""
+    """One partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention limits, with 0 for no limit."""
 
     __slots__ = (
         "_chunks", "_correction_ms", "_first_chunk", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
@@ -89,7 +88,7 @@ class RocketPartition(Partition):
         self.max_bytes = 0
         self._chunks: list[_Chunk] = []
         self._first_chunk = 0
-        """Place in ``_chunks`` of the first chunk that is retained."""
+        """Index in ``_chunks`` of the first retained chunk."""
         self._open: list[bytes] = []
         """Values of the open chunk."""
         self._open_times: list[int] = []
@@ -100,19 +99,19 @@ class RocketPartition(Partition):
         self._last_ms = 0
         self._correction_ms = 0
         self._key_charge = 0
-        """Charge of the idempotency window. Its excess is not included: that counts against ``KeyLimits``."""
+        """Charge of the idempotency window, excluding its excess, which counts against ``KeyLimits``."""
 
     # -- append ---------------------------------------------------------------------------------------------------
     def append_value(self, value: bytes, now_ms: int) -> int:
-        """Append one bare value; returns its offset. Raises ``AyderError`` (memory_full, payload_too_large)."""
+        """Append a value-only record and return its offset. Raises ``AyderError`` (memory_full, payload_too_large)."""
         size = len(value)
         charge = size + VALUE_OVERHEAD_BYTES
         if not self._open:
             charge += CHUNK_OVERHEAD_BYTES
         memory = self.memory
         if memory.used_bytes + charge > memory.limit_bytes:
-            charge = size + VALUE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES  # making room may close the open chunk
-            make_room([(self, size)], charge, now_ms)
+            charge = size + VALUE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES  # reclaiming memory may close the open chunk
+            reclaim_memory([(self, size)], charge, now_ms)
             memory.take(charge)
         else:
             memory.used_bytes += charge
@@ -135,7 +134,7 @@ class RocketPartition(Partition):
         return offset
 
     def add_run(self, data: bytes, now_ms: int) -> tuple[int, int]:
-        """Append a run that ``RocketMemory`` was charged for already; returns base offset and count. Cannot fail."""
+        """Append a run whose memory has already been charged, and return its base offset and count. This cannot fail."""
         self._close()
         run = Run(data)
         self._last_ms = max(self._last_ms, now_ms)
@@ -147,7 +146,7 @@ class RocketPartition(Partition):
         return base, run.count
 
     def freed_by(self, incoming_bytes: int) -> int:
-        """Memory that retention by size would free after ``incoming_bytes`` more of values and keys."""
+        """Return the memory that size-based retention would free after ``incoming_bytes`` more of values and keys."""
         if not self.max_bytes or self.retained_bytes + incoming_bytes <= self.max_bytes:
             return 0
         target = self.bytes_taken + incoming_bytes - self.max_bytes
@@ -155,13 +154,13 @@ class RocketPartition(Partition):
         whole = at >= self._first_chunk and self._chunks[at].first_beyond(target)[0] == self._chunks[at].count
         return sum(chunk.charge for chunk in self._chunks[self._first_chunk : at + whole])
 
-    def make_way(self, incoming_bytes: int) -> None:
-        """Drop the records now that ``freed_by`` counts."""
+    def trim_for(self, incoming_bytes: int) -> None:
+        """Apply size-based retention in advance, dropping the records that ``freed_by`` counts."""
         if self.max_bytes and self.retained_bytes + incoming_bytes > self.max_bytes:
             self._keep_within(max(0, self.max_bytes - incoming_bytes))
 
     def _close(self) -> None:
-        """Encode the open chunk as a run, whose charge is never more than that of its values."""
+        """Encode the open chunk as a run. Its charge never exceeds that of the unencoded values."""
         if not self._open:
             return
         chunk = self._open_view or self._encode_open()
@@ -182,7 +181,7 @@ class RocketPartition(Partition):
         return self._chunk(self._open_base, len(values), data, before, (times[0], times[-1]), stamped=stamped)
 
     def _chunk(self, base: int, count: int, data: bytes, before: int, times: tuple[int, int], *, stamped: bool) -> _Chunk:
-        """A chunk whose first and last record arrived at ``times``."""
+        """Create a chunk whose first and last records arrived at ``times``."""
         first_ms, last_ms = times
         by_ms, size = self._correction_ms, len(data)
         return _Chunk(
@@ -191,14 +190,14 @@ class RocketPartition(Partition):
         )  # fmt: skip
 
     def correct_timestamps(self, correction_ms: int) -> None:
-        """Records from now on are shown ``correction_ms`` later than the log time at which they arrive."""
+        """Set the offset between log time and the timestamps of records appended from now on."""
         if correction_ms != self._correction_ms:
             self._close()
             self._correction_ms = correction_ms
 
     # -- idempotency ----------------------------------------------------------------------------------------------
     def remember(self, key: bytes, first: Seen, charge: int) -> None:
-        """Add the first use of a key, for which ``charge``, an upper bound, was already taken."""
+        """Record the first use of an idempotency key. The caller has already taken ``charge``, an upper bound."""
         self.window.add(key, first)
         self._key_charge += charge
         self._settle_key_charge()
@@ -219,7 +218,7 @@ class RocketPartition(Partition):
             self._keep_within(self.max_bytes)
 
     def delete_before(self, offset: int) -> tuple[int, int]:
-        """Drop records below ``offset``; returns their number and their bytes (values and keys)."""
+        """Drop the records before ``offset`` and return their count and their size in bytes (values and keys)."""
         return self._trim_to(min(offset, self.next_offset))
 
     def _trim_to(self, offset: int) -> tuple[int, int]:
@@ -228,7 +227,7 @@ class RocketPartition(Partition):
         return self._drop(offset, self._bytes_until(offset))
 
     def _bytes_until(self, offset: int) -> int:
-        """Record bytes before ``offset``, which is retained or the end."""
+        """Return the total record bytes before ``offset``, which must be retained or equal to the high watermark."""
         if self._open and offset >= self._open_base:
             return self.bytes_taken - sum(map(len, self._open[offset - self._open_base :]))
         chunk = self.find(offset)
@@ -266,7 +265,7 @@ class RocketPartition(Partition):
 
     # -- read -----------------------------------------------------------------------------------------------------
     def find(self, offset: int) -> _Chunk | None:
-        """The chunk that holds ``offset``; ``None`` where it is not retained."""
+        """Return the chunk that contains ``offset``, or ``None`` if that offset is not retained."""
         if not self.log_start_offset <= offset < self.next_offset:
             return None
         if self._open and offset >= self._open_base:
@@ -274,7 +273,7 @@ class RocketPartition(Partition):
         return self._chunks[bisect_right(self._chunks, offset, lo=self._first_chunk, key=_base_of) - 1]
 
     def offset_at_time(self, time_ms: int) -> int:
-        """The first offset that arrived at or after log time ``time_ms``; the end when all are older. Exact to the record."""
+        """Return the first offset that arrived at or after log time ``time_ms``, or the high watermark if there is none."""
         chunks = self._chunks
         at = bisect_left(chunks, time_ms, lo=self._first_chunk, key=_last_ms_of)
         if at < len(chunks):
@@ -284,7 +283,7 @@ class RocketPartition(Partition):
         return max(self.log_start_offset, found)
 
     def _view_open(self) -> _Chunk | None:
-        """The open chunk as a run. It is encoded once for all readers until the next value, and charged as long."""
+        """Return the open chunk as a run. The encoding is shared by all readers, and charged, until the next append."""
         if self._open_view is None and self._open:
             self._open_view = self._encode_open()
             self.memory.used_bytes += self._open_view.charge
@@ -297,7 +296,7 @@ class RocketPartition(Partition):
 
     # -- end of the epoch -----------------------------------------------------------------------------------------
     def end(self) -> None:
-        """Drop everything and return its charges."""
+        """Drop all records and keys and release their memory."""
         self.live = False
         self._drop_view()
         kept = sum(chunk.charge for chunk in self._chunks[self._first_chunk :])
@@ -324,10 +323,10 @@ def _last_ms_of(chunk: _Chunk) -> int:
     return chunk.last_ms
 
 
-def make_room(incoming: Sequence[tuple[RocketPartition, int]], charge: int, now_ms: int) -> None:
-    """Drop expired records, and those that retention by size will drop anyway once ``incoming`` bytes were appended.
+def reclaim_memory(incoming: Sequence[tuple[RocketPartition, int]], charge: int, now_ms: int) -> None:
+    """Drop expired records, and those that size-based retention would drop once the ``incoming`` bytes are appended.
 
-    The latter are dropped only where that frees enough memory, so a request that is refused removes no retained record.
+    The latter are dropped only if that frees enough memory, so a rejected request never removes a retained record.
     """
     memory = incoming[0][0].memory
     for partition, _ in incoming:
@@ -335,26 +334,26 @@ def make_room(incoming: Sequence[tuple[RocketPartition, int]], charge: int, now_
     short = memory.used_bytes + charge - memory.limit_bytes
     if 0 < short <= sum(partition.freed_by(size) for partition, size in incoming):
         for partition, size in incoming:
-            partition.make_way(size)
+            partition.trim_for(size)
 
 
-def demand_epoch(asked: str, partition: Partition) -> None:
-    """Raises ``AyderError`` (epoch_changed) unless ``asked`` is the partition's epoch: offsets of another mean other records.
+def require_epoch(asked: str, partition: Partition) -> None:
+    """Raise ``AyderError`` (epoch_changed) unless ``asked`` is the partition's current epoch.
 
-    A sealed topic has no epoch, so any is refused.
+    Offsets from another epoch refer to different records. A sealed topic has no epoch, so the check always fails for one.
     """
     epoch = partition.epoch if isinstance(partition, RocketPartition) and partition.live else None
     if epoch != asked:
-        now = f"it is {epoch} now" if epoch else "there is none now"
+        now = f"the current epoch is {epoch}" if epoch else "the topic has no current epoch"
         raise AyderError(
             ErrorCode.EPOCH_CHANGED,
-            f"epoch {asked or 'unknown'} does not hold, {now}: the offsets of one mean nothing in another",
+            f"epoch {asked or 'unknown'} is not valid ({now}); offsets from one epoch cannot be used in another",
             epoch=epoch,
         )
 
 
-class Taken(NamedTuple):
-    """Result of an append: (partition, base offset, count) of each run; ``duplicate``: those of the key's first use."""
+class AppendResult(NamedTuple):
+    """The (partition, base offset, count) of each appended run. If ``duplicate`` is set, they are from the key's first use."""
 
     parts: tuple[tuple[int, int, int], ...]
     duplicate: bool
@@ -380,7 +379,7 @@ class RocketTopic:
         self.topic_id = topic_id
         self.epoch = epoch
         self.claims = b'"batch_id":0,"sealed":false,"durable":false,"mode":"rocket","synced":null,"epoch":"%b"' % epoch.encode()
-        """JSON fields of every receipt: no durability is claimed, and the epoch in which the offset is valid (RK-2, RK-3)."""
+        """JSON fields of every write acknowledgement: no durability, and the epoch in which offsets are valid (RK-2, RK-3)."""
         uids = [partition_uid(topic_id, number) for number in range(partitions)]
         self.partitions = [
             RocketPartition(uid, CompactWindow(window_entries, window_ms, self.key_limits, uid), epoch, memory) for uid in uids
@@ -388,30 +387,30 @@ class RocketTopic:
         self._unkeyed_records = 0
 
     def next_partition(self) -> int:
-        """Number of the partition for a record without a key: the same for a chunk of records, then the next."""
+        """Choose the partition for a record without a key, moving to the next partition after each chunk of records."""
         self._unkeyed_records += 1
         return self._unkeyed_records // CHUNK_RECORDS % len(self.partitions)
 
     def grow(self, partitions: int) -> None:
-        """Have so many partitions. Readers refer to the list of them."""
+        """Extend the topic to this number of partitions. The list is changed in place because readers refer to it."""
         first = self.partitions[0]
         for number in range(len(self.partitions), partitions):
             uid = partition_uid(self.topic_id, number)
             window = CompactWindow(first.window.entries, first.window.window_ms, self.key_limits, uid)
             self.partitions.append(RocketPartition(uid, window, self.epoch, first.memory))
 
-    def append(self, runs: Sequence[tuple[int, bytes]], producer: bytes, now_ms: int, log_index: int = 0) -> Taken:
-        """Append runs, each with its partition number, all or none. ``log_index``: of the next entry, where the log stands now.
+    def append(self, runs: Sequence[tuple[int, bytes]], producer: bytes, now_ms: int, log_index: int = 0) -> AppendResult:
+        """Append (partition number, run) pairs atomically. ``log_index`` is the index of the next log entry.
 
-        ``producer`` (digest and key; may be empty) is looked up in the window of the first run's partition; the result of a
-        duplicate is that of the first use. Raises ``AyderError`` (idempotency_key_reused, memory_full, payload_too_large).
+        ``producer`` (digest and idempotency key, or empty) is looked up in the window of the first run's partition, and a
+        duplicate returns the original result. Raises ``AyderError`` (idempotency_key_reused, memory_full, payload_too_large).
         """
         first_partition = self.partitions[runs[0][0]]
         digest, key = producer[:DIGEST_BYTES], producer[DIGEST_BYTES:]
         if key:
             first = first_partition.window.find(key, now_ms)
             if first is not None:
-                return _recognised(first, digest, runs)
+                return _duplicate_result(first, digest, runs)
             if first_partition.window.is_full:
                 raise self.key_limits.refusal()
         self._charge(runs, key_charge := KEY_BYTES + RUN_BYTES * len(runs) if key else 0, now_ms)
@@ -420,13 +419,13 @@ class RocketTopic:
             parts = tuple((base, count) for _, base, count in taken)
             seen = Seen(taken[0][1], sum(count for _, count in parts), digest, log_index, now_ms, parts)
             first_partition.remember(key, seen, key_charge)
-        return Taken(taken, False)
+        return AppendResult(taken, False)
 
     def _charge(self, runs: Sequence[tuple[int, bytes]], key_charge: int, now_ms: int) -> None:
         memory = self.partitions[0].memory
         total = sum(len(run) + CHUNK_OVERHEAD_BYTES for _, run in runs) + key_charge
         if memory.used_bytes + total > memory.limit_bytes:
-            make_room([(self.partitions[number], Run(run).record_bytes) for number, run in runs], total, now_ms)
+            reclaim_memory([(self.partitions[number], Run(run).record_bytes) for number, run in runs], total, now_ms)
         memory.take(total)
 
     def end(self) -> None:
@@ -435,7 +434,6 @@ class RocketTopic:
             partition.end()
 
     def correct_timestamps(self, correction_ms: int) -> None:
-        """See ``RocketPartition.correct_timestamps``."""
         for partition in self.partitions:
             partition.correct_timestamps(correction_ms)
 
@@ -446,12 +444,13 @@ class RocketTopic:
             partition.ttl_ms, partition.max_bytes = retention.ttl_ms or 0, retention.max_bytes or 0
 
 
-def _recognised(first: Seen, digest: bytes, runs: Sequence[tuple[int, bytes]]) -> Taken:
+def _duplicate_result(first: Seen, digest: bytes, runs: Sequence[tuple[int, bytes]]) -> AppendResult:
     if first.digest != digest or len(first.parts) != len(runs):
         raise AyderError(
             ErrorCode.IDEMPOTENCY_KEY_REUSED,
-            "this idempotency key was used with another body; the first use stands",
+            "this idempotency key was already used with a different body; nothing was written, and the original write "
+            "is unchanged",
             offset=first.base_offset,
         )
     parts = zip((number for number, _ in runs), first.parts, strict=True)
-    return Taken(tuple((number, base, count) for number, (base, count) in parts), True)
+    return AppendResult(tuple((number, base, count) for number, (base, count) in parts), True)

@@ -1,19 +1,16 @@
-"""Epochs of the rocket topics that this node serves: each begins and ends with its leadership.
+"""Manages the epochs of rocket topics on the leader, with their committed offsets and retention.
 
-Owns: the live ``RocketTopic`` of each topic, the commits of consumer groups in them, the sweep that enforces retention. Must not
-know: the layout of records (``rocket.py``), HTTP. Nothing here goes through the log, nothing reads it (guarantee RK-1).
+The replicated catalogue defines which topics exist, but their records exist only here, while this process is the leader.
+Nothing here reads or writes the log (guarantee RK-1). A change of term or a loss of leadership ends every epoch at once, and
+the next request starts a new epoch with a random name.
 
-The catalogue, which is replicated, says which topics exist; their records exist here while this process leads. A term has one
-leader, so a change of the term or the loss of leadership ends every epoch at once; the next request begins a new one, with a
-random name.
+Responses are sent together at the end of the event-loop iteration that read the requests, because waking a client's process
+costs more than handling its request. Sealed topics benefit from the same batching. Since memory is faster than disk, rocket
+clients could monopolise the event loop, so while a log block is in flight, all but small batches of responses are delayed by
+a millisecond (guarantee RK-4).
 
-Answers leave together, at the end of the turn in which the requests were read: waking a client's process costs more than the
-request does, and one wake-up for many is what makes sealed topics fast, too. Memory answers faster than disks, so clients of
-rocket topics could take the whole event loop: while a block of the log is under way, more than a few answers wait for a
-millisecond (guarantee RK-4).
-
-Invariants: an epoch's name belongs to one topic, one process and one term; the records of an answer were taken in the epoch that
-the answer names; memory is freed when an epoch ends, not at the next request.
+Invariants: an epoch name belongs to one topic, one process and one term. A response names the epoch in which its records were
+appended. Memory is freed when an epoch ends, not at the next request.
 """
 
 from __future__ import annotations
@@ -25,7 +22,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.idempotency import configured_policy
-from ayder.broker.rocket import RocketPartition, RocketTopic, Taken
+from ayder.broker.rocket import AppendResult, RocketPartition, RocketTopic
 from ayder.broker.rocket_memory import RocketMemory
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.key_limits import KeyLimits
@@ -40,16 +37,16 @@ __all__ = ["ROCKET", "RocketTopics"]
 
 ROCKET = "rocket"
 """The ``storage`` of a rocket topic in the catalogue."""
-_FEW_ANSWERS = 8
+_MAX_UNDELAYED_RESPONSES = 8
 _HOLD_S = 0.001
 _RECLAIM_INTERVAL_MS = 10
-"""While memory is full each refused request asks for a sweep; at most one is made in this time."""
+"""Minimum time between the sweeps that rejected requests trigger while memory is full."""
 
 
 class RocketTopics:
-    """The live epochs. ``clock_ms`` gives log time; ``new_epoch`` gives a random name.
+    """The current epochs of all rocket topics.
 
-    ``call_at_end`` is that of the poller, ``Poller.call_at_end``.
+    ``clock_ms`` returns log time, ``new_epoch`` returns a random name, and ``call_at_end`` is ``Poller.call_at_end``.
     """
 
     def __init__(
@@ -70,21 +67,21 @@ class RocketTopics:
         self._reclaimed_ms = 0
         """When memory was last reclaimed."""
         self.groups = ConsumerGroups()
-        """Offsets committed in live epochs; removed with the epoch, because they mean nothing in another."""
+        """Offsets committed in current epochs. They are removed when their epoch ends."""
         self.memory = RocketMemory(broker.config.topics.rocket_memory_bytes, self._reclaim)
         self.key_limits = KeyLimits(configured_policy(broker.config))
         """Nothing here is replicated, so the policy applies at any feature level."""
-        self._held_answers: list[tuple[Callable[[Any], None], object]] = []
-        self._are_answers_late = trio.Event()
-        """Set when the held answers have to wait for ``_HOLD_S``."""
+        self._held_responses: list[tuple[Callable[[Any], None], object]] = []
+        self._delay_responses = trio.Event()
+        """Set when the held responses must be delayed by ``_HOLD_S``."""
         self.epochs = 0
         """Epochs begun since the process started."""
 
     # -- epochs ---------------------------------------------------------------------------------------------------
     def topic(self, topic: Topic) -> RocketTopic:
-        """The live epoch of a rocket topic; begins one if there is none.
+        """Return the current epoch of a rocket topic, starting one if necessary.
 
-        Raises ``AyderError`` where this node does not lead: not_leader, no_quorum.
+        Raises ``AyderError`` (not_leader, no_quorum) if this node is not the leader.
         """
         broker = self._broker
         driver = broker.driver
@@ -98,7 +95,7 @@ class RocketTopics:
         return self._live.get(topic.topic_id) or self._begin(topic)
 
     def partition(self, topic: Topic, number: int) -> RocketPartition:
-        """A partition of the live epoch; the caller has checked that it exists."""
+        """Return a partition of the current epoch. The caller must have checked that it exists."""
         return self.topic(topic).partitions[number]
 
     def _begin(self, topic: Topic) -> RocketTopic:
@@ -123,15 +120,18 @@ class RocketTopics:
         live.correct_timestamps(state.timestamps.correction_ms)
 
     def committed(self) -> ConsumerGroups:
-        """Offsets committed in live epochs."""
-        self.standing_changed()
+        """Return the offsets committed in current epochs."""
+        self.role_changed()
         if self._broker.state.policy_version != self._policy_version:
             self._follow_catalogue()
         return self.groups
 
-    # -- verbs ----------------------------------------------------------------------------------------------------
+    # -- operations -----------------------------------------------------------------------------------------------
     def append_value(self, topic: Topic, live: RocketTopic, number: int, value: bytes) -> int:
-        """Append one bare record; returns its offset. Raises ``AyderError``: shutting_down, memory_full, payload_too_large."""
+        """Append a value-only record and return its offset.
+
+        Raises ``AyderError``: shutting_down, memory_full, payload_too_large.
+        """
         broker = self._broker
         if broker.shutting_down:
             raise _stopping()
@@ -143,8 +143,8 @@ class RocketTopics:
         broker.wake(partition.uid)
         return offset
 
-    def append_runs(self, topic: Topic, live: RocketTopic, runs: Sequence[tuple[int, bytes]], producer: bytes) -> Taken:
-        """Append runs, see ``RocketTopic.append``. Raises ``AyderError`` as ``append_value``, and idempotency_key_reused."""
+    def append_runs(self, topic: Topic, live: RocketTopic, runs: Sequence[tuple[int, bytes]], producer: bytes) -> AppendResult:
+        """Append runs with ``RocketTopic.append``. Raises like ``append_value``, and also idempotency_key_reused."""
         if self._broker.shutting_down:
             raise _stopping()
         if producer and self.key_limits.is_reached(topic.idempotency_window_entries):
@@ -162,40 +162,40 @@ class RocketTopics:
         broker.bytes_in[topic_id] = broker.bytes_in.get(topic_id, 0) + size_bytes
 
     def commit(self, commits: Sequence[CommitOffset]) -> list[bool]:
-        """Apply commits that the caller has checked; one flag each: False where it was backward and ignored."""
+        """Apply validated commits. Return a flag for each, which is False if it would move backwards and was ignored."""
         commit, now_ms = self.groups.commit, self._clock_ms()
         return [
             commit(one.group, partition_uid(one.topic_id, one.partition), one.offset, now_ms, reset=one.reset) for one in commits
         ]
 
-    # -- answers ---------------------------------------------------------------------------------
-    def hold(self, tell: Callable[[Any], None], answer: object) -> None:
-        """Call ``tell(answer)`` at the end of the poller's turn, or a millisecond later while the log is busy."""
-        if not self._held_answers:
-            self._call_at_end(self._turn_ended)
-        self._held_answers.append((tell, answer))
+    # -- responses ------------------------------------------------------------------------------------------------
+    def hold(self, callback: Callable[[Any], None], response: object) -> None:
+        """Call ``callback(response)`` at the end of this event-loop iteration, or a millisecond later if the log is busy."""
+        if not self._held_responses:
+            self._call_at_end(self._iteration_ended)
+        self._held_responses.append((callback, response))
 
-    def _turn_ended(self) -> None:
-        if len(self._held_answers) > _FEW_ANSWERS and self._broker.proposals.queued_blocks:
-            self._are_answers_late.set()
+    def _iteration_ended(self) -> None:
+        if len(self._held_responses) > _MAX_UNDELAYED_RESPONSES and self._broker.proposals.queued_blocks:
+            self._delay_responses.set()
         else:
             self._release()
 
     def _release(self) -> None:
-        held, self._held_answers = self._held_answers, []
-        for tell, answer in held:
-            tell(answer)
+        held, self._held_responses = self._held_responses, []
+        for callback, response in held:
+            callback(response)
 
     async def _release_loop(self) -> None:
         while True:
-            await self._are_answers_late.wait()
-            self._are_answers_late = trio.Event()
+            await self._delay_responses.wait()
+            self._delay_responses = trio.Event()
             await trio.sleep(_HOLD_S)
             self._release()
 
     # -- retention and the end of epochs --------------------------------------------------------------------------
     async def run(self) -> None:
-        """Sweep at intervals and release held answers, until cancelled."""
+        """Sweep periodically and release held responses, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._sweep_loop)
             nursery.start_soon(self._release_loop)
@@ -207,7 +207,7 @@ class RocketTopics:
             self.sweep()
 
     def sweep(self) -> None:
-        """End epochs of another term and of deleted topics; in the others drop records beyond their retention."""
+        """End the epochs of earlier terms and of deleted topics, and enforce retention in the others."""
         if not self._live:
             return
         self.committed()
@@ -215,19 +215,19 @@ class RocketTopics:
         for partition in self.partitions():
             partition.expire(now_ms)
 
-    def standing_changed(self) -> None:
-        """The term, the role or the leader changed: end every epoch unless this node still leads in the same term."""
+    def role_changed(self) -> None:
+        """Handle a change of term, role or leader: end every epoch unless this node is still the leader in the same term."""
         consensus = self._broker.driver.consensus
         if self._live and (consensus.role is not Role.LEADER or consensus.current_term != self._term):
             self._end_all()
 
     def partitions(self) -> Iterator[RocketPartition]:
-        """All partitions of live epochs."""
+        """Yield the partitions of all current epochs."""
         for live in self._live.values():
             yield from live.partitions
 
     def live_partition(self, uid: int) -> RocketPartition | None:
-        """A partition of a live epoch; ``None`` where its topic has none, or got this partition just now."""
+        """Return a partition of a current epoch, or ``None`` if the topic has no epoch or the partition was only just added."""
         live, number = self._live.get(topic_of(uid)), partition_of(uid)
         return None if live is None or number >= len(live.partitions) else live.partitions[number]
 

@@ -1,11 +1,10 @@
-"""Scrubbing: reads all files at rest at intervals and verifies checksums, so that bit rot is found while other copies exist.
+"""Scrubbing: periodically verifies the checksums of all files at rest, to find bit rot while other replicas exist.
 
-Owns: when files are read, how fast, which are damaged. Must not know: formats; how a node reacts to damage in its log (ADR 0019).
+A pass reads each file once. After each step of about 1 MiB it pauses to respect the rate limit, and for longer while the disk
+is busy. See ADR 0026, and ADR 0019 for how a node reacts to damage in its log.
 
-A pass reads each file once. After each step of about a MiB it pauses as the rate demands, and longer while the disk is busy.
-
-Invariants: one step at a time; the pause for a busy disk is bounded, so a pass ends on a node that is always busy; a damaged
-file does not end the pass. Source: ADR 0026.
+Invariants: one step runs at a time. The pause for a busy disk is bounded, so a pass finishes even on a node that is always
+busy. A damaged file does not end the pass.
 """
 
 from __future__ import annotations
@@ -24,19 +23,19 @@ __all__ = ["Scrubber"]
 logger = logging.getLogger("ayder.scrubber")
 
 _FIRST_PASS_S = 60.0
-_LOOK_AGAIN_S = 3600.0
-"""How often damaged files are read again between two passes."""
+_RECHECK_INTERVAL_S = 3600.0
+"""Interval, in seconds, at which damaged files are rechecked between passes."""
 _BUSY_PAUSE_S = 0.05
 _BUSY_PAUSES = 20
 _ENDED = -1
-"""Given by ``_step`` after the last step."""
+"""Returned by ``_step`` after the last step."""
 
 
 class Scrubber:
     """The scrub loop and its findings.
 
-    ``clock_ms`` is the wall clock; ``busy`` says whether the disk has more urgent work; each of ``sources`` lists files at the
-    beginning of a pass, in a worker.
+    ``clock_ms`` is the wall clock, and ``busy`` returns whether the disk has more urgent work. Each of ``sources`` is called
+    in a worker thread at the start of a pass to list files.
     """
 
     def __init__(
@@ -54,14 +53,14 @@ class Scrubber:
         self._busy = busy
         self._sources = sources
         self.damages: dict[str, str] = {}
-        """The damage found in each file, until the file is whole or gone."""
+        """A description of the damage by file name, kept until the file is repaired or deleted."""
         self.bytes_read = 0
         self.damages_found = 0
         self.last_pass_ms = 0
-        """When the last complete pass ended, milliseconds since 1970; 0: none has yet."""
+        """Unix time in milliseconds at which the last complete pass ended, or 0 if none has."""
 
     async def run(self) -> None:
-        """Make passes until cancelled, none when the interval is 0. Damaged files are read again every hour."""
+        """Scrub periodically until cancelled, rechecking damaged files every hour. An interval of 0 disables scrubbing."""
         if not self._interval_s:
             return
         await trio.sleep(min(_FIRST_PASS_S, self._interval_s))
@@ -71,12 +70,12 @@ class Scrubber:
                 due = trio.current_time() + self._interval_s
                 await self.scrub()
             else:
-                await self.look_again()
+                await self.recheck_damaged()
             now = trio.current_time()
-            await trio.sleep(max(0.0, min(due - now, _LOOK_AGAIN_S) if self.damages else due - now))
+            await trio.sleep(max(0.0, min(due - now, _RECHECK_INTERVAL_S) if self.damages else due - now))
 
     async def scrub(self) -> None:
-        """One pass over all files."""
+        """Make one pass over all files."""
         files = await self._files()
         for one in files:
             await self._read(one)
@@ -84,8 +83,8 @@ class Scrubber:
         self.last_pass_ms = self._clock_ms()
         logger.info("scrubbed", extra={"files": len(files), "damaged": len(self.damages)})
 
-    async def look_again(self) -> None:
-        """Read the damaged files again, and forget the damage of those that are whole or gone."""
+    async def recheck_damaged(self) -> None:
+        """Read the damaged files again, and clear the findings for those that are now intact or deleted."""
         files = await self._files()
         self._forget_gone(files)
         for one in files:
@@ -112,18 +111,18 @@ class Scrubber:
             if error.errno == errno.EIO:
                 self._found(file.name, f"{file.name}: {error}")
             else:
-                logger.warning("a file could not be read again", extra={"file": file.name, "reason": str(error)})
+                logger.warning("could not read a file while scrubbing", extra={"file": file.name, "reason": str(error)})
         else:
             self.damages.pop(file.name, None)
         finally:
             if isinstance(steps, Generator):
                 steps.close()
 
-    def _found(self, name: str, sentence: str) -> None:
+    def _found(self, name: str, description: str) -> None:
         if name not in self.damages:
             self.damages_found += 1
-            logger.error("the scrub found bytes that do not verify", extra={"file": name, "damage": sentence})
-        self.damages[name] = sentence
+            logger.error("scrubbing found a damaged file", extra={"file": name, "damage": description})
+        self.damages[name] = description
 
     async def _pause(self, read: int) -> None:
         await trio.sleep(read / self._bytes_per_second)

@@ -1,16 +1,16 @@
-"""Compares log time with the wall clocks of the members, and decides what a difference means.
+"""Compares log time with the members' wall clocks and decides, on the leader, how to handle a difference.
 
-Log time passes by itself (``LogClock``), and no wall clock can end anything early. A difference has one of three causes:
+Log time advances independently (``LogClock``), so no wall clock can make anything expire early. A difference has three
+possible causes:
 
-* somebody set a clock. Then the timestamps of new records are corrected, and nothing else changes;
-* time passed while no node could count it, because the machine was off. That makes records and keys older, so it counts only
-  when it is confirmed: by the agreeing clocks of a majority, by an administrator, or by a clock that was not set for a day. Until
-  then it is a correction of timestamps too;
-* log time was stopped on purpose, by a restore or a pause. That time never counts: counting it would rely on the wall clocks of
-  two machines, and would also age everything that is written between the start and the confirmation.
+* A clock was adjusted. The timestamps of new records are corrected, and nothing else changes.
+* Time passed while all machines were off. Counting it would age records and keys, so it is counted only once confirmed: by a
+  majority of agreeing clocks, by an administrator, or by a clock that has not been adjusted for a day. Until then it is
+  treated as a timestamp correction.
+* Log time was stopped deliberately, by a restore or a pause. That time is never counted, because doing so would rely on the
+  wall clocks of two machines and would also age everything written between startup and the confirmation.
 
-Owns: these decisions, on the leader. Must not know: how clocks of others arrive, the log, tasks. Source: guarantees TTL-5, P-6;
-ADR 0031.
+See guarantees TTL-5 and P-6, and ADR 0031.
 """
 
 from __future__ import annotations
@@ -24,23 +24,23 @@ from ayder.model.commands import CorrectClock
 __all__ = ["DAY_MS", "Timekeeper", "common_difference"]
 
 DAY_MS = 86_400_000
-"""So long a clock that was not set is believed."""
+"""A clock that has not been adjusted for this long is trusted."""
 STEP_MS = 1_000
-"""Smaller differences stay: clocks that are kept right by the network stay far below."""
+"""Smaller differences are ignored. Clocks synchronised by NTP stay well below this."""
 _LARGE_STEP_MS = 60_000
-_PATIENCE_MS = 600_000
-"""Between small corrections, so that a clock which runs fast does not add one a second."""
+_MIN_CORRECTION_INTERVAL_MS = 600_000
+"""Minimum time between small corrections, so that a fast clock does not cause one every second."""
 _COMMIT_MS = 10_000
-"""After this a command that had no effect is taken for lost."""
+"""A proposed correction that has not taken effect after this long is considered lost."""
 _AGREEMENT_MS = 5_000
-"""Clocks that are closer than this agree."""
+"""Clocks within this many milliseconds of each other are considered to agree."""
 
 
 def common_difference(differences: Sequence[int], voters: int) -> tuple[int, int | None] | None:
-    """What the clocks of several nodes say about one time: (their median, what a majority agrees on at least or ``None``).
+    """Combine the nodes' clock differences into (median, smallest difference of an agreeing majority or ``None``).
 
-    Of two in the middle, the smaller difference counts. ``None``: fewer than a majority of the voters speak. One voter alone
-    agrees with nobody.
+    With an even number of differences, the median is the middle value closer to zero. A single voter never counts as an
+    agreeing majority. Returns ``None`` if fewer than a majority of the voters reported.
     """
     if len(differences) <= voters // 2:
         return None
@@ -52,10 +52,10 @@ def common_difference(differences: Sequence[int], voters: int) -> tuple[int, int
 
 
 class Timekeeper:
-    """The decisions of one node.
+    """Decides when one node corrects timestamps or advances log time.
 
-    ``propose`` puts a command in front of everything that is not proposed yet, or raises ``AyderError``. ``counts_all``: whether
-    the clock counted all time since the newest entry. ``resuming``: see ``ClockReading``.
+    ``propose`` inserts a command ahead of all unproposed commands or raises ``AyderError``. ``counts_all`` says whether the
+    clock has counted all time since the newest entry. For ``resuming``, see ``ClockReading``.
     """
 
     def __init__(
@@ -69,21 +69,21 @@ class Timekeeper:
         """The newest command, and the log time until which it may still take effect."""
 
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
-        """This node follows: note when the leader's log time is right, so that no time is counted twice after it."""
+        """On a follower, detect that the leader's log time is correct, so that downtime is never counted twice."""
         if self.resuming or not self._counts_all:
             found = common_difference(self._differences(timestamps, wall_clocks), voters)
             if found is not None and abs(found[0]) < STEP_MS:
                 self._counts_all, self.resuming = True, False
 
     def check(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int, oldest_ms: int) -> None:
-        """This node leads: act on what the wall clocks of the voters say now; its own is among them.
+        """On the leader, act on the current wall clocks of the voters, including this node's.
 
-        ``oldest_ms`` is the log time of the oldest record. Raises ``AyderError`` when the command is refused; then nothing has
-        changed, and the next call tries again.
+        ``oldest_ms`` is the log time of the oldest record. Raises ``AyderError`` if the command is rejected, in which case
+        nothing has changed and the next call retries.
         """
         now_ms = self.clock.now_ms()
         found = common_difference(self._differences(timestamps, wall_clocks), voters)
-        if found is None or self._is_under_way(timestamps, now_ms):
+        if found is None or self._is_pending(timestamps, now_ms):
             return
         difference_ms, agreed_ms = found
         uncounted_ms = timestamps.uncounted_ms
@@ -91,7 +91,7 @@ class Timekeeper:
         if self.resuming:
             if abs(difference_ms) >= STEP_MS or uncounted_ms is not None:
                 self._correct(timestamps, difference_ms, None, oldest_ms)
-            else:  # not before the correction was applied: it can be lost
+            else:  # only once the correction has been applied, because a proposal can be lost
                 self.resuming = False
         elif not self._counts_all and difference_ms >= STEP_MS:
             if agreed_ms is not None:
@@ -100,15 +100,18 @@ class Timekeeper:
                 if uncounted_ms is None:
                     uncounted_ms = timestamps.correction_ms - timestamps.latest_correction(now_ms - DAY_MS)
                 self._correct(timestamps, difference_ms, uncounted_ms + difference_ms, oldest_ms)
-        elif abs(difference_ms) >= (_LARGE_STEP_MS if since_ms < _PATIENCE_MS else STEP_MS):
+        elif abs(difference_ms) >= (_LARGE_STEP_MS if since_ms < _MIN_CORRECTION_INTERVAL_MS else STEP_MS):
             self._correct(timestamps, difference_ms, None if uncounted_ms is None else uncounted_ms + difference_ms, oldest_ms)
         elif uncounted_ms is not None and (agreed_ms is not None or since_ms >= DAY_MS):
             self.count(timestamps, oldest_ms)
         self._counts_all = True
 
     def count(self, timestamps: Timestamps, oldest_ms: int) -> int:
-        """The uncounted time did pass: everything is that much older from now on. Returns it. Raises as ``check`` does."""
-        if timestamps.uncounted_ms is None or self._is_under_way(timestamps, self.clock.now_ms()):
+        """Confirm the uncounted downtime, ageing everything by that much, and return it in milliseconds.
+
+        Raises like ``check``.
+        """
+        if timestamps.uncounted_ms is None or self._is_pending(timestamps, self.clock.now_ms()):
             return 0
         elapsed_ms = max(0, timestamps.uncounted_ms)
         self._correct(timestamps, -elapsed_ms, None, oldest_ms)
@@ -116,12 +119,12 @@ class Timekeeper:
         return elapsed_ms
 
     def _differences(self, timestamps: Timestamps, wall_clocks: Sequence[int]) -> list[int]:
-        """How far each wall clock is ahead of the timestamps of new records."""
+        """Return how far each wall clock is ahead of the timestamps of new records."""
         shown_ms = self.clock.now_ms() + timestamps.correction_ms
         return [wall_ms - shown_ms for wall_ms in wall_clocks]
 
-    def _is_under_way(self, timestamps: Timestamps, now_ms: int) -> bool:
-        """Whether the newest command may still take effect: it must not be given twice."""
+    def _is_pending(self, timestamps: Timestamps, now_ms: int) -> bool:
+        """Return whether the last proposed correction may still take effect, in which case it must not be repeated."""
         if self._proposed is None:
             return False
         command, until_ms = self._proposed
@@ -134,5 +137,5 @@ class Timekeeper:
     def _correct(self, timestamps: Timestamps, by_ms: int, uncounted_ms: int | None, oldest_ms: int) -> None:
         command = CorrectClock(timestamps.correction_ms + by_ms - 1, uncounted_ms, oldest_ms)
         self._propose(command)
-        self.clock.advance(1)  # no earlier entry has the time at which the new correction begins
+        self.clock.advance(1)  # so that no earlier entry has the log time at which the new correction starts
         self._proposed = command, self.clock.now_ms() + _COMMIT_MS + max(0, -by_ms)

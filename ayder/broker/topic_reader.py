@@ -1,14 +1,12 @@
-"""Reads all partitions of a topic together: pages that take a fair part of each, and the wait for more.
+"""Reads all partitions of a topic together, sharing each page fairly among them.
 
-Owns: how a page is divided among the partitions, the position of a reader in all of them. Must not know: HTTP, how a position is
-written down, how one partition is read (``record_reader.py``).
+Partitions that have records are served round-robin. Each gets an equal share of the remaining page, and any unused share goes
+to the others in the next round, until the page is full or nothing is left to read. The next page starts with the partition
+that was next in line. However small the pages are, a busy partition is therefore never served twice before each of the others
+is served once.
 
-The partitions that have records take turns. Each gets an equal part of what is left of the page; what it does not use goes to the
-others, round by round, until the page is full or nothing is left to read. The next page begins with the partition whose turn it
-would have been. So however small the pages are, a busy partition has no second turn before each of the others had one.
-
-Invariants: a position passes no record that was not read, except those that retention removed, which are reported; a page has at
-least one record if there is any.
+Invariants: a position never skips an unread record, except records removed by retention, which are reported. A page contains
+at least one record if any is available.
 """
 
 from __future__ import annotations
@@ -36,38 +34,38 @@ class Skipped(NamedTuple):
 
 @attrs.define(slots=True, eq=False)
 class TopicPage:
-    """What one read took from a topic."""
+    """The result of one read from a topic."""
 
     parts: list[Page]
-    """Of each partition with records one, the oldest first."""
+    """One page for each partition that returned records, oldest first."""
     skipped: list[Skipped]
     reached: TopicPosition
     truncated: bool
-    """Whether more is there to read now."""
+    """Whether more records are available immediately."""
 
     @property
     def count(self) -> int:
-        """Records in the page."""
+        """Number of records in the page."""
         return sum([part.count for part in self.parts])
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is nothing to tell a reader who waits."""
+        """Whether the page has nothing to return to a long-polling reader."""
         return not self.parts and not self.skipped
 
 
 def start_of(partitions: Sequence[Partition]) -> TopicPosition:
-    """The position before all records that are retained."""
+    """Return the position before all retained records."""
     return TopicPosition(tuple([partition.log_start_offset for partition in partitions]))
 
 
 def end_of(partitions: Sequence[Partition]) -> tuple[int, ...]:
-    """The end of each partition. Of two such tuples the later one is the greater."""
+    """Return each partition's high watermark. A later result never compares less than an earlier one."""
     return tuple([partition.next_offset for partition in partitions])
 
 
 async def wait_for_records(fetcher: Fetcher, partitions: Sequence[Partition], position: TopicPosition, deadline: float) -> None:
-    """Wait for a record behind ``position`` in any partition, at most as long as ``Fetcher.wait_for_records``."""
+    """Wait for a record after ``position`` in any partition. Ends early like ``Fetcher.wait_for_records``."""
     first = partitions[0]
     await fetcher.wait_while(lambda: not position.is_before(end_of(partitions)), first, whole_topic(first.uid), deadline)
 
@@ -81,8 +79,8 @@ class _Read(NamedTuple):
     max_bytes: int
 
 
-class _Gathering:
-    """A page in the making."""
+class _PageBuilder:
+    """Builds one ``TopicPage`` from reads of individual partitions."""
 
     def __init__(self, asked: TopicRead) -> None:
         self._partitions = asked.partitions
@@ -107,7 +105,7 @@ class _Gathering:
             self._offsets[number] = log_start_offset
 
     def reads(self) -> Iterator[_Read]:
-        """The reads to make, one after the other; each result must be given to ``take`` before the next."""
+        """Yield the reads to perform. Each result must be passed to ``take`` before the next read is requested."""
         while self._turns and self._records_left > 0 and self._bytes_left > 0:
             for sharing in range(len(self._turns), 0, -1):
                 number = self._turns[0]
@@ -118,13 +116,14 @@ class _Gathering:
                     break
 
     def take(self, part: Page) -> None:
-        """Add what the last read gave."""
+        """Add the result of the last read."""
         number = partition_of(part.uid)
         known = self._parts.get(number)
         weight = sum([piece.weight for piece in part.slices])
-        is_too_large = bool(self._parts) and weight > self._bytes_left  # one record, which is more than was asked for
-        if is_too_large or (known is not None and known.next_offset != part.start_offset):  # or retention was here meanwhile
-            self._bytes_left = 0  # the next page begins with it
+        is_too_large = bool(self._parts) and weight > self._bytes_left  # a single record that exceeds the remaining bytes
+        # the latter means that retention removed records between two reads
+        if is_too_large or (known is not None and known.next_offset != part.start_offset):
+            self._bytes_left = 0  # end this page; the next one starts with this partition
             return
         self._pass_over(number, part.start_offset)
         self._bytes_left -= weight
@@ -140,14 +139,14 @@ class _Gathering:
             self._turns.append(number)
 
     def page(self) -> TopicPage:
-        """The page, once ``reads`` has ended."""
+        """Return the page, once ``reads`` is exhausted."""
         parts = sorted(self._parts.values(), key=_time_of)
-        turn = self._turns[0] if self._turns else 0  # so that all who have read everything are at one position
+        turn = self._turns[0] if self._turns else 0  # so that all readers that have caught up have equal positions
         return TopicPage(parts, self._skipped, TopicPosition(tuple(self._offsets), turn), bool(self._turns))
 
 
 def _time_of(part: Page) -> int:
-    """When the first record was stored, about. So a few records, sent one after the other, come in that order."""
+    """Return roughly when the first record was stored, so that records sent one by one tend to be returned in order."""
     return part.slices[0].cached.timestamp_ms
 
 
@@ -162,18 +161,18 @@ class TopicRead:
     max_bytes: int
 
     def from_memory(self, fetcher: Fetcher) -> TopicPage | None:
-        """A page, if all of it is in memory, else ``None``."""
-        gathering = _Gathering(self)
-        for read in gathering.reads():
+        """Return a page if all of it is in memory, otherwise ``None``."""
+        builder = _PageBuilder(self)
+        for read in builder.reads():
             part = fetcher.from_memory(*read)
             if part is None:
                 return None
-            gathering.take(part)
-        return gathering.page()
+            builder.take(part)
+        return builder.page()
 
     async def fetch(self, fetcher: Fetcher) -> TopicPage:
-        """A page, from memory or from disk. Raises ``AyderError`` as ``Fetcher.fetch``."""
-        gathering = _Gathering(self)
-        for read in gathering.reads():
-            gathering.take(await fetcher.fetch(*read))
-        return gathering.page()
+        """Return a page from memory or from disk. Raises like ``Fetcher.fetch``."""
+        builder = _PageBuilder(self)
+        for read in builder.reads():
+            builder.take(await fetcher.fetch(*read))
+        return builder.page()

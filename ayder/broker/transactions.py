@@ -1,14 +1,14 @@
-"""Transactions: operations on topics, groups and keys that all take effect, in one entry of the log, or none of them.
+"""Transactions: operations on topics, groups and KV keys that take effect atomically, in one log entry.
 
-Owns: the transactions that wait to be judged, their outcome. Must not know: HTTP, Raft, the conditions of an operation
-(``operations.py``), what is remembered of a transaction (``kv/transactions.py``).
+The leader evaluates a transaction against the exact state to which it will be applied: it waits until its whole log is
+applied and then makes the transaction the next entry (ADR 0033). The log therefore contains the outcome, which every node
+applies unconditionally. Rejections are logged too, because a leader that has been deposed without knowing it must not reject
+anything.
 
-The leader judges a transaction on the state in which it will be applied: when every entry of its log is applied, directly before
-the transaction becomes the next one (ADR 0033). So what enters the log is decided, and every node just does it. A refusal is
-written too: a leader that was deposed without knowing it must not refuse anything.
+The transactions in a block are evaluated in order. One that reads state changed by an earlier transaction in the same block
+waits for the next block; only partition end offsets are tracked within a block.
 
-Transactions of one block are judged one after the other. One that looks at what an earlier one of the block changes waits for the
-next block; only the ends of partitions are reckoned up.
+``operations.py`` defines the conditions, and ``kv/transactions.py`` stores outcomes for retries.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ import attrs
 import msgspec
 
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
-from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Scene, Settle
+from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle, TransactionView
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
 from ayder.kv.idempotency import Use
@@ -33,16 +33,16 @@ __all__ = ["Decided", "Outcome", "Transaction", "TransactionQueue", "decode_outc
 
 
 class Outcome(msgspec.Struct, array_like=True, frozen=True):
-    """What came of a transaction, beside the versions of its keys."""
+    """The outcome of a transaction, apart from the versions of its KV keys."""
 
     offsets: tuple[tuple[int, int], ...] = ()
     """Partition and offset of each record, in the order of the operations."""
     refusal: tuple[str, str, dict[str, object]] | None = None
-    """Name of the code, message and facts of the error."""
+    """The error's code name, message and details, if the transaction was rejected."""
 
     @property
     def error(self) -> AyderError | None:
-        """Why nothing happened; ``None``: everything did."""
+        """The reason why the transaction was rejected, or ``None`` if it succeeded."""
         if self.refusal is None:
             return None
         code, message, facts = self.refusal
@@ -55,38 +55,38 @@ decode_outcome = msgspec.msgpack.Decoder(Outcome).decode
 
 @attrs.frozen(slots=True, eq=False)
 class Transaction:
-    """A transaction that waits to be judged. The waiter is told ``KvDecided``."""
+    """A transaction that is waiting to be evaluated. Its waiter receives ``KvDecided``."""
 
     operations: Sequence[Operation]
     runs: Sequence[tuple[int, int, bytes]]
     """Partition uid, number of records and encoded run: one for each partition."""
     use: Use
-    """Of its idempotency key; ``NO_USE``."""
+    """The transaction's idempotency key and digest, or ``NO_USE``."""
     waiter: ResultWaiter
     size_bytes: int
-    """An estimate, for admission."""
+    """Estimated size, for admission control."""
 
-    def must_wait(self, scene: Scene) -> bool:
-        """Whether it looks at something that an earlier transaction of the block changes."""
-        changed = scene.changed
+    def must_wait(self, view: TransactionView) -> bool:
+        """Return whether this transaction reads state that an earlier transaction in the block changes."""
+        changed = view.changed
         return bool(changed) and (
-            self.use.identity in changed or any(one in changed for operation in self.operations for one in operation.looks_at)
+            self.use.identity in changed or any(one in changed for operation in self.operations for one in operation.reads)
         )
 
-    def judge(self, scene: Scene) -> Outcome:
-        """Judge the operations in order. Raises ``KvDamaged``."""
-        scene.own = {uid: count for uid, count, _ in self.runs}
+    def evaluate(self, view: TransactionView) -> Outcome:
+        """Evaluate the operations in order. Raises ``KvDamaged``."""
+        view.own = {uid: count for uid, count, _ in self.runs}
         for number, operation in enumerate(self.operations):
             try:
-                operation.judge(scene)
+                operation.evaluate(view)
             except AyderError as error:
                 facts = {"operation": number, **error.facts}
                 return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", facts))
         appends = [one for one in self.operations if isinstance(one, Append)]
-        return Outcome(tuple((partition_of(one.uid), scene.end(one.uid) + one.place) for one in appends))
+        return Outcome(tuple((partition_of(one.uid), view.end(one.uid) + one.place) for one in appends))
 
     def commands(self, outcome: Outcome) -> list[tuple[int, bytes]]:
-        """The encoded commands that do what was decided. The first one answers."""
+        """Return the encoded commands that implement the outcome. The first command's result goes to the waiter."""
         counts = () if outcome.refusal else self.operations
         changes = [(one.tag, one.body) for one in counts if isinstance(one, KeyChange)]
         commands = [(KV_TRANSACTION, encode_transaction(self.use, _encode_outcome(outcome), changes))]
@@ -98,24 +98,24 @@ class Transaction:
             commands.append(encode_command(CommitOffsets(commits)))
         return commands
 
-    def take_effect(self, scene: Scene, outcome: Outcome) -> None:
-        """Note what later transactions of the block will find changed."""
+    def take_effect(self, view: TransactionView, outcome: Outcome) -> None:
+        """Record this transaction's changes in ``view``, for later transactions in the block."""
         if self.use.identity:
-            scene.changed.add(self.use.identity)
+            view.changed.add(self.use.identity)
         if outcome.refusal is not None:
             return
         for operation in self.operations:
-            scene.changed.update(operation.changes)
+            view.changed.update(operation.changes)
         for uid, count, _ in self.runs:
-            scene.appended[uid] = scene.appended.get(uid, 0) + count
+            view.appended[uid] = view.appended.get(uid, 0) + count
 
 
 Decided = tuple[list[tuple[int, bytes]], ResultWaiter]
-"""The commands of a transaction, and who is told the result of the first one."""
+"""A transaction's commands, and the waiter for the result of the first one."""
 
 
 class TransactionQueue:
-    """Transactions in the order in which they came."""
+    """Transactions that are waiting to be evaluated, in arrival order."""
 
     def __init__(self) -> None:
         self._waiting: deque[Transaction] = deque()
@@ -125,7 +125,7 @@ class TransactionQueue:
         return bool(self._waiting)
 
     def add(self, transaction: Transaction) -> None:
-        """Have it judged with the next block that takes it."""
+        """Queue a transaction for evaluation."""
         self._waiting.append(transaction)
         self.size_bytes += transaction.size_bytes
 
@@ -135,18 +135,24 @@ class TransactionQueue:
         return transaction
 
     def decide(self, state: StateMachine, now_ms: int, max_block_bytes: int, max_entry_bytes: int) -> list[Decided]:
-        """Evaluate the transactions for one block. Every entry of the log must be applied to ``state``.
+        """Evaluate the transactions for one block. Every log entry must already be applied to ``state``.
 
-        Retries, transactions that need a damaged key and those that exceed ``max_entry_bytes`` are answered here.
+        Retries, transactions that need a damaged key and those that exceed ``max_entry_bytes`` are completed here, without an
+        entry.
         """
-        scene, decided, block_bytes = Scene(state, now_ms), list[Decided](), BLOCK_HEADER_BYTES
-        while self._waiting and not self._waiting[0].must_wait(scene):
+        view, decided, block_bytes = TransactionView(state, now_ms), list[Decided](), BLOCK_HEADER_BYTES
+        while self._waiting and not self._waiting[0].must_wait(view):
             transaction = self._waiting[0]
             try:
-                outcome = _evaluate(transaction, scene)
+                outcome = _evaluate(transaction, view)
             except KvDamaged as damage:
                 state.kv.report(damage)
-                _fail(transaction, AyderError(ErrorCode.KEYS_DAMAGED, f"the disk has damaged keys, they are restored: {damage}"))
+                _fail(
+                    transaction,
+                    AyderError(
+                        ErrorCode.KEYS_DAMAGED, f"the KV store is damaged and is being restored; nothing happened: {damage}"
+                    ),
+                )
                 outcome = None
             if outcome is not None:
                 commands = transaction.commands(outcome)
@@ -156,26 +162,26 @@ class TransactionQueue:
                 if size_bytes > max_entry_bytes:
                     _fail(transaction, EntryTooLarge(size_bytes, max_entry_bytes))
                 else:
-                    transaction.take_effect(scene, outcome)
+                    transaction.take_effect(view, outcome)
                     decided.append((commands, transaction.waiter))
                     block_bytes = size_bytes
             self._next()
         return decided
 
     def fail(self, error: AyderError) -> None:
-        """Tell all that wait: nothing of them happened."""
+        """Fail all waiting transactions. None of them has taken effect."""
         while self._waiting:
             _fail(self._next(), error)
 
     def expire(self, now_ns: int) -> None:
-        """Give up those whose deadline has passed."""
+        """Fail the transactions whose deadline has passed."""
         late = [one for one in self._waiting if one.waiter.deadline_ns <= now_ns]
         if not late:
             return
         self._waiting = deque(one for one in self._waiting if one.waiter.deadline_ns > now_ns)
         self.size_bytes = sum(one.size_bytes for one in self._waiting)
         for one in late:
-            _fail(one, AyderError(ErrorCode.NO_QUORUM, "what was written before is not committed yet; nothing happened"))
+            _fail(one, AyderError(ErrorCode.NO_QUORUM, "timed out waiting for earlier writes to be committed; nothing happened"))
 
 
 def _fail(transaction: Transaction, error: AyderError) -> None:
@@ -185,16 +191,19 @@ def _fail(transaction: Transaction, error: AyderError) -> None:
         waiter.failed(error)
 
 
-def _evaluate(transaction: Transaction, scene: Scene) -> Outcome | None:
-    """The outcome of a transaction, or ``None`` for a retry, which is answered here. Raises ``KvDamaged``."""
-    known = first_outcome(scene.state.kv, transaction.use, scene.now_ms)
+def _evaluate(transaction: Transaction, view: TransactionView) -> Outcome | None:
+    """Return a transaction's outcome, or complete a retry directly and return ``None``. Raises ``KvDamaged``."""
+    known = first_outcome(view.state.kv, transaction.use, view.now_ms)
     if known is not None:
         first, result = known
         if first.digest == transaction.use.digest:
             transaction.waiter.done = True
             transaction.waiter.applied(result, first.log_index)
         else:
-            text = "this idempotency key was used with another transaction; the first use stands"
+            text = (
+                "this idempotency key was already used with a different transaction; nothing happened, and the original "
+                "result is unchanged"
+            )
             _fail(transaction, AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
         return None
-    return transaction.judge(scene)
+    return transaction.evaluate(view)

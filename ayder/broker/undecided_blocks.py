@@ -1,13 +1,11 @@
-"""Blocks that this node proposed as leader and that were not committed when its leadership ended.
+"""Resolves blocks that this node proposed as leader but had not committed when it stepped down.
 
-Owns: finding out what became of them. Must not know: why the leadership ended, what is in a block.
+A later leader either has such a block's entry in its log and commits it, or puts a different entry at that index. This node
+finds out which when it applies that index, so waiting clients get a definite result instead of "unknown". It may find out
+sooner: terms never decrease along a log, so no entry of an older term can follow an applied entry.
 
-A later leader either has the entry of such a block in its log, and commits it, or puts another entry at its index. This node
-learns which when it applies that index, so the clients that wait get a true answer instead of "unknown". It may learn it sooner:
-terms never go back in a log, so no entry of an older term follows one that was applied.
-
-Invariant: each block is told once, and its waiters at their deadlines at the latest. Source: thesis 3.6 (a committed entry is
-never replaced); guarantees R-3, R-4.
+Invariant: each block is resolved once, and its waiters are notified by their deadlines at the latest. See section 3.6 of the
+Raft thesis (a committed entry is never replaced) and guarantees R-3 and R-4.
 """
 
 from __future__ import annotations
@@ -32,7 +30,7 @@ class _Undecided:
 
 
 class UndecidedBlocks:
-    """The blocks whose fate is open."""
+    """Blocks from earlier terms whose outcome is not known yet."""
 
     def __init__(self) -> None:
         self._blocks: list[_Undecided] = []
@@ -41,13 +39,14 @@ class UndecidedBlocks:
         return bool(self._blocks)
 
     def add(self, blocks: Mapping[LogIndex, PendingBlock], term: Term) -> None:
-        """The leadership of ``term`` is over, and these entries of it are not applied."""
+        """Track the blocks that were still unapplied when this node's leadership in ``term`` ended."""
         self._blocks += [_Undecided(index, term, block) for index, block in blocks.items()]
 
     def applied(self, entry: LogEntry, results: Sequence[Result], replaced: AyderError) -> None:
-        """An entry was applied. Waiters of its block get their results; ``replaced`` goes to those of blocks it rules out.
+        """Resolve blocks after an entry is applied. Its own block completes, and blocks that it rules out fail with
+        ``replaced``.
 
-        A snapshot may have taken the place of the entries before it: whether it has their blocks, nobody can tell.
+        If a snapshot replaced the preceding entries, there is no way to tell whether it includes their blocks.
         """
         settled = [one for one in self._blocks if one.index <= entry.index or one.term < entry.term]
         if not settled:
@@ -55,13 +54,18 @@ class UndecidedBlocks:
         self._blocks = [one for one in self._blocks if one not in settled]
         for one in settled:
             if one.index < entry.index:
-                one.block.fail(AyderError(ErrorCode.COMMIT_TIMEOUT, "leadership was lost; a snapshot may have this, or not"))
+                one.block.fail(
+                    AyderError(
+                        ErrorCode.COMMIT_TIMEOUT,
+                        "leadership was lost and a snapshot replaced this node's log, so it is unknown whether the write was "
+                        "applied",
+                    )
+                )
             elif one.index == entry.index and one.term == entry.term:
                 one.block.complete(results, entry.index)
             else:
                 one.block.fail(replaced)
 
     def expire(self, now_ns: int) -> None:
-        """See ``PendingBlock.expire``."""
         for one in self._blocks:
             one.block.expire(now_ns)

@@ -1,4 +1,4 @@
-"""A broker without a driver, to which a test appends entries by hand, and strategies for the records in them."""
+"""A broker without a Raft driver, to which tests append entries directly, and Hypothesis strategies for its records."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ UID = 1 << 16
 
 
 class HookedStore(MemoryLogStore):
-    """Something happens while a worker reads."""
+    """Lets a test act while a worker thread is reading."""
 
     while_reading: Callable[[], None] | None = None
 
@@ -45,7 +45,7 @@ class HookedStore(MemoryLogStore):
 
 
 class Log:
-    """A broker without a driver: entries are appended and applied by hand. Records of partition 0 of topic ``t``."""
+    """A broker whose entries are appended and applied by the test. Tracks the records in partition 0 of topic ``t``."""
 
     def __init__(self, *, tail_bytes: int, read_bytes: int, segment_blocks: int = 3) -> None:
         flags = {
@@ -70,7 +70,7 @@ class Log:
         self.broker.apply(entry, placement)
 
     def take(self, records: list[Record], kind: str) -> None:
-        """One block with one run of ours between two of the other partition."""
+        """Append a block with one run for the tracked partition between two runs for the other partition."""
         values = [record.value for record in records]
         if kind == "records":
             run = encode_records(1, 0, records)

@@ -1,4 +1,4 @@
-"""The state machine's meaning once more, slowly, in plain dicts and lists: what the tests compare it with."""
+"""A simple reference model of the state machine, in plain dicts and lists, for tests to compare against."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Any
 
 import attrs
 
-from ayder.broker.state.machine import Appended, BatchJudged, Committed, StateMachine, TopicChanged, Trimmed
+from ayder.broker.state.machine import Appended, BatchChecked, Committed, StateMachine, TopicChanged, Trimmed
 from ayder.broker.state.topics import Topic
 from ayder.model.commands import (
     BatchHead,
@@ -27,7 +27,7 @@ from ayder.storage.interface import RunEntry
 
 
 class Sink:
-    """Remembers where each run was said to lie."""
+    """Records the reported location of each run."""
 
     def __init__(self) -> None:
         self.runs: dict[int, list[tuple[int, RunEntry, bytes]]] = {}
@@ -36,7 +36,7 @@ class Sink:
         self.runs.setdefault(uid, []).append((segment_id, entry, payload[start : start + entry.length]))
 
     def records_erased(self) -> None:
-        """Readers look at the state."""
+        """Do nothing: readers consult the state directly."""
 
     def topic_deleted(self, topic: Topic) -> None:
         for partition in topic.partitions:
@@ -46,7 +46,7 @@ class Sink:
 @attrs.define
 class ModelPartition:
     sizes: list[int] = attrs.field(factory=list)
-    """Bytes of each record ever taken."""
+    """Size in bytes of every record ever appended."""
     start: int = 0
     seen: list[tuple[bytes, dict[str, Any]]] = attrs.field(factory=list)
 
@@ -68,7 +68,7 @@ class ModelTopic:
 
 
 class Model:
-    """Each method returns what applying the command must give, as plain values (``plain``)."""
+    """Each method returns the expected result of applying the command, in the form that ``plain`` produces."""
 
     def __init__(self) -> None:
         self.topics: dict[str, ModelTopic] = {}
@@ -213,13 +213,13 @@ class Model:
 
 
 def plain(result: object) -> object:
-    """A result of the state machine as the model says it."""
+    """Convert a state machine result to the model's representation."""
     match result:
         case AyderError():
             return result.code.wire
         case Appended():
             return ("appended", *result)
-        case BatchJudged():
+        case BatchChecked():
             return ("judged", result.duplicate)
         case TopicChanged():
             return ("topic", None if result.topic is None else result.topic.topic_id, result.changed)
@@ -231,7 +231,7 @@ def plain(result: object) -> object:
 
 
 def assert_same(state: StateMachine, model: Model, sink: Sink) -> None:
-    """The living state is the model's."""
+    """Assert that the real state matches the model."""
     assert {name: topic.topic_id for name, topic in state.catalogue.by_name.items()} == {
         name: topic.topic_id for name, topic in model.topics.items()
     }
@@ -258,7 +258,7 @@ def assert_same(state: StateMachine, model: Model, sink: Sink) -> None:
 
 
 def digest_of(body: bytes) -> bytes:
-    """What the producer section begins with."""
+    """Return the digest with which the producer section begins."""
     return hashlib.blake2b(body, digest_size=16).digest()
 
 

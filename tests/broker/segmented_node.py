@@ -1,4 +1,4 @@
-"""A node with tiny segments that lives on a directory, and requests that do some of everything to its log."""
+"""A node with tiny segments in a real directory, and a mixed workload for its log."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def living(path: Path) -> Any:
 
 
 async def live(client: Client, seed: int, requests: int = 60) -> None:
-    """Some of everything, the same for the same seed."""
+    """Run a mixed workload that is determined by the seed."""
     dice = random.Random(seed)
     for name in "ab":
         await client.post("/broker/topics", {"name": name, "partitions": 2})

@@ -1,4 +1,4 @@
-"""How far a write has come when it is answered, on three nodes; no answer says more (D-1)."""
+"""Acknowledgement levels on three nodes: a response never claims more durability than was reached (D-1)."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from ayder.broker.every_copy import EveryCopy
+from ayder.broker.every_copy import AckAllWaiters
 from ayder.model.errors import ErrorCode
 from tests.support.three_nodes import Cluster, end_wait_for_copies, name_of, three_nodes, until, withhold_copies
 
@@ -19,7 +19,7 @@ async def topic(cluster: Cluster, **fields: object) -> None:
     await cluster.settle()
 
 
-async def test_a_majority_is_counted_not_assumed() -> None:
+async def test_ack_majority_reports_the_confirmed_replica_count() -> None:
     async with three_nodes() as cluster:
         await topic(cluster)
         leader = cluster.leader
@@ -34,15 +34,15 @@ async def test_a_majority_is_counted_not_assumed() -> None:
 
 
 @pytest.mark.parametrize("path", ["produce", "produce-ndjson"])
-async def test_every_copy_is_waited_for(path: str) -> None:
+async def test_ack_all_waits_for_every_voter(path: str) -> None:
     async with three_nodes() as cluster:
         await topic(cluster)
         ack = (await cluster.leader.post(f"/broker/topics/t/{path}?ack=all", b"x"))["ack"]
         assert (ack["level"], ack["copies"], ack["voters"]) == ("all", 3, 3)
 
 
-async def test_every_copy_is_asked_for_and_one_voter_is_down(tmp_path: Path) -> None:
-    """The record stands, and the answer says so; an unknown outcome is all a status may promise."""
+async def test_ack_all_times_out_when_a_voter_is_down(tmp_path: Path) -> None:
+    """The response says that the record is committed, although its status can only report an unknown outcome."""
     async with three_nodes(tmp_path) as cluster:
         await topic(cluster, write_mode="sync-all")
         leader = cluster.leader
@@ -68,14 +68,14 @@ async def test_every_copy_is_asked_for_and_one_voter_is_down(tmp_path: Path) -> 
         }
 
 
-async def test_the_write_mode_of_the_cluster_holds_where_nothing_else_is_said() -> None:
+async def test_the_cluster_write_mode_is_the_default() -> None:
     async with three_nodes(cluster__write_mode="sync-all") as cluster:
         await topic(cluster)
         assert (await cluster.leader.post(PRODUCE, b"x"))["ack"]["level"] == "all"
 
 
-async def test_the_leaders_own_disk_is_enough_for_who_says_so() -> None:
-    """Where no copy is confirmed only the weakest level is reached, and the answer says no more."""
+async def test_ack_leader_needs_only_the_leaders_disk() -> None:
+    """With no confirmed replica, only the weakest level is reached, and the response claims no more."""
     async with three_nodes() as cluster:
         await topic(cluster)
         leader = cluster.leader
@@ -102,7 +102,7 @@ async def test_the_leaders_own_disk_is_enough_for_who_says_so() -> None:
         assert "committed" not in late
 
 
-async def test_an_offset_that_cannot_be_foretold_is_told_at_the_commit() -> None:
+async def test_an_unpredictable_offset_is_reported_on_commit() -> None:
     async with three_nodes() as cluster:
         await topic(cluster)
         keyed = await cluster.leader.post(f"{PRODUCE}?ack=leader&idempotency_key=k", b"x")
@@ -111,8 +111,8 @@ async def test_an_offset_that_cannot_be_foretold_is_told_at_the_commit() -> None
         assert (again["duplicate"], again["offset"]) == (True, keyed["offset"])
 
 
-async def test_a_provisional_offset_is_the_offset_while_the_leader_leads() -> None:
-    """Sixty at once, answered at different moments, some before their commit: each value lies where its receipt says."""
+async def test_a_provisional_offset_is_exact_while_leadership_is_unchanged() -> None:
+    """Sixty concurrent writes, some acknowledged before their commit: each value is at the offset that was reported."""
     async with three_nodes() as cluster:
         await topic(cluster)
         told: dict[str, int] = {}
@@ -129,9 +129,9 @@ async def test_a_provisional_offset_is_the_offset_while_the_leader_leads() -> No
         assert {message["value"]: message["offset"] for message in page["messages"]} == told
 
 
-async def test_who_waits_for_every_copy_is_told_once() -> None:
+async def test_an_ack_all_waiter_is_notified_exactly_once() -> None:
     told: list[tuple[str, bool]] = []
-    waiting = EveryCopy()
+    waiting = AckAllWaiters()
     for index, deadline in ((5, 100), (3, 50), (4, 200), (9, 300)):
         waiting.add(index, deadline, lambda reached, index=index: told.append((str(index), reached)))  # type: ignore[misc]
     waiting.release(2)
@@ -140,12 +140,12 @@ async def test_who_waits_for_every_copy_is_told_once() -> None:
     waiting.expire(100)
     assert told == [("3", True), ("5", False)]
     waiting.release(4)
-    waiting.give_up()
-    waiting.give_up()
+    waiting.fail_all()
+    waiting.fail_all()
     assert told[2:] == [("4", True), ("9", False)] and not waiting
 
 
-async def test_a_leader_that_loses_its_office_answers_who_waits_for_every_copy() -> None:
+async def test_losing_leadership_completes_ack_all_waiters() -> None:
     async with three_nodes() as cluster:
         await topic(cluster)
         leader = cluster.leader
@@ -157,6 +157,6 @@ async def test_a_leader_that_loses_its_office_answers_who_waits_for_every_copy()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(ask)
-            await until(lambda: leader.node.broker.proposals.every_copy)
+            await until(lambda: leader.node.broker.proposals.ack_all)
             await cluster.stop(name_of(cluster.followers[0]))
         assert answers[0]["error"] == ErrorCode.COMMIT_TIMEOUT.wire and answers[0]["committed"] is True

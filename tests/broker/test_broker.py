@@ -1,4 +1,4 @@
-"""What gathers, what is on its way and who waits for it: order, exactly one answer each, and the account of bytes."""
+"""Pending and in-flight blocks: ordering, exactly one result per waiter, and accounting of queued bytes."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ NO_ROOM = AyderError(ErrorCode.STORAGE_FULL, "full")
 
 
 def broker_by_hand(**settings_: int) -> Broker:
-    """A broker whose driver is ready and does nothing: the test takes blocks and applies them. Topic ``t`` of 2 partitions."""
+    """A broker with a ready but inactive driver; the test takes and applies blocks. Topic ``t`` has two partitions."""
     flags = {"storage.log": "memory", **{f"raft.{name}": str(value) for name, value in settings_.items()}}
     store = MemoryLogStore(MemoryDisk(), MemoryOptions())
     broker = Broker(config=load_config(flags, {}, None), store=store)
@@ -56,7 +56,7 @@ def write(broker: Broker) -> None:
 
 
 class Queue(RuleBasedStateMachine):
-    """Any order of producing, taking, applying, refusing and giving up."""
+    """Produces, proposes, applies, rejects and times out in any order."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -64,7 +64,7 @@ class Queue(RuleBasedStateMachine):
         self.now_ns = 0
         self.taken: LogEntry | None = None
         self.asked: list[tuple[int, list[bytes], list[Waiter]]] = []
-        """Partition, values, waiter of each, in the order they were handed in."""
+        """The partition, values and waiter of each request, in submission order."""
         self.waiters: list[Waiter] = []
         self.fresh = 0
 
@@ -85,7 +85,7 @@ class Queue(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 1), wait_ns=st.integers(1, 9))
     def keyed(self, number: int, wait_ns: int) -> None:
-        """It joins bare values in one run."""
+        """A record with a key shares a run with value-only records."""
         (value,) = self.values(1)
         waiter = self.waiter(wait_ns)
         self.broker.produce_value(self.broker.topic("t"), number, value, waiter, b"k" + value)
@@ -167,7 +167,7 @@ Queue.TestCase.settings = drawn(100, stateful_step_count=50)
 TestQueue = Queue.TestCase
 
 
-def test_records_that_gathered_are_one_run() -> None:
+def test_batched_records_form_one_run() -> None:
     broker = broker_by_hand()
     waiters = [Waiter() for _ in range(100)]
     for n, waiter in enumerate(waiters):
@@ -181,7 +181,7 @@ def test_records_that_gathered_are_one_run() -> None:
     assert read.entry.count == 100
 
 
-def test_overload_is_refused_and_leaves_no_trace() -> None:
+def test_overload_is_rejected_without_side_effects() -> None:
     broker = broker_by_hand(max_queued_bytes=8 << 20)
     refused = Waiter()
     for _ in range(7):
@@ -195,7 +195,7 @@ def test_overload_is_refused_and_leaves_no_trace() -> None:
     assert broker.topic("t").partitions[0].next_offset == 7
 
 
-def test_a_block_closes_at_its_size_and_one_larger_record_is_a_block_alone() -> None:
+def test_a_block_closes_at_its_size_limit_and_a_larger_record_gets_its_own_block() -> None:
     broker = broker_by_hand(max_block_bytes=64 << 10)
     for size in (30_000, 30_000, 30_000, 200_000, 10):
         broker.produce_value(broker.topic("t"), 0, bytes(size), Waiter())
@@ -252,7 +252,7 @@ def test_no_record_joins_a_block_that_failed_on_a_full_disk() -> None:
         broker.produce_value(broker.topic("t"), 0, b"second", Waiter())
 
 
-def test_the_gathered_size_is_that_of_the_block() -> None:
+def test_the_estimated_size_matches_the_encoded_block() -> None:
     block = PendingBlock()
     block.add_value(1, 0, b"abc", Waiter())
     block.add_value(1, 0, b"", Waiter())
@@ -264,7 +264,7 @@ def test_the_gathered_size_is_that_of_the_block() -> None:
     assert PendingBlock().size_bytes == BLOCK_HEADER_BYTES == len(PendingBlock().encode())
 
 
-def test_records_for_a_topic_deleted_meanwhile_are_refused_and_its_successor_takes_none() -> None:
+def test_records_for_a_deleted_topic_are_rejected_even_if_it_is_recreated() -> None:
     broker = broker_by_hand()
     topic = broker.topic("t")
     early, late = Waiter(), Waiter()

@@ -1,4 +1,4 @@
-"""A snapshot that is encoded late, while further commands change everything, is the state of its own moment."""
+"""A snapshot that is encoded while further commands change the state still reflects the time at which it was taken."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ Slot = tuple[int, bytes]
 
 names = st.sampled_from("ab")
 ids = st.sampled_from([1, 1, 1, 2, 2, 3])
-"""Of topics: the first two exist from the start."""
+"""Topic ids. The first two exist from the start."""
 numbers = st.sampled_from([0, 0, 0, 1, 2, 3])
 few = st.integers(0, 3)
 retentions = st.builds(Retention, st.none() | few, st.none() | few)
@@ -104,7 +104,7 @@ steps = st.lists(
 
 
 def image_of(state: StateMachine) -> bytes:
-    """The whole state, copied and encoded at once."""
+    """Copy and encode the whole state immediately."""
     topics = []
     for topic in state.catalogue.by_id.values():
         partitions = []
@@ -136,7 +136,7 @@ def image_of(state: StateMachine) -> bytes:
 
 
 class Life:
-    """A state machine, and the snapshots of it that are not encoded yet, each with what it must turn out to be."""
+    """A state machine and its unencoded snapshots, each with its expected encoding."""
 
     def __init__(self) -> None:
         self.state = StateMachine(Sink())
@@ -157,7 +157,7 @@ class Life:
             assert taken.encode() == found
 
     def install(self) -> None:
-        """The snapshot of a node that is ahead is installed: what was begun before stays right."""
+        """Install a snapshot from a node that is ahead. Snapshots started earlier must stay correct."""
         other = StateMachine(Sink())
         other.restore(self.state.capture())
         self.apply([encode_command(CreateTopic("c", 3, "sealed", Retention(), None, 3, 50))], other)
@@ -167,7 +167,7 @@ class Life:
 
 @drawn(100)
 @given(steps)
-def test_a_late_snapshot_is_the_state_of_its_moment(steps: list[Any]) -> None:
+def test_a_snapshot_encoded_late_has_the_state_from_when_it_was_taken(steps: list[Any]) -> None:
     life = Life()
     more = [step for step in steps if isinstance(step, list)]
     for step in steps:
@@ -191,7 +191,7 @@ def test_a_late_snapshot_is_the_state_of_its_moment(steps: list[Any]) -> None:
 
 
 def test_a_change_in_the_middle_of_reading_a_partition_is_noticed() -> None:
-    """A worker has read the counters; the event loop goes on; the worker reads the keys."""
+    """The worker thread reads the counters, the event loop makes a change, and then the worker reads the keys."""
     interruptions: list[Callable[[], None]] = []
 
     class Window(IdempotencyWindow):
@@ -216,8 +216,8 @@ def test_a_change_in_the_middle_of_reading_a_partition_is_noticed() -> None:
     assert partition.state()[:4] == (2, 0, 20, 0) and len(partition.window) == 2
 
 
-def test_beginning_a_snapshot_looks_at_no_partition(monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many there are: the event loop stands still meanwhile."""
+def test_starting_a_snapshot_reads_no_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Starting a snapshot blocks the event loop, so its cost must not depend on the number of partitions."""
     looked_at: list[int] = []
     state = Partition.state
     monkeypatch.setattr(Partition, "state", lambda self: looked_at.append(self.uid) or state(self))  # type: ignore[func-returns-value]

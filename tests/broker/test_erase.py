@@ -1,4 +1,4 @@
-"""After an erasure nobody sees the records, and then no file of any member has their key or value."""
+"""Erased records are hidden immediately, and their keys and values are then removed from every member's files."""
 
 from __future__ import annotations
 
@@ -34,12 +34,12 @@ KEY, VALUE = b"customer-4711-key", b"lives-in-elm-street"
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
 
 
 def holding(directory: Path, *texts: bytes) -> list[str]:
-    """The files that have one of these texts."""
+    """Return the files that contain any of these strings."""
     found = []
     for path in directory.rglob("*"):
         if path.is_file() and any(text in path.read_bytes() for text in texts):
@@ -92,7 +92,7 @@ async def test_an_erased_record_is_gone_at_once_and_then_from_every_file(tmp_pat
         await erased(client, begun["id"])
 
 
-async def test_an_erased_key_is_gone_from_the_store_its_history_and_every_copy(tmp_path: Path) -> None:
+async def test_an_erased_key_is_removed_from_the_kv_store_its_history_and_its_exports(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await client.call("PUT", "/kv/app/other", b"stays", ok=200)
         for value in (b"before", VALUE, VALUE + b"-2"):
@@ -112,15 +112,15 @@ async def test_an_erased_key_is_gone_from_the_store_its_history_and_every_copy(t
         assert (await client.get(f"/broker/erase/{begun['id']}"))["done"]
 
 
-async def test_a_copy_that_was_made_since_the_key_was_erased_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its history still names the key, and no later entry tells it from the one that is made then."""
-    write_anew = KvFlusher.write_anew
+async def test_an_export_made_after_the_erasure_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its history still contains the key, and it has the same log index as the export that replaces it."""
+    rewrite_files = KvFlusher.rewrite_files
 
     async def after_an_export(flusher: KvFlusher) -> int:
         await flusher.export(None)
-        return await write_anew(flusher)
+        return await rewrite_files(flusher)
 
-    monkeypatch.setattr(KvFlusher, "write_anew", after_an_export)
+    monkeypatch.setattr(KvFlusher, "rewrite_files", after_an_export)
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await client.call("PUT", "/kv/app/other", b"stays", ok=200)
         await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
@@ -129,8 +129,8 @@ async def test_a_copy_that_was_made_since_the_key_was_erased_is_replaced(tmp_pat
         assert holding(tmp_path, KEY, VALUE) == []
 
 
-async def test_no_snapshot_takes_the_place_of_keys_that_are_written_anew(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_anew, installed_meanwhile = KvFlusher.write_anew, list[bool]()
+async def test_no_snapshot_is_installed_while_the_kv_store_is_rewritten(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    rewrite_files, installed_meanwhile = KvFlusher.rewrite_files, list[bool]()
 
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
 
@@ -144,19 +144,19 @@ async def test_no_snapshot_takes_the_place_of_keys_that_are_written_anew(tmp_pat
         async def beside_an_installation(flusher: KvFlusher) -> int:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(install)
-            return await write_anew(flusher)
+            return await rewrite_files(flusher)
 
-        monkeypatch.setattr(KvFlusher, "write_anew", beside_an_installation)
+        monkeypatch.setattr(KvFlusher, "rewrite_files", beside_an_installation)
         await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
         begun = await client.post("/broker/erase", {"stored": [{"namespace": "app", "key": KEY.decode()}]})
         await erased(client, begun["id"])
         assert installed_meanwhile == [False]
 
 
-async def test_segments_of_a_log_that_was_replaced_meanwhile_are_looked_at_first(
+async def test_segments_are_rechecked_if_the_log_is_replaced_during_erasure(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """They have the numbers of others, which were known to be behind the checkpoints."""
+    """The new segments reuse the ids of old ones, which were known to precede the checkpoints."""
     done: list[str] = []
     released, holds_erased, erase_records = LogCleaner._released, AofLogStore.holds_erased, AofLogStore.erase_records
 
@@ -204,8 +204,8 @@ async def test_every_member_erases_and_the_leader_knows_when_all_have(tmp_path: 
         assert await values(cluster.clients[name]) == SHOWN
 
 
-async def test_parts_of_an_interrupted_snapshot_are_copies_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_PARTS_LOOK_S", 0.0)
+async def test_a_partial_snapshot_counts_as_unerased_data(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(eraser, "_PARTS_CHECK_INTERVAL_S", 0.0)
     monkeypatch.setattr(eraser, "_KEPT_PARTS_S", 1.0)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         leader = await cluster.settle()
@@ -218,11 +218,11 @@ async def test_parts_of_an_interrupted_snapshot_are_copies_too(tmp_path: Path, m
         assert holding(tmp_path, KEY, VALUE) == [] and not part.exists()
 
 
-async def test_a_backup_from_before_the_files_were_written_anew_is_cleaned_after_its_restore(
+async def test_a_backup_taken_before_the_rewrite_is_cleaned_after_restore(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+        patched.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
         async with running(**SETTINGS, storage__data_dir=str(tmp_path / "first")) as client:
             await fill(client)
             begun = await client.post("/broker/erase", {"keys": [KEY.decode()], "topics": "*"})
@@ -235,7 +235,7 @@ async def test_a_backup_from_before_the_files_were_written_anew_is_cleaned_after
         assert holding(place, KEY, VALUE) == []
 
 
-async def test_a_queue_gives_out_what_remains(tmp_path: Path) -> None:
+async def test_a_queue_delivers_the_remaining_records(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for _ in range(4):
@@ -256,13 +256,13 @@ async def test_a_queue_gives_out_what_remains(tmp_path: Path) -> None:
         ({"stored": [{"namespace": "n", "key": ""}]}, 400),
     ],
 )  # fmt: skip
-async def test_a_request_that_cannot_be_meant_changes_nothing(body: Any, status: int, refusing: Client) -> None:
+async def test_an_invalid_erase_request_changes_nothing(body: Any, status: int, refusing: Client) -> None:
     before = refusing.node.broker.applied_index
     assert (await refusing.call("POST", "/broker/erase", body)).status == status
     assert refusing.node.broker.state.erasures.known == () and refusing.node.broker.applied_index == before
 
 
-async def test_an_erasure_that_never_was_is_not_found(refusing: Client) -> None:
+async def test_an_unknown_erasure_is_not_found(refusing: Client) -> None:
     for name in ("7", "x", "9" * 30):
         assert (await refusing.call("GET", f"/broker/erase/{name}")).json()["error"] == "not_found"
 
@@ -274,7 +274,7 @@ async def refusing() -> Any:
         yield client
 
 
-def test_the_state_remembers_a_bounded_number_and_drops_none_that_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_erasure_list_is_bounded_and_never_drops_one_in_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasures, "MAX_ERASURES", 2)
     table, catalogue = erasures.Erasures(), TopicCatalogue()
 
@@ -292,7 +292,7 @@ def test_the_state_remembers_a_bounded_number_and_drops_none_that_is_under_way(m
 
 
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_many_segments_keep_everything_else(tmp_path: Path, seed: int) -> None:
+async def test_erasure_across_many_segments_keeps_all_other_records(tmp_path: Path, seed: int) -> None:
     """Tiny segments, small caches, records with and without keys, trims, and several erasures: every page is as expected."""
     dice = random.Random(seed)
     held: dict[int, list[tuple[str, str]]] = {0: [], 1: []}
@@ -331,7 +331,7 @@ async def test_many_segments_keep_everything_else(tmp_path: Path, seed: int) -> 
         await check()
 
 
-async def test_what_was_encoded_for_subscribers_is_dropped(tmp_path: Path) -> None:
+async def test_cached_encodings_are_dropped(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
         await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)

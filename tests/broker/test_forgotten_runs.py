@@ -1,4 +1,4 @@
-"""Dropped runs are invisible at once and freed a few at a time; the cache stays within its budget and finds what is put back."""
+"""Dropped runs are hidden immediately and freed incrementally. The cache stays within budget and finds re-added runs."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def test_many_dropped_runs_are_freed_in_steps() -> None:
     assert cache.size_bytes == full / 2 and steps > 1
 
 
-def test_a_cache_is_what_a_table_of_what_was_added_says() -> None:
+def test_the_cache_matches_a_dictionary_model() -> None:
     for seed in range(20):
         dice, cache, held = random.Random(seed), RunCache(1 << 30), dict[tuple[int, int], CachedRun]()
         for _ in range(400):

@@ -1,4 +1,4 @@
-"""Guarded groups: all of their commands take effect or none does, and the verdict names the first condition that fails."""
+"""Guarded commands take effect atomically, and the result identifies the first condition that failed."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def machine_with_topic() -> StateMachine:
 
 
 def guard(machine: StateMachine, *conditions: Condition) -> list[Any]:
-    """Apply two guarded commands and one behind them; returns the results."""
+    """Apply two guarded commands and one unguarded command after them, and return the results."""
     block = (encode_command(Guard(conditions, 2)), OUT, COMMIT, (RUN, encode_values(1, 1, [b"behind"])))
     return apply(machine, machine.applied_index + 1, block)
 
@@ -79,7 +79,7 @@ def test_the_first_condition_that_fails_is_named_and_nothing_takes_effect(condit
     assert machine.groups.get("g", UID) == 1
 
 
-def test_a_guard_stands_directly_before_its_group() -> None:
+def test_a_guard_directly_precedes_its_commands() -> None:
     block = PendingBlock()
     block.add_value(1, 0, b"before", waiter := CommandWaiter(1))  # type: ignore[arg-type]
     block.add_guarded(Guard((EndsAt(UID, 1),), 1), [OUT], waiter)
@@ -98,7 +98,7 @@ conditions = st.one_of(
 
 @drawn(60)
 @given(st.lists(st.lists(conditions, max_size=2), max_size=12), st.integers(0, 12))
-def test_a_restart_gives_the_same_verdicts(groups: list[list[Condition]], checkpoint_after: int) -> None:
+def test_replay_after_a_restart_gives_the_same_results(groups: list[list[Condition]], checkpoint_after: int) -> None:
     machine, restarted = machine_with_topic(), StateMachine(Sink(), fresh_kv())
     restarted.restore(machine.capture())
     for number, wanted in enumerate(groups):

@@ -1,4 +1,4 @@
-"""Replicas agree on idempotency keys however they came by their state: from the log, a checkpoint or a snapshot."""
+"""Replicas agree on idempotency keys, whether their state came from the log, a checkpoint or a snapshot."""
 
 import random
 from collections import Counter

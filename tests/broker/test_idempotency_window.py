@@ -1,4 +1,4 @@
-"""The idempotency window against the shortest one that could be right, and snapshots that later changes do not reach."""
+"""The idempotency window against a minimal model, and the isolation of its snapshots from later changes."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def kept(window: IdempotencyWindow) -> Keyed:
 
 
 @given(steps, st.integers(1, 20), st.integers(1, 60))
-def test_it_forgets_by_number_and_by_age_and_survives_a_checkpoint_anywhere(
+def test_keys_expire_by_count_and_age_and_survive_a_checkpoint_at_any_point(
     steps: list[tuple[int, int]], entries: int, window_ms: int
 ) -> None:
     window = IdempotencyWindow(entries, window_ms)
@@ -45,7 +45,7 @@ def test_it_forgets_by_number_and_by_age_and_survives_a_checkpoint_anywhere(
 
 
 @given(steps, st.integers(1, 20))
-def test_what_was_handed_out_never_changes(steps: list[tuple[int, int]], entries: int) -> None:
+def test_shared_generations_never_change(steps: list[tuple[int, int]], entries: int) -> None:
     window = IdempotencyWindow(entries, 30)
     handed_out: list[tuple[tuple[dict[bytes, Seen], ...], Keyed]] = []
     now = 0
@@ -83,7 +83,7 @@ def whole(catalogue: TopicCatalogue) -> bytes:
     return b"AYSTATE\x01" + msgspec.msgpack.encode(image)  # version 1: the members never changed
 
 
-def test_pieces_are_the_whole_whatever_the_lengths() -> None:
+def test_incremental_encoding_matches_one_shot_encoding() -> None:
     for keys in (0, 1, 15, 16, 17, 70_000):
         for entries in (1, 16, 100_000):
             catalogue = catalogue_with(keys, entries)
@@ -93,7 +93,7 @@ def test_pieces_are_the_whole_whatever_the_lengths() -> None:
             assert len(decode_image(taken).topics[0].partitions[0].seen) == min(keys, entries)
 
 
-def test_a_snapshot_is_of_its_moment_and_pauses_while_it_is_encoded() -> None:
+def test_a_snapshot_is_isolated_and_pauses_while_it_is_encoded() -> None:
     catalogue = catalogue_with(10_000, 8000)
     groups = ConsumerGroups({"g": {1: 2}})
     then = whole(catalogue)
@@ -101,7 +101,7 @@ def test_a_snapshot_is_of_its_moment_and_pauses_while_it_is_encoded() -> None:
     pauses = 0
 
     def change() -> None:
-        """What the state machine does while a worker encodes: each pause falls into the middle of it."""
+        """The state machine keeps changing during each pause of the worker thread."""
         nonlocal pauses
         pauses += 1
         topic = catalogue.by_name["full"]

@@ -1,4 +1,4 @@
-"""Encodings that the run cache keeps beside its runs: when they are worth it, and what they may take."""
+"""Encodings in the run cache: when they are cached, and how much memory they may use."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ def run(base: int, count: int = 10) -> CachedRun:
     return CachedRun(base, count, 0, bytes(100), 0, 100)
 
 
-def test_only_a_partition_with_several_readers_keeps_them() -> None:
+def test_encodings_are_cached_only_for_a_partition_with_several_readers() -> None:
     cache = RunCache(10_000)
     assert not any(cache.note_read(1, "text", at, at + 10) for at in range(0, 100, 10)), "one who goes on reads alone"
     assert not cache.note_read(1, "b64", 0, 10), "nobody else reads this form"
@@ -22,7 +22,7 @@ def test_only_a_partition_with_several_readers_keeps_them() -> None:
     assert cache.note_read(1, "text", 100, 110), "so the first to come keeps what the other will need"
 
 
-def test_readers_too_far_apart_are_alone_again() -> None:
+def test_caching_stops_when_readers_are_too_far_apart() -> None:
     cache = RunCache(3000)
     first, second = run(0), run(10)
     for cached in (first, second):
@@ -35,7 +35,7 @@ def test_readers_too_far_apart_are_alone_again() -> None:
     assert not cache.note_read(1, "text", 20, 30)
 
 
-def test_encodings_go_with_their_run() -> None:
+def test_encodings_are_evicted_with_their_run() -> None:
     cache = RunCache(10_000)
     cached = run(0)
     cache.keep(1, cached, "text", 0, b"not in the cache yet")

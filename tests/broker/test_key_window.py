@@ -46,7 +46,7 @@ def reloaded(window, limits):
 
 
 @pytest.mark.parametrize("seed", range(24))
-def test_it_remembers_exactly_what_the_model_does(seed):
+def test_the_window_matches_the_model(seed):
     chance = random.Random(seed)
     entries, window_ms = chance.choice([1, 5, 8, 70]), chance.choice([40, 500, 10_000])
     minimum_ms = chance.choice([0, 100])

@@ -1,4 +1,4 @@
-"""New commands wait until every member knows them, and the refusal names those that do not."""
+"""New commands are rejected until every member supports them, and the error names the members that do not."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, cast
 
 import pytest
 
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.model.commands import CorrectClock, RaiseLevel
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.peer_releases import PeerReleases
@@ -16,7 +16,7 @@ COMMAND = CorrectClock(1, None, 0)
 
 
 class Broker:
-    """Holds what was put first."""
+    """Records the commands passed to ``put_first``."""
 
     def __init__(self, level: int = 0) -> None:
         self.state = SimpleNamespace(level=level)
@@ -34,13 +34,13 @@ class Broker:
 def network(**versions: int) -> Any:
     """By peer, the newest protocol version that it announced; 0: it has not connected."""
     peers = {name: SimpleNamespace(newest_version=version) for name, version in versions.items()}
-    return SimpleNamespace(facts=lambda: SimpleNamespace(peers=peers), oldest_version=1)
+    return SimpleNamespace(status=lambda: SimpleNamespace(peers=peers), oldest_version=1)
 
 
-def levels_of(broker: Any, connections: Any, saved: Any = None) -> CommandLevels:
+def levels_of(broker: Any, connections: Any, saved: Any = None) -> FeatureLevels:
     releases = PeerReleases(broker, connections)
     releases.assume(saved or {})
-    return CommandLevels(broker, releases.member_levels)
+    return FeatureLevels(broker, releases.member_levels)
 
 
 @pytest.mark.parametrize(
@@ -64,7 +64,7 @@ def test_the_level_waits_for_every_member(level: int, peers: Any, saved: Any, co
     assert broker.first == [] and connections.oldest_version == 1
 
 
-def test_it_is_raised_before_the_first_command_and_older_nodes_are_refused_from_then_on() -> None:
+def test_the_level_is_raised_before_the_first_command_and_older_nodes_are_then_refused() -> None:
     broker, connections = Broker(), network(b=3, learner=0)
     levels = levels_of(broker, connections, {"learner": 4})
     levels.put_first(1, COMMAND)
@@ -80,7 +80,7 @@ def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:
     assert connections.oldest_version == 3
 
 
-def test_a_node_alone_waits_for_nobody() -> None:
+def test_a_standalone_node_raises_the_level_immediately() -> None:
     broker = Broker()
     levels_of(broker, None).put_first(1, COMMAND)
     assert broker.first == [RaiseLevel(1), COMMAND]

@@ -1,4 +1,4 @@
-"""Retention exact to the record, by size and by time, whichever scope says it; disk space comes back, records do not go."""
+"""Retention by size and age at every scope, and garbage collection that frees disk space without losing records."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.support.lives import sealed
 
 
 def enforce(log: Log, now_ms: int) -> list[Any]:
-    """What the retention loop does in a turn, without the log's wait."""
+    """Run one retention check without waiting for the log."""
     retention = RetentionEnforcer(log.broker, lambda: now_ms)
     trims = retention._plan(retention._due(retention._limited(), now_ms))
     if trims:
@@ -50,7 +50,7 @@ def bytes_of(records: list[Record]) -> int:
     st.sampled_from(["*", "t", "partition"]),
     st.integers(0, 9),
 )
-def test_what_stays_is_the_longest_end_that_a_policy_allows(
+def test_retention_keeps_the_longest_suffix_that_the_policy_allows(
     given_blocks: list[Any], max_bytes: int, ttl_ms: int, scope: str, first_trim: int
 ) -> None:
     log = Log(tail_bytes=0, read_bytes=0)
@@ -72,7 +72,7 @@ def test_what_stays_is_the_longest_end_that_a_policy_allows(
     assert enforce(log, now_ms) == [], "a second turn finds nothing to do"
 
 
-def test_time_goes_by_the_run_and_zero_means_for_ever() -> None:
+def test_age_retention_works_per_run_and_zero_means_unlimited() -> None:
     log = Log(tail_bytes=0, read_bytes=0)
     for n in range(5):  # blocks at 2000, 3000 … 6000 ms
         log.take([Record(b"%d" % n), Record(b"-")], "values")
@@ -88,7 +88,7 @@ def test_time_goes_by_the_run_and_zero_means_for_ever() -> None:
     assert log.broker.state.catalogue.by_name["t"].partitions[1].log_start_offset == 2
 
 
-def test_what_a_look_up_learned_is_not_asked_again_until_it_may_matter() -> None:
+def test_the_oldest_run_lookup_is_cached_until_it_may_matter() -> None:
     log = Log(tail_bytes=0, read_bytes=0)
     log.take([Record(b"x")], "values")
     log.block(encode_command(SetRetention("t", 0, Retention(5000, None))))
@@ -98,11 +98,11 @@ def test_what_a_look_up_learned_is_not_asked_again_until_it_may_matter() -> None
     assert [trim.log_start_offset for trim in retention._plan(retention._due(retention._limited(), 7001))] == [1]
 
 
-def test_weight_counts_what_a_page_carries() -> None:
+def test_weight_counts_the_bytes_that_a_page_returns() -> None:
     assert weight(Record(b"ab", b"c", (("h", b"v"),))) == 3 + 5
 
 
-# -- a whole node, several lives ----------------------------------------------------------------------------------
+# -- a whole node, across restarts --------------------------------------------------------------------------------
 
 
 async def seen(client: Client) -> dict[tuple[str, int], list[tuple[int, bytes]]]:
@@ -117,7 +117,7 @@ async def seen(client: Client) -> dict[tuple[str, int], list[tuple[int, bytes]]]
 
 
 def state_of(client: Client) -> StateImage:
-    """Topics, partitions, windows and groups; what belongs to the newest entry of a life is left out."""
+    """Return topics, partitions, windows and groups, omitting values that depend on the newest log entry."""
     image = decode_image(client.node.broker.state.capture())
     return msgspec.structs.replace(image, applied_index=0, applied_term=0, state_hash=b"", log_time_ms=0)
 
@@ -130,7 +130,7 @@ class Life:
 
 async def one_life(path: Path, seed: int, requests: int = 60) -> Life:
     async with living(path) as client:
-        for half in (seed, seed + 1000):  # a slow disk may make one checkpoint of many ends, so let it catch up in between
+        for half in (seed, seed + 1000):  # on a slow disk one checkpoint may cover many segments, so let the cleaner catch up
             await live(client, half, requests // 2)
             await sealed(client)
         return Life(state_of(client), await seen(client))
@@ -148,7 +148,7 @@ def checkpoints(path: Path) -> list[Path]:
 
 @pytest.mark.parametrize("harm", ["none", "newest deleted", "newest flipped", "newest cut", "all deleted"])
 @pytest.mark.parametrize("seed", [1, 2])
-async def test_a_restart_from_a_checkpoint_and_what_came_after_is_the_state_before(tmp_path: Path, harm: str, seed: int) -> None:
+async def test_restarting_from_a_checkpoint_and_the_log_restores_the_state(tmp_path: Path, harm: str, seed: int) -> None:
     """``newest deleted`` is a kill between sealing and the checkpoint."""
     before = await one_life(tmp_path, seed)
     files = checkpoints(tmp_path)
@@ -169,7 +169,7 @@ async def test_a_restart_from_a_checkpoint_and_what_came_after_is_the_state_befo
 
 
 @pytest.mark.parametrize("harm", [False, True])
-async def test_collecting_takes_nothing_that_is_kept_or_that_a_restart_needs(tmp_path: Path, harm: bool) -> None:
+async def test_collection_keeps_retained_records_and_everything_a_restart_needs(tmp_path: Path, harm: bool) -> None:
     async with living(tmp_path) as client:
         await live(client, 3, 150)
         for name in "ab":
@@ -192,9 +192,7 @@ async def test_collecting_takes_nothing_that_is_kept_or_that_a_restart_needs(tmp
     await assert_goes_on(tmp_path, before)
 
 
-async def test_records_have_the_time_of_a_clock_that_went_back_between_restarts(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_timestamps_follow_a_clock_that_went_back_between_restarts(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clocks = Clocks().use(monkeypatch)
     for clocks.wall_ms in (2_000_000, 1_000_000, 1_500_000):
         async with living(tmp_path) as client:

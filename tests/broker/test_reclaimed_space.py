@@ -1,4 +1,4 @@
-"""Disk space comes back soon after a deletion, by itself or by one call, on a node alone and on each member of a cluster."""
+"""Disk space is reclaimed soon after a deletion, automatically or on request, on standalone nodes and cluster members."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ async def freed(*clients: Client) -> None:
 
 
 @pytest.mark.parametrize("delete", [delete_records, delete_topic, limit_size])
-async def test_a_deletion_frees_the_disk_without_another_call(tmp_path: Path, delete: Any) -> None:
+async def test_a_deletion_frees_disk_space_automatically(tmp_path: Path, delete: Any) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
         await delete(client)
@@ -62,7 +62,7 @@ async def test_a_deletion_frees_the_disk_without_another_call(tmp_path: Path, de
         assert log_bytes(client) <= 3 * RECORD_BYTES
 
 
-async def test_one_call_frees_it_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_reclaim_request_frees_disk_space_immediately(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
@@ -76,7 +76,7 @@ async def test_one_call_frees_it_at_once(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 async def test_every_member_of_an_idle_cluster_frees_its_disk(tmp_path: Path) -> None:
-    """With the defaults, which keep 256 MiB of log for followers: a snapshot costs them less here."""
+    """The defaults keep 256 MiB of log for followers, but here a snapshot is cheaper."""
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         leader = await cluster.settle()
         await fill(leader)
@@ -87,10 +87,10 @@ async def test_every_member_of_an_idle_cluster_frees_its_disk(tmp_path: Path) ->
         await cluster.settle()
 
 
-async def test_on_a_disk_with_room_again_writes_come_before_the_next_reclamation(
+async def test_writes_resume_before_the_next_reclamation_once_the_disk_has_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_cleaner, "_MAX_REST_S", 0.0)
+    monkeypatch.setattr(log_cleaner, "_MAX_PAUSE_S", 0.0)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         follower = cluster.followers[0].node
         turns: list[str] = []
@@ -101,13 +101,15 @@ async def test_on_a_disk_with_room_again_writes_come_before_the_next_reclamation
 
         monkeypatch.setattr(follower.cleaner, "reclaim", reclaim)
         monkeypatch.setattr(follower.driver, "found_room", lambda: turns.append("room"))
-        refuses = property(lambda driver: 1, lambda driver, until_ns: None)  # whatever is written meanwhile
+        refuses = property(lambda driver: 1, lambda driver, until_ns: None)  # regardless of concurrent writes
         monkeypatch.setattr(type(follower.driver), "refuse_until_ns", refuses, raising=False)
         await until(lambda: len(turns) >= 3)
         assert turns[:3] == ["room", "room", "reclaim"], "the writer has a turn in between"
 
 
-async def test_a_follower_that_waits_for_entries_soon_takes_some_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_follower_waiting_to_reclaim_space_soon_accepts_entries_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(log_cleaner, "_FOLLOWER_RECLAIM_S", 0.01)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         cleaner = cluster.followers[0].node.cleaner

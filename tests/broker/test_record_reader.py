@@ -1,4 +1,4 @@
-"""Pages: contiguous, never a record twice or none, within their bounds, whatever is in memory and whatever retention does."""
+"""Pages are contiguous, bounded, and free of gaps and duplicates, regardless of caching and retention."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tests.support.drawn import drawn
 
 
 def read(page: Page) -> Iterator[tuple[int, Record, int]]:
-    """(offset, record, time to show) of each record of a page."""
+    """Return (offset, record, timestamp) for each record in a page."""
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last
         stamps = run.timestamps(first, last) or [-1] * (last - first)
@@ -58,7 +58,7 @@ def assert_page(log: Log, page: Page, asked: int, limit: int, max_bytes: int) ->
     st.sampled_from([0, 900, 1 << 20]),
     st.lists(st.tuples(st.integers(0, 60), st.integers(1, 30), st.integers(1, 120), st.integers(-40, 30)), max_size=6),
 )
-def test_pages_hold_what_was_taken(
+def test_pages_return_the_appended_records(
     given_blocks: list[tuple[list[Record], str]], tail: int, cache: int, reads: list[tuple[int, int, int, int]]
 ) -> None:
     log = Log(tail_bytes=tail, read_bytes=cache)
@@ -84,14 +84,14 @@ def cold_log(values: int = 30) -> Log:
     return log
 
 
-def test_a_page_begins_where_the_log_does_when_retention_overtakes_the_read() -> None:
+def test_a_page_begins_at_the_log_start_when_retention_overtakes_the_read() -> None:
     log = cold_log()
     log.store.while_reading = lambda: log.trim(5)
     assert_page(log, log.fetch(0, 10, 1000), 0, 10, 1000)
 
 
-def test_a_read_that_retention_overtook_altogether_is_done_again() -> None:
-    """It once said that the disk had lost the records."""
+def test_a_read_is_repeated_if_retention_removed_all_of_its_records() -> None:
+    """Regression test: this used to be reported as lost records."""
     log = Log(tail_bytes=0, read_bytes=0)
     for n in range(6):
         log.take([Record(b"%d" % n * 150_000)], "values")
@@ -101,7 +101,7 @@ def test_a_read_that_retention_overtook_altogether_is_done_again() -> None:
     assert (page.start_offset, page.next_offset) == (5, 6)
 
 
-def test_a_read_whose_records_all_went_is_an_empty_page() -> None:
+def test_a_read_returns_an_empty_page_if_no_records_remain() -> None:
     log = cold_log(5)
     log.store.while_reading = lambda: log.trim(5)
     page = log.fetch(0, 10, 1000)
@@ -116,7 +116,7 @@ def test_a_topic_deleted_during_a_read_is_not_a_damaged_disk() -> None:
     assert caught.value.code is ErrorCode.TOPIC_NOT_FOUND
 
 
-def test_what_the_disk_lost_is_said_to_be_lost() -> None:
+def test_missing_records_are_reported_as_storage_damage() -> None:
     log = cold_log()
     log.store.read_runs = lambda *a, **k: []  # type: ignore[method-assign]
     with pytest.raises(AyderError) as caught:
@@ -124,7 +124,7 @@ def test_what_the_disk_lost_is_said_to_be_lost() -> None:
     assert (caught.value.code, caught.value.facts) == (ErrorCode.STORAGE_DAMAGED, {"offset": 3})
 
 
-def test_a_rotten_run_is_storage_damage_and_not_an_accident() -> None:
+def test_a_corrupt_run_is_reported_as_storage_damage() -> None:
     log = cold_log()
 
     def rotten(*_: object, **__: object) -> list[RunRead]:
@@ -136,8 +136,8 @@ def test_a_rotten_run_is_storage_damage_and_not_an_accident() -> None:
     assert caught.value.code is ErrorCode.STORAGE_DAMAGED
 
 
-def test_runs_are_joined_only_where_one_follows_the_other() -> None:
-    """Where the log has a hole the offsets behind it must stay what they are."""
+def test_only_contiguous_runs_are_merged() -> None:
+    """Offsets after a gap in the log must not shift."""
 
     def run_at(base: int, count: int, flags: bool = False) -> RunRead:
         records_ = [Record(b"%d" % n, b"k" if flags else b"") for n in range(base, base + count)]
@@ -155,14 +155,14 @@ def test_runs_are_joined_only_where_one_follows_the_other() -> None:
 
 
 def test_keys_and_headers_count_against_the_page() -> None:
-    """A page of ten small values with large keys and headers was as large as they were."""
+    """Regression test: large keys and headers used to let a page of small values exceed its byte limit."""
     log = Log(tail_bytes=1 << 20, read_bytes=0)
     log.take([Record(b"v", b"k" * 100, (("h", b"x" * 100),)) for _ in range(10)], "records")
     assert log.fetch(0, 10, 500).count == 2
     assert log.fetch(0, 10, 10_000).count == 10
 
 
-async def test_waiting_ends_with_a_record_a_deadline_or_the_topic(autojump_clock: object) -> None:
+async def test_a_long_poll_ends_on_a_record_the_deadline_or_topic_deletion(autojump_clock: object) -> None:
     log = cold_log(1)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(log.fetcher.wait_for_records, log.partition, 1, trio.current_time() + 1e9)
@@ -177,14 +177,14 @@ async def test_waiting_ends_with_a_record_a_deadline_or_the_topic(autojump_clock
         log.block(encode_command(DeleteTopic("t")))
 
 
-async def test_waiters_that_gave_up_leave_one_event_a_partition(autojump_clock: object) -> None:
+async def test_timed_out_waiters_leave_one_event_per_partition(autojump_clock: object) -> None:
     log = cold_log(1)
     for _ in range(50):
         await log.fetcher.wait_for_records(log.partition, 1, trio.current_time() + 1)
     assert len(log.broker._grown) == 1
 
 
-async def test_time_is_looked_up_to_the_run() -> None:
+async def test_timestamp_lookup_is_accurate_to_one_run() -> None:
     log = cold_log(10)  # blocks at 2000, 3000 … 11000 ms
     at = log.fetcher.offset_at_time
     assert [await at(log.partition, ms) for ms in (0, 2000, 2001, 11_000, 11_001)] == [0, 0, 1, 9, 10]
@@ -195,7 +195,7 @@ async def test_time_is_looked_up_to_the_run() -> None:
 # -- the cache ----------------------------------------------------------------------------------------------------
 @drawn(60)
 @given(st.lists(st.tuples(st.integers(0, 2), st.integers(0, 20), st.integers(1, 5), st.booleans()), max_size=60))
-def test_the_cache_keeps_its_budget_and_its_tables(steps: list[tuple[int, int, int, bool]]) -> None:
+def test_the_cache_stays_within_budget_and_its_tables_stay_consistent(steps: list[tuple[int, int, int, bool]]) -> None:
     cache = RunCache(2500)
     for uid, base, count, touch in steps:
         cache.add(uid, CachedRun(base, count, 0, bytes(100 * count), 0, 100 * count))
@@ -213,7 +213,7 @@ def test_the_cache_keeps_its_budget_and_its_tables(steps: list[tuple[int, int, i
     assert (cache.size_bytes, cache._partitions, len(cache._runs)) == (0, {}, 0)
 
 
-def test_the_least_used_goes_first() -> None:
+def test_the_least_recently_used_run_is_evicted_first() -> None:
     cache = RunCache(3 * 500)
     for base in (0, 1, 2):
         cache.add(1, CachedRun(base, 1, 0, bytes(100), 0, 100))
@@ -222,8 +222,8 @@ def test_the_least_used_goes_first() -> None:
     assert [cache.find(1, base) is not None for base in range(4)] == [True, False, True, True]
 
 
-def test_a_longer_run_takes_the_place_of_a_shorter_one() -> None:
-    """A cold read joins small runs: what it kept of a shorter read must not hide the longer."""
+def test_a_longer_run_replaces_a_shorter_one() -> None:
+    """Disk reads merge small runs, and the result of a shorter read must not hide that of a longer one."""
     cache = RunCache(10_000)
     cache.add(1, CachedRun(0, 2, 0, bytes(100), 0, 100))
     cache.add(1, CachedRun(0, 9, 0, bytes(900), 0, 900))

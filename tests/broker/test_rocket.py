@@ -1,4 +1,4 @@
-"""Rocket partitions against a dictionary, and the memory they may take."""
+"""Rocket partitions against a dictionary model, and their memory limit."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from ayder.broker import rocket
-from ayder.broker.rocket import RocketMemory, RocketPartition, RocketTopic, demand_epoch
+from ayder.broker.rocket import RocketMemory, RocketPartition, RocketTopic, require_epoch
 from ayder.model.commands import Retention
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import Record
@@ -28,7 +28,7 @@ def topic_of(limit_bytes: int = 1 << 20, partitions: int = 2, *, entries: int = 
 
 
 def values_of(partition: RocketPartition) -> dict[int, bytes]:
-    """Everything readable, by offset, read as a page does."""
+    """Return all readable records by offset, read in the same way as a page."""
     found: dict[int, bytes] = {}
     at = partition.log_start_offset
     while at < partition.next_offset:
@@ -43,21 +43,21 @@ def values_of(partition: RocketPartition) -> dict[int, bytes]:
 
 
 def charged(partition: RocketPartition) -> int:
-    """What the partition's chunks and keys cost, counted anew."""
+    """Recompute the charge of the partition's chunks and keys."""
     chunks = sum(chunk.charge for chunk in partition._chunks[partition._first_chunk :])
     view = 0 if partition._open_view is None else partition._open_view.charge
     return chunks + view + partition._open_charge + partition.window.size_bytes - partition.window.excess_bytes
 
 
 def fill(partition: RocketPartition) -> None:
-    """Values of 100 bytes until one is refused."""
+    """Append 100-byte values until one is rejected."""
     for _ in range(1_000):
         partition.append_value(b"x" * 100, 1)
 
 
 @pytest.fixture(autouse=True)
 def small_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Chunks that fill within a test."""
+    """Use chunks small enough to fill during a test."""
     monkeypatch.setattr(rocket, "CHUNK_RECORDS", 4)
     monkeypatch.setattr(rocket, "_COMPACT_AT", 3)
 
@@ -107,7 +107,7 @@ class RocketAgainstADictionary(RuleBasedStateMachine):
 
     @rule(key=st.sampled_from((b"a", b"b", b"c")), values=st.lists(VALUES, min_size=2, max_size=4))
     def append_batch(self, key: bytes, values: list[bytes]) -> None:
-        """To both partitions, with an idempotency key; partition 0 judges."""
+        """Append to both partitions with an idempotency key, which partition 0 checks."""
         digest = repr(values).encode().ljust(16, b"#")[:16]
         runs = [(0, encode_values(TOPIC, 0, values[:1])), (1, encode_values(TOPIC, 1, values[1:]))]
         known = self.keys.get(key)
@@ -129,7 +129,7 @@ class RocketAgainstADictionary(RuleBasedStateMachine):
         self.taken(1, values[1:])
 
     def refused(self, error: AyderError) -> None:
-        """Only for want of memory, and there really was little: the largest call here asks for about 2 kB."""
+        """A write may fail only when memory is really low. The largest one here needs about 2 kB."""
         assert error.code is ErrorCode.MEMORY_FULL
         assert self.topic.partitions[0].memory.used_bytes > self.memory_limit - 2_500
 
@@ -154,7 +154,7 @@ class RocketAgainstADictionary(RuleBasedStateMachine):
 
     @rule(ms=st.integers(-50, 100))
     def time_passes(self, ms: int) -> None:
-        """Also backward: what came later is never called older."""
+        """The clock may also go backwards, but a later record never gets an earlier time."""
         self.now_ms = max(self.now_ms, self.now_ms + ms)
         self.topic.partitions[0].expire(self.now_ms - 50 if ms < 0 else 0)
 
@@ -185,7 +185,7 @@ TestRocketAgainstADictionary: Any = RocketAgainstADictionary.TestCase
 TestRocketAgainstADictionary.settings = drawn(60, stateful_step_count=40, suppress=(HealthCheck.function_scoped_fixture,))
 
 
-def test_rk4_memory_that_is_full_refuses_and_takes_again_when_there_is_room() -> None:
+def test_rk4_writes_are_rejected_while_memory_is_full_and_accepted_once_it_is_freed() -> None:
     topic = topic_of(20_000, 1)
     partition, memory = topic.partitions[0], topic.partitions[0].memory
     with pytest.raises(AyderError) as caught:
@@ -198,7 +198,7 @@ def test_rk4_memory_that_is_full_refuses_and_takes_again_when_there_is_room() ->
     assert partition.append_value(b"y", 1) == full, "the refused one took no offset"
 
 
-def test_rk4_what_can_never_fit_is_told_apart_from_what_does_not_fit_now() -> None:
+def test_rk4_an_oversized_write_is_distinguished_from_full_memory() -> None:
     topic = topic_of(20_000, 1)
     for attempt in (
         lambda: topic.partitions[0].append_value(b"x" * 20_000, 1),
@@ -210,7 +210,7 @@ def test_rk4_what_can_never_fit_is_told_apart_from_what_does_not_fit_now() -> No
     assert topic.partitions[0].next_offset == 0 and topic.partitions[0].memory.used_bytes == 0
 
 
-def test_rk4_a_batch_is_taken_whole_or_not_at_all() -> None:
+def test_rk4_a_batch_is_appended_atomically() -> None:
     topic = topic_of(3_000, 2)
     runs = [(0, encode_values(TOPIC, 0, [b"a"])), (1, encode_values(TOPIC, 1, [b"b" * 2_500]))]
     with pytest.raises(AyderError):
@@ -219,7 +219,7 @@ def test_rk4_a_batch_is_taken_whole_or_not_at_all() -> None:
     assert topic.append(runs[:1], b"d" * 16 + b"key", 1).duplicate is False, "the key was not used up"
 
 
-def test_rk4_before_it_refuses_it_drops_what_retention_lets_go() -> None:
+def test_rk4_retention_is_enforced_before_a_write_is_rejected() -> None:
     topic = topic_of(8_000, 1)
     topic.set_retention(lambda _: Retention(100, None))
     partition = topic.partitions[0]
@@ -229,7 +229,7 @@ def test_rk4_before_it_refuses_it_drops_what_retention_lets_go() -> None:
     assert partition.append_value(b"y" * 100, 200) == end and values_of(partition) == {end: b"y" * 100}
 
 
-def test_a_topic_with_a_size_drops_its_oldest_and_refuses_nothing() -> None:
+def test_a_topic_with_a_size_limit_drops_old_records_instead_of_rejecting_writes() -> None:
     topic = topic_of(64 << 10, 1)
     topic.set_retention(lambda _: Retention(None, 1_000))
     partition = topic.partitions[0]
@@ -240,7 +240,7 @@ def test_a_topic_with_a_size_drops_its_oldest_and_refuses_nothing() -> None:
 
 
 def test_a_small_limit_holds_when_everything_is_full() -> None:
-    """Make room for what comes, then take it: a topic that keeps little never meets the memory limit."""
+    """Retention is applied before the append, so a topic with a small size limit never reaches the memory limit."""
     topic = topic_of(2_000, 1)
     topic.set_retention(lambda _: Retention(None, 600))
     for at in range(500):
@@ -248,8 +248,8 @@ def test_a_small_limit_holds_when_everything_is_full() -> None:
     assert topic.partitions[0].memory.refused == 0 and len(values_of(topic.partitions[0])) == 2
 
 
-def test_rk4_a_refused_call_costs_nobody_a_record() -> None:
-    """Retention by size would make room for it, but not enough."""
+def test_rk4_a_rejected_write_removes_no_records() -> None:
+    """Size-based retention would free some memory for the write, but not enough."""
     topic = topic_of(3_000, 1)
     topic.set_retention(lambda _: Retention(None, 2_500))
     partition = topic.partitions[0]
@@ -259,7 +259,7 @@ def test_rk4_a_refused_call_costs_nobody_a_record() -> None:
     assert list(values_of(partition)) == [0]
 
 
-def test_keys_cost_memory_and_give_it_back() -> None:
+def test_idempotency_keys_are_charged_and_released() -> None:
     topic = topic_of(1 << 20, 1, entries=3, window_ms=1000)
     memory = topic.partitions[0].memory
     for at in range(34):
@@ -281,7 +281,7 @@ def test_records_keep_their_keys_headers_and_timestamps() -> None:
     assert topic.partitions[0].offset_at_time(9_001) == 1
 
 
-def test_values_keep_the_time_they_came() -> None:
+def test_values_keep_their_arrival_time() -> None:
     partition = topic_of(1 << 20, 1).partitions[0]
     for now_ms in (10, 20, 15, 30):  # the clock was set back once
         partition.append_value(b"v", now_ms)
@@ -289,8 +289,8 @@ def test_values_keep_the_time_they_came() -> None:
     assert chunk is not None and chunk.run.timestamps(0, 4) == [10, 20, 20, 30]
 
 
-def test_what_memory_is_charged_is_what_a_process_pays() -> None:
-    """The limit is worth something only if the charge is not below the truth by much."""
+def test_charged_memory_matches_actual_memory() -> None:
+    """The limit is useful only if the charge does not underestimate actual memory by much."""
     import tracemalloc
 
     tracemalloc.start()
@@ -308,14 +308,14 @@ def test_what_memory_is_charged_is_what_a_process_pays() -> None:
     assert paid < 1.1 * topic.partitions[0].memory.used_bytes
 
 
-def test_rk2_an_epoch_that_is_over_is_refused_whatever_is_asked() -> None:
+def test_rk2_an_ended_epoch_is_always_rejected() -> None:
     topic = topic_of()
     partition = topic.partitions[0]
-    demand_epoch("e1", partition)
+    require_epoch("e1", partition)
     with pytest.raises(AyderError) as caught:
-        demand_epoch("e0", partition)
+        require_epoch("e0", partition)
     assert caught.value.code is ErrorCode.EPOCH_CHANGED and caught.value.facts == {"epoch": "e1"}
     topic.end()
     with pytest.raises(AyderError) as caught:
-        demand_epoch("e1", partition)
+        require_epoch("e1", partition)
     assert caught.value.facts == {"epoch": None}

@@ -1,4 +1,4 @@
-"""When and how fast everything is read again, and what is said of what was found. Only the mock clock decides."""
+"""The scrubber's schedule, rate limit and findings, on a mock clock."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ MIB = 1 << 20
 
 
 class Disk:
-    """Files of a few MiB; what is read of them, and when."""
+    """Fake files of a few MiB that record what is read and when."""
 
     def __init__(self, **sizes: int) -> None:
         self.sizes = sizes
@@ -52,7 +52,7 @@ def a_scrubber(disk: Disk, *, hours: float = 24.0, rate: int = 8 * MIB, busy: An
 
 @pytest.fixture
 def in_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A step takes no time and no thread: else the mock clock would run on while a real one works."""
+    """Run steps without a thread; otherwise the mock clock would advance while the thread works."""
 
     async def run_sync(call: Any, *arguments: Any) -> Any:
         await trio.lowlevel.checkpoint()
@@ -84,7 +84,7 @@ async def test_everything_is_read_once_a_day_at_no_more_than_the_rate(autojump_c
     assert disk.open == 0
 
 
-async def test_it_waits_while_the_disk_is_busy_but_not_for_ever(autojump_clock: MockClock) -> None:
+async def test_scrubbing_pauses_for_a_bounded_time_while_the_disk_is_busy(autojump_clock: MockClock) -> None:
     disk = Disk(a=10)
     busy_until = trio.current_time() + 5
     one = a_scrubber(disk, rate=1024 * MIB, busy=lambda: trio.current_time() < busy_until)
@@ -97,28 +97,28 @@ async def test_it_waits_while_the_disk_is_busy_but_not_for_ever(autojump_clock: 
     assert always.last_pass_ms
 
 
-async def test_damage_is_said_once_does_not_end_the_pass_and_is_forgotten_when_it_is_mended(autojump_clock: MockClock) -> None:
+async def test_damage_is_reported_once_does_not_end_the_pass_and_is_cleared_when_repaired(autojump_clock: MockClock) -> None:
     disk = Disk(a=3, b=3, c=3)
     disk.broken = {"a": CorruptLog("a rots"), "b": OSError(errno.EIO, "no such sector"), "c": OSError(errno.EMFILE, "too many")}
     one = a_scrubber(disk)
     await one.scrub()
     assert set(one.damages) == {"a", "b"} and one.damages["a"] == "a rots" and "no such sector" in one.damages["b"]
     assert one.damages_found == 2 and one.last_pass_ms
-    await one.look_again()
+    await one.recheck_damaged()
     assert one.damages_found == 2, "the same damage is not another one"
     disk.broken = {}
     before = len(disk.reads)
-    await one.look_again()
+    await one.recheck_damaged()
     assert one.damages == {} and len(disk.reads) == before + 6, "only what was damaged is read"
     disk.broken = {"a": CorruptLog("again")}
     await one.scrub()
     assert one.damages_found == 3
     del disk.sizes["a"]
-    await one.look_again()
+    await one.recheck_damaged()
     assert one.damages == {}, "a file that is gone is no damage"
 
 
-async def test_what_is_damaged_is_looked_at_every_hour(autojump_clock: MockClock) -> None:
+async def test_damaged_files_are_rechecked_every_hour(autojump_clock: MockClock) -> None:
     disk = Disk(a=3, b=3)
     disk.broken = {"a": CorruptLog("a rots")}
     one = a_scrubber(disk)
@@ -132,7 +132,7 @@ async def test_what_is_damaged_is_looked_at_every_hour(autojump_clock: MockClock
         nursery.cancel_scope.cancel()
 
 
-async def test_an_interval_of_zero_turns_it_off_and_a_short_one_does_not_wait_for_the_minute(autojump_clock: MockClock) -> None:
+async def test_a_zero_interval_disables_scrubbing_and_a_short_one_shortens_the_initial_delay(autojump_clock: MockClock) -> None:
     disk = Disk(a=1)
     await a_scrubber(disk, hours=0).run()
     assert disk.reads == []

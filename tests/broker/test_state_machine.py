@@ -48,7 +48,7 @@ retentions = st.builds(Retention, limits, limits)
 
 
 class Machine(RuleBasedStateMachine):
-    """Commands gather in a block, as they do in life; ``end_block`` applies it and compares every result."""
+    """Commands are collected into a block, as in production. ``end_block`` applies it and compares every result."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class Machine(RuleBasedStateMachine):
             self.create(name, 2, Retention())
 
     def uid(self, name: str, number: int, *, stale: bool = False) -> int:
-        """Of a living topic, or of one that was deleted or never was."""
+        """Choose the id of an existing, deleted or unknown topic."""
         topic = self.model.topics.get(name)
         topic_id = 99 if topic is None else topic.topic_id - stale
         return partition_uid(topic_id, number)
@@ -86,7 +86,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(name=names, sure=st.sampled_from([0, 0, 1]))
     def delete(self, name: str, sure: int) -> None:
-        if not sure:  # else few topics would live to see anything
+        if not sure:  # otherwise few topics would exist long enough to be used
             return
         self.add(encode_command(DeleteTopic(name)), self.model.delete(name))
 
@@ -156,7 +156,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        """A checkpoint holds everything: who starts from it goes on as if nothing had been."""
+        """A checkpoint is complete: a state machine restored from it behaves like the original."""
         self.end_block(0, 0)
         self.state.apply(self.entry(EntryKind.NOOP, b"", 1), Placement(7, 0))
         self.model.index += 1
@@ -186,7 +186,7 @@ TestAgainstTheModel = Machine.TestCase
 
 # -- determinism across processes ---------------------------------------------------------------------------------
 def log_of_everything() -> list[LogEntry]:
-    """A log with every command in it, the refused ones too."""
+    """Build a log that contains every command, including rejected ones."""
     slots: list[list[tuple[int, bytes]]] = []
     for round_ in range(6):
         name = f"topic-{round_}"
@@ -211,7 +211,7 @@ def applied(entries: list[LogEntry]) -> StateMachine:
     return state
 
 
-def test_another_process_with_another_hash_seed_comes_to_the_same_bytes() -> None:
+def test_checkpoint_bytes_do_not_depend_on_the_process_or_hash_seed() -> None:
     code = (
         "import tests.broker.test_state_machine as t; s = t.applied(t.log_of_everything()); "
         "print(s.capture().hex(), s.state_hash.hex())"
@@ -232,7 +232,7 @@ def test_another_process_with_another_hash_seed_comes_to_the_same_bytes() -> Non
     assert found == {f"{here.capture().hex()} {here.state_hash.hex()}"}
 
 
-def test_the_checkpoint_of_version_1_is_what_it_was() -> None:
+def test_the_version_1_checkpoint_encoding_is_unchanged() -> None:
     golden = (Path(__file__).parent / "golden" / "checkpoint.hex").read_text().split()
     state = applied(log_of_everything())
     assert state.capture()[:9] == b"AYSTATE\x04\x9e", "a later version, for the times of commits"
@@ -254,19 +254,19 @@ def test_the_state_hash_tells_histories_apart() -> None:
 
 
 @pytest.mark.parametrize("damage", [b"", b"AYSTATE\x02", b"AYSTATE\x01", b"AYSTATE\x01\xc1", b"AYSTATE\x01\x91\x01"])
-def test_what_is_no_checkpoint_is_refused(damage: bytes) -> None:
+def test_an_invalid_checkpoint_is_rejected(damage: bytes) -> None:
     with pytest.raises(CorruptLog):
         StateMachine(Sink()).restore(damage)
 
 
-def test_no_cut_checkpoint_is_taken_for_whole() -> None:
+def test_a_truncated_checkpoint_is_rejected() -> None:
     image = applied(log_of_everything()).capture()
     for length in range(0, len(image), 7):
         with pytest.raises(CorruptLog):
             StateMachine(Sink()).restore(image[:length])
 
 
-# -- single rules, spelled out ------------------------------------------------------------------------------------
+# -- individual rules ---------------------------------------------------------------------------------------------
 def machine_with(*blocks: list[tuple[int, bytes]]) -> tuple[StateMachine, list[object]]:
     """A topic ``t`` of three partitions, and the results of the last block."""
     state = StateMachine(Sink())
@@ -293,14 +293,14 @@ def test_a_key_used_twice_in_one_block_has_one_effect() -> None:
     assert state.catalogue.by_name["t"].partitions[0].next_offset == 1
 
 
-def test_a_batch_and_a_single_record_do_not_pass_for_each_other() -> None:
+def test_a_batch_and_a_single_record_are_not_duplicates_of_each_other() -> None:
     batch = [encode_command(BatchHead(1 << 16, digest_of(b"x") + b"k", 1)), (RUN, encode_values(1, 0, [b"x"]))]
     assert machine_with([keyed(0, b"x", b"k")], batch)[1] == [("judged", True), "idempotency_key_reused"]
     assert machine_with(batch, [keyed(0, b"x", b"k")])[1] == ["idempotency_key_reused"]
     assert machine_with(batch, batch)[1] == [("judged", True), ("appended", 0, 1, 2, True)]
 
 
-def test_a_batch_head_without_runs_is_no_command() -> None:
+def test_a_batch_head_without_runs_is_invalid() -> None:
     state = StateMachine(Sink())
     block = encode_block([encode_command(BatchHead(1 << 16, b"d" * 16, 0))])
     with pytest.raises(CorruptLog):
@@ -323,7 +323,7 @@ def test_a_key_leaves_the_window_by_time_and_by_count() -> None:
     assert judged(*((100, b"%d" % n) for n in (1, 2, 3, 1, 4, 1))) == [False, False, False, True, False, False]
 
 
-def test_committing_the_same_offset_again_is_no_step_back() -> None:
+def test_committing_the_same_offset_again_is_accepted() -> None:
     def committing(offset: int, *, reset: bool = False) -> list[tuple[int, bytes]]:
         return [encode_command(CommitOffsets((CommitOffset(1, 0, "g", offset, reset),)))]
 
@@ -334,7 +334,7 @@ def test_committing_the_same_offset_again_is_no_step_back() -> None:
     assert (results, state.groups.committed) == ([("committed", (True,))], {})
 
 
-def test_a_policy_for_a_topic_leaves_what_it_does_not_say() -> None:
+def test_a_topic_policy_keeps_the_limits_that_it_does_not_set() -> None:
     """Setting only the time limit leaves the size limit alone."""
     state, _ = machine_with(
         [
@@ -359,7 +359,7 @@ def test_entries_come_in_order_and_log_time_never_goes_back() -> None:
             state.apply(entry, Placement(1, 0))
 
 
-def test_a_refusal_says_what_stands() -> None:
+def test_a_rejection_reports_the_current_state() -> None:
     state, _ = machine_with([keyed(0, b"x", b"k")])
     block = encode_block([encode_command(CommitOffsets((CommitOffset(1, 0, "g", 1),))), keyed(0, b"y", b"k")])
     beyond, reused = state.apply(LogEntry(3, 1, EntryKind.BLOCK, 9, block), Placement(1, 0))
@@ -396,7 +396,7 @@ def test_keys_of_every_length_hash_as_in_release_0_2() -> None:
     assert sum(murmur2(bytes(range(255, 255 - length, -1))) for length in range(130)) == 276_352_709_259
 
 
-def test_a_checkpoint_remembers_the_members_and_has_version_2_only_then() -> None:
+def test_a_checkpoint_uses_version_2_only_when_it_records_members() -> None:
     state = applied(log_of_everything())
     state.groups.committed_at.clear()
     before = state.capture()

@@ -1,4 +1,4 @@
-"""Steps of continuous queries: each group of commands counts once or not at all, on every node, after every restart."""
+"""Each step of a continuous query takes effect atomically and at most once, on every node and across restarts."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def one(command: Command) -> Block:
     return (encode_command(command),)
 
 
-def test_a_step_counts_once() -> None:
+def test_a_step_takes_effect_once() -> None:
     machine = StateMachine(sink := Sink(), fresh_kv())
     apply(machine, 1, (TOPIC, *one(PutStream("s", 1, b"{}"))))
     results = apply(machine, 2, step(1))
@@ -90,7 +90,7 @@ def test_a_step_counts_once() -> None:
     assert (stream.seq, stream.next_offsets, stream.facts, stream.stepped_at_ms) == (1, {65_536: 1}, b"facts1", 1002)
 
 
-def test_commands_behind_a_group_are_not_of_it() -> None:
+def test_commands_after_a_step_are_not_guarded_by_it() -> None:
     machine = StateMachine(sink := Sink(), fresh_kv())
     apply(machine, 1, (TOPIC,))
     results = apply(machine, 2, (*step(1), OUT, put(b"k")))
@@ -126,7 +126,7 @@ blocks = st.one_of(
 
 
 class Model:
-    """What should come of it: told in the plainest way."""
+    """A minimal model of the expected result."""
 
     def __init__(self) -> None:
         self.streams: dict[str, list[Any]] = {}
@@ -162,7 +162,7 @@ def decode(slot: tuple[int, bytes]) -> list[Any]:
 @drawn(150)
 @given(st.lists(st.lists(blocks, min_size=1, max_size=3), max_size=20), st.data())
 def test_in_every_order_the_state_and_the_store_agree_after_every_restart(log: list[list[Block]], data: st.DataObject) -> None:
-    """The store may stand before or behind the rest of the state when a node starts: both ways the same groups count."""
+    """At startup the KV store may be ahead of or behind the rest of the state. The same steps are accepted either way."""
     entries = [(TOPIC,), *(tuple(slot for block in entry for slot in block) for entry in log)]
     model = Model()
     for entry in log:

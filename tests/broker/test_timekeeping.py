@@ -1,4 +1,4 @@
-"""Wall clocks that jump, run fast, differ by a day, and machines that are switched off: nothing ends early, all ends on time."""
+"""With wall clocks that jump, drift or disagree, and with downtime, everything expires on time and never early."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ SECOND_MS, MINUTE_MS, HOUR_MS = 1_000, 60_000, 3_600_000
 
 
 class Member:
-    """One machine: its wall clock is ``offset_ms`` wrong and gains ``rate`` of all time that passes."""
+    """One machine, whose wall clock is off by ``offset_ms`` and drifts at ``rate``."""
 
     def __init__(self, group: Group) -> None:
         self.group = group
@@ -34,7 +34,7 @@ class Member:
 
 
 class Group:
-    """The members, the log as far as it has times, and the state that follows from it."""
+    """The members, the times in their log, and the resulting state."""
 
     def __init__(self, size: int) -> None:
         self.true_ms = self.newest_ms = 1_800_000_000_000
@@ -50,7 +50,7 @@ class Group:
         self.commands.append(command)
 
     def write(self) -> int:
-        """The leader writes an entry; returns its log time."""
+        """Append an entry on the leader and return its log time."""
         now_ms = self.leader.clock.now_ms()
         assert now_ms >= self.newest_ms, "log time went back"
         self.newest_ms = now_ms
@@ -74,7 +74,7 @@ class Group:
         self.write()
 
     def live(self, elapsed_ms: int, every_ms: int = MINUTE_MS) -> None:
-        """So much time passes, and the clocks are compared now and then."""
+        """Advance time, comparing the clocks periodically."""
         end_ms = self.true_ms + elapsed_ms
         while self.true_ms < end_ms:
             step_ms = min(every_ms, end_ms - self.true_ms)
@@ -84,7 +84,7 @@ class Group:
             self.check()
 
     def switch_off(self, down_ms: int) -> None:
-        """All machines are off for so long."""
+        """Switch all machines off for this long."""
         self.true_ms += down_ms
         for member in self.members:
             member.boot(self.newest_ms, counts_all=False)
@@ -121,7 +121,7 @@ def test_a_clock_that_runs_fast_or_slow_makes_few_corrections(size: int, rate: f
     assert abs(group.error_ms() - group.leader.offset_ms) <= MINUTE_MS + SECOND_MS
 
 
-def test_three_clocks_that_differ_by_a_day_each_show_the_middle_one() -> None:
+def test_three_clocks_a_day_apart_use_the_median() -> None:
     group = Group(3)
     for member, offset_ms in zip(group.members, (-DAY_MS, 0, DAY_MS), strict=True):
         member.offset_ms = offset_ms
@@ -131,7 +131,7 @@ def test_three_clocks_that_differ_by_a_day_each_show_the_middle_one() -> None:
         assert abs(group.error_ms()) <= SECOND_MS
 
 
-def test_a_majority_that_agrees_confirms_at_once_how_long_all_were_off() -> None:
+def test_an_agreeing_majority_confirms_downtime_immediately() -> None:
     group = Group(3)
     group.members[0].offset_ms = 30 * DAY_MS
     group.switch_off(HOUR_MS)
@@ -141,7 +141,7 @@ def test_a_majority_that_agrees_confirms_at_once_how_long_all_were_off() -> None
     assert group.timestamps.stretches == (), "log time and the clocks agree: there is nothing to correct"
 
 
-def test_a_node_alone_counts_the_time_it_was_off_after_a_day_without_a_change_of_its_clock() -> None:
+def test_a_standalone_node_counts_downtime_after_a_day_without_clock_changes() -> None:
     group = Group(1)
     group.switch_off(HOUR_MS)
     before_ms = group.newest_ms
@@ -154,7 +154,7 @@ def test_a_node_alone_counts_the_time_it_was_off_after_a_day_without_a_change_of
     assert abs(group.error_ms()) <= SECOND_MS and group.timestamps.uncounted_ms is None
 
 
-def test_an_administrator_confirms_it_earlier_and_only_once() -> None:
+def test_an_administrator_can_confirm_downtime_early_and_only_once() -> None:
     group = Group(1)
     group.switch_off(HOUR_MS)
     before_ms = group.newest_ms
@@ -166,7 +166,7 @@ def test_an_administrator_confirms_it_earlier_and_only_once() -> None:
     assert abs(group.error_ms()) <= SECOND_MS
 
 
-def test_a_clock_that_boots_a_month_ahead_and_is_put_right_claims_nothing() -> None:
+def test_a_clock_that_boots_a_month_ahead_and_is_corrected_adds_no_downtime() -> None:
     group = Group(1)
     group.leader.offset_ms = 30 * DAY_MS
     group.switch_off(MINUTE_MS)
@@ -192,7 +192,7 @@ def test_a_refused_command_changes_nothing_and_is_tried_again() -> None:
 
 
 @pytest.mark.parametrize("size", [1, 3, 5])
-def test_whatever_happens_to_a_minority_of_clocks_nothing_ends_early_and_all_ends_on_time(size: int) -> None:
+def test_a_minority_of_bad_clocks_does_not_affect_expiry(size: int) -> None:
     for seed in range(25):
         rng, group = random.Random(f"clocks {size} {seed}"), Group(size)
         began_ms, log_began_ms, off_ms = group.true_ms, group.write(), 0
@@ -213,12 +213,12 @@ def test_whatever_happens_to_a_minority_of_clocks_nothing_ends_early_and_all_end
             member.offset_ms, member.rate = 0, 0
         group.live(25 * HOUR_MS)
         late_ms = group.true_ms - began_ms - (group.write() - log_began_ms)
-        # A node alone whose clock was ahead before it was switched off cannot tell all of that time.
+        # A standalone node whose clock was ahead before shutdown cannot detect all of the downtime.
         assert -6_000 <= late_ms <= (off_ms if size == 1 else MINUTE_MS), (seed, late_ms)
         assert abs(group.error_ms()) <= SECOND_MS, seed
 
 
-def test_what_several_clocks_say() -> None:
+def test_common_difference_of_several_clocks() -> None:
     assert common_difference([5], 1) == (5, None), "one clock confirms nothing"
     assert common_difference([5], 3) is None
     assert common_difference([-7, 90_000], 3) == (-7, None), "of two the smaller difference"

@@ -1,4 +1,4 @@
-"""Timestamps are log time plus the correction of that time, and a search by time finds what pages show."""
+"""Timestamps are log time plus the correction at that time, and a search by timestamp agrees with what pages return."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from ayder.model.commands import CorrectClock
 from tests.support.drawn import drawn
 
 steps = st.lists(st.tuples(st.integers(1, 9), st.integers(-30, 30)), max_size=6)
-"""After how much log time the correction changes, and to what."""
+"""Pairs of elapsed log time and the new correction."""
 
 
 def corrected(changes: list[tuple[int, int]]) -> Timestamps:
@@ -24,7 +24,9 @@ def corrected(changes: list[tuple[int, int]]) -> Timestamps:
 
 @drawn(200)
 @given(steps, st.integers(50, 220))
-def test_a_search_finds_the_first_record_that_is_shown_at_or_after_a_time(changes: list[tuple[int, int]], wanted_ms: int) -> None:
+def test_a_search_finds_the_first_record_with_a_timestamp_at_or_after_a_time(
+    changes: list[tuple[int, int]], wanted_ms: int
+) -> None:
     stretches = corrected(changes).stretches
     shown = {log_ms: log_ms + correction_at(stretches, log_ms) for log_ms in range(300)}
     found = [
@@ -36,7 +38,7 @@ def test_a_search_finds_the_first_record_that_is_shown_at_or_after_a_time(change
 
 @drawn(100)
 @given(steps, st.integers(100, 160))
-def test_what_is_forgotten_changes_no_record_that_is_kept(changes: list[tuple[int, int]], oldest_ms: int) -> None:
+def test_dropping_old_corrections_does_not_change_retained_records(changes: list[tuple[int, int]], oldest_ms: int) -> None:
     timestamps = corrected(changes)
     before = {log_ms: correction_at(timestamps.stretches, log_ms) for log_ms in range(oldest_ms, 170)}
     timestamps.correct(CorrectClock(99, 7, oldest_ms), 170)
@@ -45,14 +47,14 @@ def test_what_is_forgotten_changes_no_record_that_is_kept(changes: list[tuple[in
     assert (correction_at(timestamps.stretches, 170), timestamps.correction_ms, timestamps.uncounted_ms) == (99, 99, 7)
 
 
-def test_a_clock_that_never_rests_fills_no_checkpoint() -> None:
+def test_constant_clock_changes_keep_the_checkpoint_bounded() -> None:
     timestamps = corrected([(10, 1 + number % 2) for number in range(MAX_STRETCHES + 50)])
     assert len(timestamps.stretches) == MAX_STRETCHES
     last_ms = 100 + 10 * (MAX_STRETCHES + 50)
     assert [correction_at(timestamps.stretches, last_ms - 10 * back) for back in range(4)] == [2, 1, 2, 1]
 
 
-def test_a_checkpoint_brings_all_of_it_back() -> None:
+def test_a_checkpoint_restores_all_corrections() -> None:
     timestamps = corrected([(5, 10), (5, -10)])
     timestamps.uncounted_ms = 3
     again = Timestamps(msgspec.msgpack.decode(msgspec.msgpack.encode(timestamps.image()), type=TimestampsImage))

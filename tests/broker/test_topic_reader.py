@@ -1,4 +1,4 @@
-"""Pages of a whole topic: nothing twice or left out, within their bounds, and no partition starves the others."""
+"""Whole-topic pages are bounded, have no gaps or duplicates, and let no partition starve the others."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def test_each_record_is_read_once_or_reported_as_skipped(given_steps: list[tuple
     assert expected == [partition.next_offset for partition in topic.partitions]
 
 
-def test_what_a_quiet_partition_does_not_use_goes_to_the_busy_one() -> None:
+def test_a_quiet_partitions_unused_share_goes_to_the_busy_one() -> None:
     topic = Topic()
     topic.append(0, 1000)
     for number in (1, 2, 3):
@@ -117,8 +117,8 @@ def test_what_a_quiet_partition_does_not_use_goes_to_the_busy_one() -> None:
 
 
 @pytest.mark.parametrize("size", [10, 1000], ids=["one record a page", "one large record a page"])
-def test_a_busy_partition_starves_nobody(size: int) -> None:
-    """Though every page has room for one record only, and the busy partition grows by fifty meanwhile."""
+def test_a_busy_partition_does_not_starve_the_others(size: int) -> None:
+    """This holds even when each page has one record and the busy partition grows by fifty between pages."""
     topic = Topic()
     for number in (1, 2, 3):
         topic.append(number, 5, size)

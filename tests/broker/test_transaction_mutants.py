@@ -1,4 +1,4 @@
-"""Mistakes in transactions, made on purpose: the serial model of ``test_transactions.py`` notices each of them."""
+"""Mutation tests: the serial model in ``test_transactions.py`` detects each deliberate bug in transactions."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 import ayder.broker.transactions as transactions
 import ayder.kv.state_machine as keys
-from ayder.broker.operations import Append, Commit, KeyChange, Scene, Settle
+from ayder.broker.operations import Append, Commit, KeyChange, Settle, TransactionView
 from ayder.broker.proposals import Proposals
 from ayder.broker.transactions import Transaction
 from ayder.model.commands import KV_TRANSACTION
@@ -22,8 +22,8 @@ _take_block = Proposals.take_block
 _commands = Transaction.commands
 
 
-def _judged_too_early(self: Proposals) -> bytes | None:
-    """The state is not the one in which the transaction will be applied."""
+def _evaluated_too_early(self: Proposals) -> bytes | None:
+    """Evaluate against a state other than the one to which the transaction will be applied."""
     consensus = self.driver.consensus
     last_index = consensus.last_index
     consensus.last_index = self._state.applied_index  # type: ignore[misc]
@@ -34,34 +34,34 @@ def _judged_too_early(self: Proposals) -> bytes | None:
 
 
 def _refused_and_done(self: Transaction, outcome: Any) -> list[tuple[int, bytes]]:
-    """A refused transaction appends its records all the same."""
+    """Append the records of a rejected transaction anyway."""
     commands = _commands(self, outcome)
     return commands if len(commands) > 1 else commands + [(transactions.RUN, run) for _, _, run in self.runs]
 
 
-def _end_of_the_applied(self: Scene, uid: int) -> int:
-    """What earlier transactions of the block append is forgotten."""
+def _end_of_the_applied(self: TransactionView, uid: int) -> int:
+    """Ignore the records that earlier transactions in the block append."""
     partition = self.state.catalogue.partition(uid)
     assert partition is not None
     return partition.next_offset
 
 
 MUTANTS: dict[str, tuple[Any, str, Any]] = {
-    "judged before the log is applied": (Proposals, "take_block", _judged_too_early),
+    "evaluated before the log is applied": (Proposals, "take_block", _evaluated_too_early),
     "transactions of a block do not see each other": (Transaction, "must_wait", lambda *_: False),
-    "ends are not reckoned up": (Scene, "end", _end_of_the_applied),
+    "earlier appends in the block are ignored": (TransactionView, "end", _end_of_the_applied),
     "a refused transaction leaves its records": (Transaction, "commands", _refused_and_done),
-    "no condition on offsets": (Append, "judge", lambda *_: None),
-    "no condition on keys": (KeyChange, "judge", lambda *_: None),
-    "no condition on commits": (Commit, "judge", lambda *_: None),
-    "no condition on receipts": (Settle, "judge", lambda *_: None),
-    "a repetition is a new transaction": (transactions, "first_outcome", lambda *_: None),
-    "the store passes over transactions when it catches up": (keys, "KV_TAGS", keys.KV_TAGS - {KV_TRANSACTION}),
+    "no condition on offsets": (Append, "evaluate", lambda *_: None),
+    "no condition on keys": (KeyChange, "evaluate", lambda *_: None),
+    "no condition on commits": (Commit, "evaluate", lambda *_: None),
+    "no condition on receipts": (Settle, "evaluate", lambda *_: None),
+    "a retry is a new transaction": (transactions, "first_outcome", lambda *_: None),
+    "the KV store skips transactions when it catches up": (keys, "KV_TAGS", keys.KV_TAGS - {KV_TRANSACTION}),
 }
 
 
 @pytest.mark.parametrize("mutant", MUTANTS)
-def test_every_mistake_is_noticed(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_every_mutant_is_detected(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, mistake = MUTANTS[mutant]
     monkeypatch.setattr(owner, name, mistake)
     search: Callable[[Any], Any] = drawn(400, phases=(Phase.generate,), stateful_step_count=40)

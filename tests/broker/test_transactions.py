@@ -1,4 +1,4 @@
-"""Transactions against a serial model: it is as if one request came after the other, also after any restart."""
+"""Transactions are serialisable: their results match a serial model, including after restarts."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ GROUPS = ("g", "h")
 
 
 class Told:
-    """A waiter that hands on what it is told. Implements ``ResultWaiter`` and ``AppendWaiter``."""
+    """A waiter that forwards its result to a callback. Implements ``ResultWaiter`` and ``AppendWaiter``."""
 
     early = False
 
@@ -92,7 +92,7 @@ class Node:
             self.broker.proposals.added(block)
 
     def propose(self) -> bool:
-        """Have the next block become an entry; False if there is none to take."""
+        """Turn the next block into an entry. Return False if there is none."""
         payload = self.broker.proposals.take_block()
         if payload is None:
             return False
@@ -138,7 +138,7 @@ def commit(uid: int, group: str, offset: int, expected: int = ANY) -> Commit:
 # -- the model ----------------------------------------------------------------------------------------------------
 @attrs.define
 class Model:
-    """One request after the other, in dictionaries."""
+    """Executes requests serially, using dictionaries."""
 
     ends: dict[int, int] = attrs.field(factory=lambda: dict.fromkeys(UIDS, 0))
     committed: dict[tuple[str, int], int] = attrs.field(factory=dict)
@@ -147,9 +147,9 @@ class Model:
     held: dict[int, int] = attrs.field(factory=dict)
     """The leases of records of the queue, by offset in the first partition."""
     waiting: set[int] = attrs.field(factory=set)
-    """Those that were given back."""
+    """Offsets of the records that were nacked."""
     read: int = 0
-    """How many records of the queue were given out."""
+    """Number of queue records delivered so far."""
     leases: int = 0
     remembered: dict[bytes, tuple[bytes, object]] = attrs.field(factory=dict)
 
@@ -166,7 +166,7 @@ class Model:
         return self.revision
 
     def transact(self, wanted: Transaction) -> object:
-        """What must be answered: ``("refused", number)``, the code of an error, or the results."""
+        """Return the expected result: ``("refused", number)``, an error code, or the operations' results."""
         identity, digest = wanted.use.identity, wanted.use.digest
         if identity in self.remembered:
             first_digest, first = self.remembered[identity]
@@ -180,7 +180,7 @@ class Model:
         return answer
 
     def lease(self, offset: int) -> int:
-        """The number of the lease, 0 where the record is not free."""
+        """Return the lease number, or 0 if the record is not available."""
         is_next = offset == self.read < self.ends[UIDS[0]]
         if not is_next and offset not in self.waiting:
             return 0
@@ -220,7 +220,7 @@ class Model:
 
 
 def answered(wanted: Transaction, result: object) -> object:
-    """An answer in the words of the model."""
+    """Convert a result to the model's representation."""
     if isinstance(result, AyderError):
         return result.code.wire
     assert isinstance(result, KvDecided)
@@ -236,11 +236,11 @@ def answered(wanted: Transaction, result: object) -> object:
 
 
 near = st.sampled_from([None, None, 0, 0, 0, 1, -1])
-"""No condition, the right one, one that is a little wrong."""
+"""Choose no condition, a correct one, or one that is slightly wrong."""
 
 
 class Serial(RuleBasedStateMachine):
-    """Transactions and single calls, many at a time; entries in flight; flushes and checkpoints at different entries."""
+    """Concurrent transactions and single requests, with entries in flight and flushes and checkpoints at varying indexes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -257,7 +257,7 @@ class Serial(RuleBasedStateMachine):
         return self.node.broker.state
 
     def expect(self, wanted: object) -> Callable[[Any], None]:
-        """Tell the model of a single call at the moment when its answer comes, and compare."""
+        """Apply a single request to the model when its result arrives, and compare the two."""
         self.waiting += 1
 
         def tell(result: Any) -> None:
@@ -382,7 +382,7 @@ class Serial(RuleBasedStateMachine):
                 self._restart(index, image, backend)
 
     def _restart(self, index: int, image: bytes, backend: MemoryKv) -> None:
-        """The state from a checkpoint, the keys from a store that stands elsewhere."""
+        """Restore the state from a checkpoint, with a KV store that is at a different log index."""
         again = StateMachine(Sink(), KvStateMachine(copy.deepcopy(backend)))
         again.restore(image)
         for entry in self.node.entries[again.kv.applied_index : index]:
@@ -396,7 +396,7 @@ TestSerial = Serial.TestCase
 TestSerial.settings = drawn(100, stateful_step_count=40)
 
 
-# -- when they are judged -----------------------------------------------------------------------------------------
+# -- when transactions are evaluated ------------------------------------------------------------------------------
 def test_a_transaction_waits_until_everything_before_it_is_applied() -> None:
     node, told = Node(), list[Any]()
     topic = node.broker.state.catalogue.by_name["t"]
@@ -426,7 +426,7 @@ def test_transactions_and_other_writes_take_turns() -> None:
     assert order == ["transaction", "value", "value", "transaction", "transaction"]
 
 
-def test_those_that_do_not_touch_each_other_share_a_block() -> None:
+def test_transactions_that_do_not_conflict_share_a_block() -> None:
     node, told = Node(), list[Any]()
     for key in KEYS:
         node.broker.proposals.transact(transaction(Append(UIDS[0], 0, None), put(key, 0), waiter=Told(told.append)))
@@ -439,7 +439,7 @@ def test_those_that_do_not_touch_each_other_share_a_block() -> None:
 
 
 @pytest.mark.parametrize("ends_by", ["leadership", "full disk", "deadline"])
-def test_a_transaction_that_was_not_judged_did_not_happen(ends_by: str) -> None:
+def test_a_transaction_that_was_not_evaluated_has_no_effect(ends_by: str) -> None:
     node, told = Node(), list[Any]()
     node.broker.produce_value(node.broker.state.catalogue.by_name["t"], 0, b"v", Told(lambda _: None))
     node.propose()
@@ -460,7 +460,7 @@ def test_a_transaction_that_was_not_judged_did_not_happen(ends_by: str) -> None:
     assert not node.broker.state.kv.revision and len(told) == 1
 
 
-def test_a_topic_that_is_deleted_meanwhile_refuses_everything() -> None:
+def test_a_concurrent_topic_deletion_rejects_the_whole_transaction() -> None:
     node, told = Node(), list[Any]()
     node.command(DeleteTopic("t"))
     node.propose()
@@ -482,7 +482,7 @@ def test_a_key_has_expired_at_the_time_of_the_entry() -> None:
         assert (decode_outcome(told[-1].outcome).error is not None) == refused
 
 
-def test_remembered_keys_are_forgotten_by_the_bounds_of_the_window() -> None:
+def test_idempotency_keys_expire_at_the_bounds_of_the_window() -> None:
     node, told = Node(), list[Any]()
 
     def again(number: int) -> bool:

@@ -1,4 +1,4 @@
-"""What became of blocks whose leader was deposed: known when their index is applied, sooner where a newer term has begun."""
+"""A deposed leader's blocks are resolved when their index is applied, or sooner once a newer term has begun."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def applied(blocks: UndecidedBlocks, index: int, term: int) -> None:
     blocks.applied(LogEntry(index, term, EntryKind.BLOCK, 0, b""), [Appended(40 + index, 1, index, False)], REPLACED)
 
 
-def test_what_the_next_leader_commits_gets_its_answer_and_what_it_lacks_did_not_happen() -> None:
+def test_blocks_that_the_next_leader_commits_succeed_and_the_others_fail() -> None:
     blocks, (kept, lost, later) = undecided(5, 6, 8)
     applied(blocks, 5, 1)
     assert (kept.told, lost.told, later.told) == ([(45, 5)], [], [])
@@ -54,7 +54,7 @@ def test_what_the_next_leader_commits_gets_its_answer_and_what_it_lacks_did_not_
     assert not blocks
 
 
-def test_an_older_entry_at_its_place_rules_out_one_block_and_says_nothing_of_those_behind_it() -> None:
+def test_an_older_entry_at_a_blocks_index_rules_out_only_that_block() -> None:
     blocks, (replaced, behind) = undecided(5, 6, term=4)
     applied(blocks, 5, 3)
     assert (replaced.told, behind.told) == ([ErrorCode.NOT_LEADER], [])
@@ -62,7 +62,7 @@ def test_an_older_entry_at_its_place_rules_out_one_block_and_says_nothing_of_tho
     assert behind.told == [ErrorCode.NOT_LEADER]
 
 
-def test_blocks_of_two_leaderships_may_share_an_index() -> None:
+def test_blocks_from_two_terms_may_share_an_index() -> None:
     blocks, (first,) = undecided(5, term=1)
     again, block = Waiter(), PendingBlock()
     block.add_value(1, 0, b"y", again)
@@ -72,7 +72,7 @@ def test_blocks_of_two_leaderships_may_share_an_index() -> None:
 
 
 @pytest.mark.parametrize("ends", ["late", "snapshot"])
-def test_the_outcome_stays_unknown_where_nobody_tells_it(ends: str) -> None:
+def test_the_outcome_stays_unknown_if_the_entry_is_never_seen(ends: str) -> None:
     blocks, (waiter, behind) = undecided(5, 7)
     if ends == "late":
         blocks.expire(99)

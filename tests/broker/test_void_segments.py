@@ -1,4 +1,4 @@
-"""A segment of which nothing is ever applied, since another leader replaced all its entries, must not stop the cleaner."""
+"""A segment whose entries were all overwritten by another leader is never applied, and must not stall the cleaner."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ def apply(store: AofLogStore, broker: Broker, *indexes: int) -> None:
 
 
 def write_history(store: AofLogStore) -> None:
-    """Segment 1 holds entries 1 and 2, segment 2 held 3 and 4 of a leader that lost, segments 3 and 4 hold what replaced them."""
+    """Segment 1 holds entries 1 and 2, segment 2 held a deposed leader's 3 and 4, and segments 3 and 4 replace them."""
     for index, term in ((1, 1), (2, 1), (3, 1), (4, 1), (3, 2), (4, 2), (5, 2), (6, 2), (7, 2)):
         store.append([noop(index, term)], HardState(term))
 
 
-async def test_a_segment_that_was_replaced_whole_is_sealed_with_its_elder(tmp_path: Path) -> None:
+async def test_a_fully_overwritten_segment_is_sealed_with_its_predecessor(tmp_path: Path) -> None:
     store, broker, cleaner = begin(tmp_path)
     write_history(store)
     apply(store, broker, 1, 2, 3, 4, 5, 6, 7)
@@ -55,7 +55,7 @@ async def test_a_segment_that_was_replaced_whole_is_sealed_with_its_elder(tmp_pa
     again.close()
 
 
-async def test_nor_does_it_stop_the_cleaner_after_a_restart_in_between(tmp_path: Path) -> None:
+async def test_a_fully_overwritten_segment_is_sealed_after_a_restart(tmp_path: Path) -> None:
     store, broker, cleaner = begin(tmp_path)
     write_history(store)
     apply(store, broker, 1, 2)
@@ -70,7 +70,7 @@ async def test_nor_does_it_stop_the_cleaner_after_a_restart_in_between(tmp_path:
     store.close()
 
 
-async def test_a_log_whose_first_segment_was_replaced_whole(tmp_path: Path) -> None:
+async def test_a_fully_overwritten_first_segment_is_sealed(tmp_path: Path) -> None:
     store, broker, cleaner = begin(tmp_path)
     for index, term in ((1, 1), (2, 1), (1, 2), (2, 2), (3, 2)):
         store.append([noop(index, term)], HardState(term))

@@ -1,12 +1,10 @@
-"""Captures of partitions: their state at one log entry, collected by a worker while later entries are applied.
+"""Copy-on-write captures of partition state at one log entry, read by a worker thread while later entries are applied.
 
-Beginning a capture costs nothing for each partition. A partition is read when the worker gets to it. One that changes before that
-hands its state over first (copy-on-write), and marks itself with the number of the newest capture: ``Partition.state_at`` first
-reads, then looks at the mark, so it never takes for whole what changed meanwhile.
+Starting a capture does no work per partition; each partition is read when the worker reaches it. A partition that changes
+before then first saves its state into the capture and marks itself with the newest capture number. ``Partition.state_at``
+reads the state first and checks the mark afterwards, so it never returns a state that changed during the read.
 
-Owns: the numbers of captures, the states handed over. Must not know: what the state of a partition consists of.
-
-Invariant: whatever changes a partition calls ``Partition._before_change`` first; only the thread of the state machine does.
+Invariant: every change to a partition is preceded by ``Partition._before_change`` and happens on the state machine's thread.
 """
 
 from __future__ import annotations
@@ -21,7 +19,7 @@ S = TypeVar("S")
 
 
 class Capture(Generic[S]):
-    """The state at one moment. ``kept`` has the partitions that changed since, by uid."""
+    """The state at one point in time. ``kept`` holds the saved state of partitions that have changed since, by uid."""
 
     __slots__ = ("__weakref__", "is_complete", "kept", "number")
 
@@ -31,13 +29,13 @@ class Capture(Generic[S]):
         self.is_complete = False
 
     def complete(self) -> None:
-        """Every partition was read: nothing needs to be kept any more. Any thread."""
+        """Release the saved states once every partition has been read. Safe to call from any thread."""
         self.is_complete = True
         self.kept = {}
 
 
 class Captures(Generic[S]):
-    """The captures of one catalogue. One that nobody holds any more is over."""
+    """The open captures of one catalogue. A capture ends when it is completed or no longer referenced."""
 
     __slots__ = ("_open", "newest")
 
@@ -55,7 +53,7 @@ class Captures(Generic[S]):
         return capture
 
     def keep(self, uid: int, since: int, state: Callable[[], S]) -> None:
-        """A partition, marked with the number ``since``, is about to change: give its state to all captures after that one."""
+        """Save the state of a partition that is about to change into every open capture numbered above ``since``."""
         for one in self._open:
             capture = one()
             if capture is not None and not capture.is_complete and capture.number > since:

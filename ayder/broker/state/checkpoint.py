@@ -1,21 +1,21 @@
-"""The state machine as bytes: the versioned encoding of what a checkpoint holds.
+"""The versioned binary encoding of the state machine, as stored in checkpoints.
 
-Must not know: files (``storage/snapshots/checkpoints.py`` adds checksum and fsync), how state comes about.
+``storage/snapshots/checkpoints.py`` writes the files and adds the checksum and fsync.
 
-A snapshot is begun on the event loop, between two entries, and encoded by a worker while further entries are applied. So on the
-event loop each part of the state is only *shared*: the snapshot gets a table that never changes, or whose rows are copied before
-they change. Partitions do that by ``captures.py``, the offsets of groups by ``ConsumerGroups.share``.
+A snapshot is started on the event loop, between two entries, and encoded by a worker thread while further entries are
+applied. The event loop therefore only *shares* each part of the state: the snapshot gets a table that is immutable or
+copy-on-write. Partitions use ``captures.py`` for this, and committed offsets use ``ConsumerGroups.share``.
 
-A new part of the state joins in at five places:
+To add a new part to the state:
 
-1. a field at the end of ``StateImage``, with a default for images that lack it;
-2. ``snapshot`` takes it from the state machine and shares it; a part of up to some thousand small rows may just be copied;
-3. ``_Added`` keeps it, ``needs`` says when it must be written, ``pieces`` encodes it, in pieces where it may be large;
-4. a function like ``groups_of`` makes the part of an image, for ``StateMachine.restore`` and ``without_membership``;
-5. the commands that change it join ``tests/broker/test_captures.py``, which compares a late encoding with an immediate one.
+1. Add a field at the end of ``StateImage``, with a default for images that lack it.
+2. Share it in ``snapshot``. A part with up to a few thousand small rows can simply be copied.
+3. Store it in ``_Added``, make ``needs`` say when it must be written, and encode it in ``pieces``, in chunks if it may be
+   large.
+4. Add a function like ``groups_of`` that rebuilds it from an image, for ``StateMachine.restore`` and ``without_membership``.
+5. Add its commands to ``tests/broker/test_captures.py``, which compares a delayed encoding with an immediate one.
 
-Invariant: equal states give equal bytes. Tables are written in their own order, and every node fills them in the order of the
-log.
+Invariant: equal states produce equal bytes. Tables are written in insertion order, and every node fills them in log order.
 """
 
 from __future__ import annotations
@@ -50,12 +50,15 @@ _WITHOUT_SCHEMAS: Final = 3
 _WITHOUT_LEVEL: Final = 4
 _LEVEL_1: Final = 5
 IMAGE_VERSION: Final = 6
-"""Earlier versions lack the last fields of the image and the schemas of topics. The oldest version that will do is written, so
-that the release before can read the image: version 5 at feature level 1, version 6 at level 2. From version 4 on, any of these
-fields may be missing, and the release before passes over fields at the end that it does not know."""
+"""The newest image version. Earlier versions lack the image's trailing fields and topic schemas.
+
+The oldest sufficient version is written, so that the previous release can read the image: version 5 at feature level 1, and
+version 6 at level 2. From version 4 on, any of these fields may be missing, and the previous release ignores unknown trailing
+fields.
+"""
 _MAGIC: Final = b"AYSTATE"
 _PREFIX_BYTES: Final = len(_MAGIC) + 1
-"""The magic word and the version."""
+"""Length of the magic bytes and the version byte."""
 
 
 class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -66,9 +69,9 @@ class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     bytes_taken: int
     bytes_before_start: int
     seen: dict[bytes, Seen]
-    """Whole keys, from before feature level 2."""
+    """Full idempotency keys, recorded before feature level 2."""
     compact: tuple[int, list[memoryview]] | None = None
-    """The number of compact keys and their chunks (``key_window.py``); missing if there are none. Decoding copies nothing."""
+    """The number of compact keys and their chunks (``key_window.py``), omitted if there are none. Decoded without copying."""
 
 
 class TopicImage(msgspec.Struct, array_like=True, frozen=True):
@@ -85,9 +88,9 @@ class TopicImage(msgspec.Struct, array_like=True, frozen=True):
     created_index: int
     partitions: list[PartitionImage]
     schema: TopicSchema | None = None
-    """This field is missing in the image of a topic without a schema, unless the next one is there."""
+    """Omitted for a topic without a schema, unless the next field is present."""
     growths: tuple[Growth, ...] = ()
-    """This field is missing in the image of a topic that has the partitions it was created with."""
+    """Omitted for a topic to which no partitions were ever added."""
 
 
 class StateImage(msgspec.Struct, array_like=True, frozen=True):
@@ -102,9 +105,9 @@ class StateImage(msgspec.Struct, array_like=True, frozen=True):
     topics: list[TopicImage]
     groups: dict[str, dict[int, int]]
     membership: bytes = b""
-    """Payload of the newest MEMBERSHIP entry applied; empty: the members are those of the configuration."""
+    """Payload of the newest applied MEMBERSHIP entry. If it is empty, the configuration defines the members."""
     membership_index: int = 0
-    """Index of that entry."""
+    """Log index of that MEMBERSHIP entry."""
     streams: list[Stream] = []
     """Continuous queries, in the order in which they were created."""
     level: int = 0
@@ -125,29 +128,33 @@ _FIELDS_BEFORE_ADDED: Final = 8
 
 
 class Snapshot:
-    """The state at one index, which a worker collects and encodes while further entries are applied.
+    """The state at one log index, which a worker thread collects and encodes while further entries are applied.
 
-    Making one costs something for each topic and group, and nothing for their partitions, offsets and idempotency keys.
+    The cost of creating one depends on the number of topics and groups, but not on their partitions, offsets or idempotency
+    keys.
     """
 
-    __slots__ = ("_added", "_facts", "_groups", "_partitions", "_taken", "_topics")
+    __slots__ = ("_added", "_fixed_fields", "_groups", "_partitions", "_taken", "_topics")
 
-    def __init__(self, facts: tuple[object, ...], catalogue: TopicCatalogue, groups: ConsumerGroups, added: _Added) -> None:
-        """``facts`` are the first fields of ``StateImage``, up to the topics; ``added`` are those after the groups."""
-        self._facts = facts
+    def __init__(
+        self, fixed_fields: tuple[object, ...], catalogue: TopicCatalogue, groups: ConsumerGroups, added: _Added
+    ) -> None:
+        """``fixed_fields`` are the fields of ``StateImage`` before the topics, and ``added`` holds those after the groups."""
+        self._fixed_fields = fixed_fields
         self._topics = [
-            (_topic_facts(topic), _last_facts(topic), topic.partitions, len(topic.partitions))
+            (_topic_fields(topic), _trailing_fields(topic), topic.partitions, len(topic.partitions))
             for topic in catalogue.by_id.values()
         ]
-        """Partitions that are added later stand behind those counted here."""
+        """The partition count is stored because partitions added later are appended to the same list."""
         self._taken = catalogue.captures.begin()
         self._partitions: list[list[PartitionState]] | None = None
         self._groups, self._added = groups.share(), added
 
     def collect(self, pause: Callable[[], None] = lambda: None) -> list[list[PartitionState]]:
-        """The states of all partitions by topic. Worker. ``pause`` is called after each 1000 or so.
+        """Return the state of every partition, by topic. Runs in a worker thread and calls ``pause`` about every 1,000
+        partitions.
 
-        The sooner the better: until then each partition that changes has to keep its state for this snapshot.
+        Call this early: until it finishes, each partition that changes must save its state for this snapshot.
         """
         if self._partitions is None:
             found = []
@@ -163,7 +170,7 @@ class Snapshot:
         return self._partitions
 
     def offsets(self) -> tuple[dict[int, int], dict[int, int]]:
-        """Worker. The next offset of each partition by uid, and the log start of those that were trimmed."""
+        """Return each partition's next offset and each nonzero log start offset, by uid. Runs in a worker thread."""
         ends, starts = {}, {}
         for (_, _, partitions, count), states in zip(self._topics, self.collect(), strict=True):
             for partition, (end, start, *_) in zip(partitions[:count], states, strict=True):
@@ -173,7 +180,7 @@ class Snapshot:
         return ends, starts
 
     def encode(self, pause: Callable[[], None] = lambda: None) -> bytes:
-        """A magic word, a version byte and the image as MessagePack; ``pause`` is called after each 64 KiB or so."""
+        """Return the magic bytes, a version byte and the MessagePack image. Calls ``pause`` about every 64 KiB."""
         pieces: list[bytes] = []
         since_pause = 0
         for piece in self._pieces(pause):
@@ -186,17 +193,17 @@ class Snapshot:
             if since_pause >= _PAUSE_BYTES:
                 since_pause = 0
                 pause()
-        return b"".join(pieces)  # releases the interpreter lock while it copies
+        return b"".join(pieces)  # releases the GIL while copying
 
     def _pieces(self, pause: Callable[[], None]) -> Iterator[bytes | tuple[bytes, bytes]]:
         committed, committed_at = self._groups
         version, fields = self._added.needs(has_times=bool(committed_at))
         if any(last for _, last, _, _ in self._topics):
             version = max(version, _WITHOUT_LEVEL)
-        yield _MAGIC + bytes((version,)) + ARRAY.head(fields) + b"".join(map(_encoder.encode, self._facts))
+        yield _MAGIC + bytes((version,)) + ARRAY.head(fields) + b"".join(map(_encoder.encode, self._fixed_fields))
         yield ARRAY.head(len(self._topics))
-        for (facts, last, _, _), partitions in zip(self._topics, self.collect(pause), strict=True):
-            yield ARRAY.head(len(facts) + 1 + len(last)) + b"".join(map(_encoder.encode, facts))
+        for (fixed_fields, last, _, _), partitions in zip(self._topics, self.collect(pause), strict=True):
+            yield ARRAY.head(len(fixed_fields) + 1 + len(last)) + b"".join(map(_encoder.encode, fixed_fields))
             yield ARRAY.head(len(partitions))
             for partition in partitions:
                 yield from _partition_pieces(partition)
@@ -207,7 +214,7 @@ class Snapshot:
 
 
 def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, bytes]]:
-    """A ``PartitionImage``, encoded."""
+    """Yield the encoding of a ``PartitionImage``."""
     counters, generations, compact = state[:4], state[4], state[5]
     fields = ARRAY.head(len(counters) + (1 if compact is None else 2))
     yield fields + _encoder.encode(counters)[1:] + MAP.head(sum(map(len, generations)))
@@ -220,7 +227,7 @@ def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, by
 
 
 class _Added:
-    """The fields of ``StateImage`` after the groups, in its order, as a snapshot holds them: they never change."""
+    """Immutable copies of the ``StateImage`` fields that follow the groups."""
 
     __slots__ = ("_erasures", "_idempotency", "_level", "_membership", "_queues", "_streams", "_timestamps")
 
@@ -243,7 +250,7 @@ class _Added:
         self._erasures = erasures
 
     def needs(self, *, has_times: bool) -> tuple[int, int]:
-        """The oldest version that will do for these fields, and how many fields the image has then."""
+        """Return the oldest image version that can represent these fields, and the image's total number of fields."""
         if self._level > 1:
             return IMAGE_VERSION, 17
         if self._level or has_times or self._queues or self._erasures:
@@ -253,7 +260,7 @@ class _Added:
         return (_WITHOUT_STREAMS, 10) if self._membership[0] else (_WITHOUT_MEMBERSHIP, _FIELDS_BEFORE_ADDED)
 
     def pieces(self, count: int, committed_at: dict[str, dict[int, int]]) -> Iterator[bytes]:
-        """The first ``count`` of these fields, encoded."""
+        """Yield the encoding of the first ``count`` of these fields."""
         plain = (*self._membership, self._streams, self._level, self._timestamps)
         yield from map(_encoder.encode, plain[:count])
         if count > len(plain):
@@ -267,7 +274,7 @@ class _Added:
 
 
 def _by_group(table: dict[str, dict[int, int]]) -> Iterator[bytes]:
-    """A table of the consumer groups, a piece for each."""
+    """Yield the encoding of a per-group table, one consumer group at a time."""
     yield MAP.head(len(table))
     for group, offsets in table.items():
         yield _encoder.encode(group) + _encoder.encode(offsets)
@@ -289,16 +296,16 @@ def snapshot(
     queues: QueueTable | None = None,
     erasures: tuple[Erasure, ...] = (),
 ) -> Snapshot:
-    """A snapshot of the present state. It encodes to the same bytes as a ``StateImage`` of that state."""
-    facts = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
+    """Return a snapshot of the current state. It encodes to the same bytes as a ``StateImage`` of that state."""
+    fixed_fields = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
     present = () if streams is None else streams.by_name.values()
     times, shared = timestamps or TimestampsImage(), (queues or QueueTable()).share()
     added = _Added((membership, membership_index), present, level, times, shared, erasures, catalogue.key_limits.policy)
-    return Snapshot(facts, catalogue, groups, added)
+    return Snapshot(fixed_fields, catalogue, groups, added)
 
 
-def _topic_facts(topic: Topic) -> tuple[object, ...]:
-    """The fields of ``TopicImage`` up to its partitions, in values that never change."""
+def _topic_fields(topic: Topic) -> tuple[object, ...]:
+    """Return the ``TopicImage`` fields before the partitions, as values that will not change."""
     return (
         topic.topic_id,
         topic.name,
@@ -312,26 +319,26 @@ def _topic_facts(topic: Topic) -> tuple[object, ...]:
     )
 
 
-def _last_facts(topic: Topic) -> tuple[object, ...]:
-    """The fields of ``TopicImage`` behind its partitions, as many as are needed."""
+def _trailing_fields(topic: Topic) -> tuple[object, ...]:
+    """Return the ``TopicImage`` fields after the partitions, omitting trailing defaults."""
     return (topic.schema, topic.growths) if topic.growths else () if topic.schema is None else (topic.schema,)
 
 
 def decode_image(data: bytes) -> StateImage:
-    """The image in ``data``. Raises ``CorruptLog`` for anything but an image of a version that this release reads."""
+    """Decode a state image. Raises ``CorruptLog`` if it is invalid or has a version that this release cannot read."""
     if data[: len(_MAGIC)] != _MAGIC or len(data) < _PREFIX_BYTES:
-        raise CorruptLog(f"a checkpoint begins with {data[:_PREFIX_BYTES]!r}, and not with {_MAGIC!r}")
+        raise CorruptLog(f"invalid checkpoint: it begins with {data[:_PREFIX_BYTES]!r} instead of {_MAGIC!r}")
     version = data[len(_MAGIC)]
     if not _WITHOUT_MEMBERSHIP <= version <= IMAGE_VERSION:
-        raise CorruptLog(f"a checkpoint holds a state of version {version}, this release reads 1 to {IMAGE_VERSION}")
+        raise CorruptLog(f"the checkpoint has state version {version}, but this release reads only versions 1 to {IMAGE_VERSION}")
     try:
         return _decoder.decode(memoryview(data)[_PREFIX_BYTES:])
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptLog(f"a checkpoint cannot be read: {error}") from error
+        raise CorruptLog(f"cannot decode the checkpoint: {error}") from error
 
 
 def without_membership(data: bytes) -> bytes:
-    """The same state without membership changes, so that the configuration names the members. Raises ``CorruptLog``."""
+    """Return the same state without membership changes, so that the configuration defines the members. Raises ``CorruptLog``."""
     image = decode_image(data)
     if not image.membership:
         return data
@@ -352,7 +359,7 @@ def without_membership(data: bytes) -> bytes:
 
 
 def catalogue_of(image: StateImage) -> TopicCatalogue:
-    """The topic catalogue of an image. Raises ``CorruptLog``."""
+    """Rebuild the topic catalogue from an image. Raises ``CorruptLog``."""
     limits = KeyLimits(image.idempotency)
     catalogue = TopicCatalogue(default_retention=image.default_retention, next_topic_id=image.next_topic_id, key_limits=limits)
     for topic in image.topics:
@@ -402,7 +409,7 @@ def _window_of(topic: TopicImage, number: int, limits: KeyLimits) -> Idempotency
 
 
 def groups_of(image: StateImage) -> ConsumerGroups:
-    """The committed offsets of an image."""
+    """Rebuild the committed offsets from an image."""
     return ConsumerGroups(
         {group: dict(offsets) for group, offsets in image.groups.items()},
         {group: dict(times) for group, times in image.committed_at.items()},
@@ -410,5 +417,5 @@ def groups_of(image: StateImage) -> ConsumerGroups:
 
 
 def streams_of(image: StateImage) -> StreamTable:
-    """The continuous queries of an image."""
+    """Rebuild the continuous queries from an image."""
     return StreamTable({stream.name: stream for stream in image.streams})

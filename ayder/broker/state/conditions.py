@@ -1,6 +1,6 @@
-"""Conditions on topics, groups and queues: whether they hold, and what stood in the way.
+"""Evaluates conditions on topics, groups and queues, and reports the first that fails.
 
-Must not know: who asks. A ``Guard`` in the log asks on every node, a transaction only on the leader (ADR 0033).
+A ``Guard`` in the log is evaluated on every node, whereas a transaction is evaluated only on the leader (ADR 0033).
 """
 
 from __future__ import annotations
@@ -13,21 +13,25 @@ from ayder.broker.state.queues import QueueTable
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import Condition, EndsAt, LeasesHeld
 
-__all__ = ["Guarded", "judge"]
+__all__ = ["Guarded", "evaluate_conditions"]
 
 
 class Guarded(NamedTuple):
-    """The verdict on a group of commands."""
+    """The result of evaluating a guard's conditions."""
 
     failed: int | None = None
-    """The number of the first condition that does not hold; ``None``: all do."""
+    """Index of the first condition that failed, or ``None`` if all hold."""
     current: int | None = None
-    """What that condition found instead: the end of the partition, the committed offset, the first record whose lease is over.
-    ``None``: there is none."""
+    """The actual value that the failed condition found, or ``None`` if there is none.
+
+    This is the partition's end offset, the committed offset, or the offset of the first record whose lease was lost.
+    """
 
 
-def judge(conditions: Sequence[Condition], catalogue: TopicCatalogue, groups: ConsumerGroups, queues: QueueTable) -> Guarded:
-    """The verdict on a group with these conditions."""
+def evaluate_conditions(
+    conditions: Sequence[Condition], catalogue: TopicCatalogue, groups: ConsumerGroups, queues: QueueTable
+) -> Guarded:
+    """Evaluate the conditions in order and return the first failure, if any."""
     for number, condition in enumerate(conditions):
         if isinstance(condition, LeasesHeld):
             refused = queues.refusals(condition.queue_id, condition.ranges)

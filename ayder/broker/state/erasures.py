@@ -1,8 +1,7 @@
-"""The erasures that the replicated state remembers: which keys, in which partitions, up to which offset.
+"""The erasures recorded in the replicated state: their key digests, partitions and end offsets.
 
-They are remembered until every member has nothing left of them, and beyond that as long as there is room, so that one can ask
-about them. Owns: the limit, what an erasure covers. Must not know: how files are written anew (``broker/eraser.py``), which node
-has done so.
+An erasure is kept until every member has completed it, and after that for as long as the limits allow, so that its status can
+be queried. ``broker/eraser.py`` rewrites the files.
 """
 
 from __future__ import annotations
@@ -20,17 +19,17 @@ __all__ = ["MAX_ERASURES", "ErasureBegun", "Erasures"]
 
 MAX_ERASURES: Final = 1000
 _MAX_PLACES: Final = 200_000
-"""Partitions of all erasures together, but for the newest."""
+"""Maximum total number of partitions across all erasures. The newest erasure alone may exceed it."""
 
 
 class ErasureBegun(NamedTuple):
-    """From this entry on nobody sees the records."""
+    """Result of an ``Erase`` command. The records are hidden from this entry on."""
 
     erasure: Erasure
 
 
 class Erasures:
-    """All erasures that are remembered, oldest first. ``known`` is replaced by each change, so that it can be shared."""
+    """All recorded erasures, oldest first. Each change replaces ``known``, so that it can be shared with snapshots."""
 
     __slots__ = ("known",)
 
@@ -38,18 +37,20 @@ class Erasures:
         self.known: tuple[Erasure, ...] = tuple(known)
 
     def begin(self, command: Erase, catalogue: TopicCatalogue, entry: LogEntry) -> ErasureBegun | AyderError:
-        """Apply a command."""
+        """Apply an ``Erase`` command, evicting the oldest completed erasures if necessary."""
         ends = {
             partition.uid: partition.next_offset
             for topic_id in command.topic_ids
             if (topic := catalogue.by_id.get(topic_id)) is not None
             for partition in topic.partitions
-            if partition.next_offset  # also where retention took all: a continuous query may remember them
+            if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
         }
         kept, places = self.known, len(ends) + sum(len(one.ends) for one in self.known)
         while kept and (len(kept) >= MAX_ERASURES or places > _MAX_PLACES):
             if kept[0].index > command.forget_until:
-                return AyderError(ErrorCode.OVERLOADED, "too many erasures are under way: wait until one is done", retry_after=60)
+                return AyderError(
+                    ErrorCode.OVERLOADED, "too many erasures are in progress; retry after one has completed", retry_after=60
+                )
             places -= len(kept[0].ends)
             kept = kept[1:]
         erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted)

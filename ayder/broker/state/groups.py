@@ -1,10 +1,7 @@
 """Committed offsets: the last record that each consumer group has processed in each partition.
 
-Owns: the rules for committing (forward only, unless reset), and when each offset was committed. Must not know: readers, records,
-clocks (the caller passes log time).
-
-Invariants: reading resumes one after the committed offset; a group without one reads from the start (guarantee G-4); a lower
-commit is ignored, and the result says so (guarantee G-2).
+Invariants: reading resumes at the committed offset plus one, or at the log start if the group has none (guarantee G-4). A
+commit of a lower offset is ignored unless it is a reset, and the result says so (guarantee G-2).
 """
 
 from __future__ import annotations
@@ -16,8 +13,10 @@ from ayder.model.records import topic_of
 __all__ = ["AT_START", "ConsumerGroups"]
 
 AT_START = -1
-"""Stands for the committed offset of a group that was reset to the start of a partition: it is known there, and reads as one that
-committed nothing."""
+"""The committed offset of a group that was reset to the start of a partition.
+
+The group remains listed for that partition, but reads as if it had never committed.
+"""
 
 
 @attrs.define(slots=True, eq=False)
@@ -26,12 +25,12 @@ class ConsumerGroups:
 
     committed: dict[str, dict[int, int]] = attrs.field(factory=dict)
     committed_at: dict[str, dict[int, int]] = attrs.field(factory=dict)
-    """Log time of each commit. Missing for those of a release that did not keep it."""
+    """Log time of each commit. Missing for commits made by a release that did not record it."""
     _unshared: set[str] = attrs.field(factory=set, init=False)
-    """Groups whose offsets no snapshot has. Those of the others are copied before they change."""
+    """Groups whose offsets are not shared with a snapshot. Those of other groups are copied before they change."""
 
     def share(self) -> tuple[dict[str, dict[int, int]], dict[str, dict[int, int]]]:
-        """``committed`` and ``committed_at`` as they are now, for a snapshot: later changes do not reach them."""
+        """Return copy-on-write views of ``committed`` and ``committed_at`` for a snapshot."""
         self._unshared = set()
         return self.committed.copy(), self.committed_at.copy()
 
@@ -43,16 +42,16 @@ class ConsumerGroups:
                     table[group] = table[group].copy()
 
     def get(self, group: str, uid: int) -> int | None:
-        """The last processed offset; ``None``: the group begins at the start of this partition."""
+        """Return the committed offset, or ``None`` if the group reads this partition from the start."""
         offsets = self.committed.get(group)
         found = None if offsets is None else offsets.get(uid)
         return None if found == AT_START else found
 
     def commit(self, group: str, uid: int, offset: int, log_time_ms: int, *, reset: bool, remembers_start: bool = True) -> bool:
-        """Commit an offset; returns False where it is lower than the committed one and ignored.
+        """Commit an offset. Return False if it is lower than the committed offset and was ignored.
 
-        With ``reset`` any offset is accepted. ``AT_START`` resets the group to the start, and removes it from this partition
-        where it stands there already, or unless ``remembers_start``.
+        With ``reset``, any offset is accepted, and ``AT_START`` resets the group to the start. That removes the group from
+        the partition if it is already at the start or if ``remembers_start`` is false.
         """
         offsets = self.committed.get(group, {})
         current = offsets.get(uid)

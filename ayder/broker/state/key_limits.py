@@ -9,22 +9,23 @@ __all__ = ["KeyLimits"]
 
 
 class KeyLimits:
-    """The policy in force, and the memory that each window uses beyond its ordinary size, its *excess*.
+    """The current idempotency policy, and each window's *excess*: the memory that it uses beyond its ordinary size.
 
-    Only the excess counts against the limit. It expires within the minimum lifetime, so a refusal never lasts longer than that.
+    Only the excess counts against the limit. It expires within the minimum lifetime, so new keys are never rejected for
+    longer.
     """
 
     __slots__ = ("excess", "excess_bytes", "policy")
 
     def __init__(self, policy: SetIdempotencyPolicy | None = None) -> None:
         self.policy = policy
-        """``None`` before feature level 2."""
+        """The policy, or ``None`` before feature level 2."""
         self.excess: dict[int, int] = {}
-        """Bytes by partition uid, for the partitions that have any."""
+        """Excess bytes by partition uid, for the partitions that have any."""
         self.excess_bytes = 0
 
     def minimum_ms(self, window_entries: int) -> int:
-        """How long a window of this size remembers every key; 0 if its size is a strict limit."""
+        """Return the minimum key lifetime for a window of this size, or 0 if its size is a strict limit."""
         policy = self.policy
         return policy.minimum_ms if policy is not None and policy.window_entries == window_entries else 0
 
@@ -34,7 +35,7 @@ class KeyLimits:
         return self.policy is not None and self.excess_bytes >= self.policy.memory_bytes
 
     def is_reached(self, window_entries: int) -> bool:
-        """Whether a window of this size may not grow beyond it any further."""
+        """Return whether the memory limit stops a window of this size from growing further."""
         return self.is_exhausted and self.minimum_ms(window_entries) > 0
 
     def set_excess(self, uid: int, size_bytes: int) -> None:
@@ -44,7 +45,7 @@ class KeyLimits:
             self.excess[uid] = size_bytes
 
     def refusal(self) -> AyderError:
-        """The error for a new key while the limit is reached."""
+        """Return the error for a new key while the limit is reached."""
         assert self.policy is not None
         return AyderError(
             ErrorCode.MEMORY_FULL,

@@ -1,16 +1,16 @@
-"""The idempotency window of one partition from feature level 2 on: about 70 bytes per key (ADR 0011).
+"""The idempotency window of one partition from feature level 2 on, at about 70 bytes per key (ADR 0011).
 
-Keys are fixed-size records in arrival order, stored in *chunks*. A full chunk is an immutable ``bytes`` object that checkpoints
-share, so neither taking nor writing a checkpoint does any work per key. A record is, little-endian::
+Keys are fixed-size records in arrival order, stored in *chunks*. A full chunk is an immutable ``bytes`` object that
+checkpoints share, so neither taking nor writing a checkpoint does any work per key. A record has this little-endian layout::
 
     BLAKE2b-128 of the key | digest of the body, 16 bytes | u64 base offset | u64 log index | u64 log time | u32 result
 
-``result`` is the number of records appended. For a batch, bit 30 is set if it had a single run. If it had several, bit 31 is set
-and the other bits are a position in the *tail*, the bytes after the chunk's last record: there stand a u16 number of runs and,
-for each run, u64 base offset and u32 count.
+``result`` is the number of records appended. For a batch, bit 30 is set if it had a single run. If it had several, bit 31 is
+set and the other bits are a position in the *tail*, the bytes after the chunk's last record. That position holds a u16 number
+of runs and, for each run, a u64 base offset and a u32 count.
 
-``find`` decides from a key's age and position whether it is still remembered. Memory is released later, a chunk at a time, and at
-the same log entry on every node. The hash index is derived from the chunks and is not part of the replicated state.
+``find`` decides from a key's age and position whether it has expired. Memory is released later, a chunk at a time, and at the
+same log entry on every node. The hash index is derived from the chunks and is not part of the replicated state.
 """
 
 from __future__ import annotations
@@ -64,9 +64,9 @@ class WindowImage(NamedTuple):
 
 
 class CompactWindow:
-    """Remembers the newest ``entries`` keys and any others younger than the minimum in ``limits``; none beyond ``window_ms``.
+    """Remembers the newest ``entries`` keys and all keys within the minimum lifetime, but none older than ``window_ms``.
 
-    ``older`` holds the keys from before feature level 2. They leave by the same rule, without ever being converted.
+    ``older`` holds the keys from before feature level 2. They expire by the same rule and are never converted.
     """
 
     __slots__ = (
@@ -115,7 +115,7 @@ class CompactWindow:
 
     # -- lookup ---------------------------------------------------------------------------------------------------
     def find(self, key: bytes, now_ms: int) -> Seen | None:
-        """The first use of ``key``, if it is still remembered at log time ``now_ms``."""
+        """Return the first use of ``key``, unless it is unknown or has expired by log time ``now_ms``."""
         hasher = _HASHER.copy()
         hasher.update(key)
         hashed = hasher.digest()
@@ -125,7 +125,7 @@ class CompactWindow:
             number &= self._mask >> 1
         self._looked_up = key, hashed, number
         bucket, fingerprint = buckets[number], hashed[:4]
-        at = bucket.rfind(fingerprint)  # newest first: a key that was forgotten may have been used again
+        at = bucket.rfind(fingerprint)  # newest first, because an expired key may have been used again
         while at >= 0:
             if not at % _SLOT.size:
                 place = (_SLOT.unpack_from(bucket, at)[1] - self._first) & _POSITION_MASK
@@ -136,7 +136,7 @@ class CompactWindow:
         return None if self.older is None else self.older.find(key, now_ms)
 
     def _remembers(self, rank: int, time_ms: int, now_ms: int) -> bool:
-        """Whether the ``rank``-th newest key, first used at ``time_ms``, is still remembered."""
+        """Return whether the ``rank``-th newest key, first used at ``time_ms``, is still in the window."""
         age_ms = now_ms - time_ms
         if age_ms > self.window_ms:
             return False
@@ -144,7 +144,7 @@ class CompactWindow:
         return rank <= self.entries or (minimum_ms > 0 and age_ms <= minimum_ms)
 
     def _read(self, place: int, hashed: bytes) -> Seen | None:
-        """The record at ``place``, counted from the oldest, if it has this hash."""
+        """Return the record at position ``place``, counted from the oldest, if it has this hash."""
         number, within = divmod(place, self._chunk_keys)
         is_open = number == len(self._chunks)
         chunk = self._open if is_open else self._chunks[number]
@@ -207,7 +207,7 @@ class CompactWindow:
 
     # -- releasing ------------------------------------------------------------------------------------------------
     def has_forgotten_chunk(self, now_ms: int) -> bool:
-        """Whether ``release`` would free anything."""
+        """Return whether ``release`` would free anything."""
         keys = min(self._count, self._chunk_keys)
         if not keys:
             return False
@@ -215,7 +215,7 @@ class CompactWindow:
         return not self._remembers(self._count - keys + 1, time_ms, now_ms)
 
     def release(self, now_ms: int, max_keys: int) -> int:
-        """Free chunks in which every key is forgotten, stopping once ``max_keys`` are freed. Returns how many were."""
+        """Free chunks whose keys have all expired, stopping after about ``max_keys``. Return the number of keys freed."""
         freed = 0
         while freed < max_keys and self.has_forgotten_chunk(now_ms):
             keys = min(self._count, self._chunk_keys)
@@ -237,7 +237,7 @@ class CompactWindow:
         return freed
 
     def cleared(self) -> CompactWindow:
-        """An empty window to replace this one, whose excess no longer counts."""
+        """Return an empty replacement for this window, and stop counting this window's excess."""
         self._limits.set_excess(self._uid, 0)
         return CompactWindow(self.entries, self.window_ms, self._limits, self._uid)
 
@@ -257,12 +257,12 @@ class CompactWindow:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def generations(self) -> tuple[dict[bytes, Seen], ...]:
-        """The keys from before feature level 2; see ``IdempotencyWindow.generations``."""
+        """Return the keys from before feature level 2; see ``IdempotencyWindow.generations``."""
         older = self.older  # read once: a worker thread may be the caller
         return () if older is None else older.generations()
 
     def image(self) -> WindowImage | None:
-        """The other keys, in objects that never change; ``None`` if there are none."""
+        """Return an immutable image of the compact keys, or ``None`` if there are none."""
         return WindowImage(self._count, (*self._chunks, bytes(self._open + self._open_tail))) if self._count else None
 
     def load(self, image: WindowImage) -> None:
@@ -270,7 +270,7 @@ class CompactWindow:
         full, open_keys = divmod(image.keys, self._chunk_keys)
         counts = [self._chunk_keys] * min(full, len(image.chunks)) + [open_keys]
         if any(len(chunk) < keys * _RECORD_BYTES for chunk, keys in zip(image.chunks, counts, strict=True)):
-            raise ValueError("a chunk is shorter than its keys")
+            raise ValueError("a chunk is too short for its number of keys")
         size = image.keys // _BUCKET_KEYS + 1
         self._mask = mask = (1 << (size - 1).bit_length()) - 1
         self._buckets = buckets = [b""] * size

@@ -1,14 +1,11 @@
-"""The unfinished records of one partition, for one queue: who has each, until when, how often it was tried.
+"""The unacknowledged records of one queue partition, with each record's lease, deadline and delivery count.
 
-Owns: these columns and what may be done to a range of them. Must not know: which record should be given out next
-(``broker/queues/``), how a queue is configured (``queues.py``), clocks (the caller passes log time).
+Every record before ``frontier`` has been read once. Those not yet acknowledged are stored here in columns, at 26 bytes per
+record, or 34 in a queue ordered by key. The columns are split into chunks of a few thousand records, so that a change moves
+little memory and checkpoints can share chunks copy-on-write. ``broker/queues/`` decides which record to deliver next.
 
-All records before ``frontier`` were read once. Those that are not acknowledged stand here, in columns: 26 bytes a record, 34
-where keys keep their order. The columns are cut into chunks of some thousand records, so that a change moves little memory, and
-a checkpoint shares the chunks with the state: a chunk is copied before its first change after that.
-
-Invariants: offsets grow from chunk to chunk and inside of each; all are below ``frontier``; a record with a lease number
-belongs to a worker, until another lease takes it over after its time; one without waits, or is free.
+Invariants: offsets increase within and across chunks, and all are below ``frontier``. A record with a lease number belongs to
+a worker until the lease expires and another lease replaces it. A record without one is either delayed or available.
 """
 
 from __future__ import annotations
@@ -20,15 +17,15 @@ from typing import Final, Protocol
 
 import msgspec
 
-__all__ = ["Chunk", "Ledger", "LedgerImage", "Refused", "Watcher"]
+__all__ = ["Chunk", "InFlightImage", "InFlightRecords", "Refused", "Watcher"]
 
 CHUNK_RECORDS: Final = 2048
 _SPARSE_RECORDS: Final = CHUNK_RECORDS // 8
-"""A chunk with fewer records is joined with its neighbour, where both have room in one."""
-_MOST_ATTEMPTS: Final = (1 << 16) - 1
+"""A chunk with fewer records than this is merged with a neighbour, if both are small."""
+_MAX_ATTEMPTS: Final = (1 << 16) - 1
 
 Refused = tuple[int, str]
-"""An offset, and why its receipt is refused."""
+"""An offset and the reason why its receipt was rejected."""
 
 FINISHED: Final = "finished"
 TAKEN_OVER: Final = "taken_over"
@@ -38,19 +35,19 @@ TOO_EARLY: Final = "too_early"
 
 
 class Watcher(Protocol):
-    """Told of changes: the leader finds by it what can be given out next."""
+    """Observer of changes, which the leader uses to track which records can be delivered next."""
 
     def waits(self, first: int, count: int, until_ms: int) -> None:
-        """These records are free from then on, unless something happens to them before."""
+        """Report that these records become available at log time ``until_ms``, unless they change before then."""
         ...
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
-        """These records are done with. Told in the order of their offsets."""
+        """Report that these records are finished, in offset order."""
         ...
 
 
 class Chunk:
-    """Columns of consecutive unfinished records. ``shared``: a checkpoint refers to it, so it must not change."""
+    """Columns for consecutive unfinished records. If ``shared`` is set, a checkpoint refers to them and they must not change."""
 
     __slots__ = ("attempts", "keys", "leases", "offsets", "shared", "until")
 
@@ -59,26 +56,26 @@ class Chunk:
     ) -> None:
         self.offsets = offsets
         self.until = until
-        """Log time: when the lease ends, or the record is free."""
+        """Log time at which each record's lease or delay expires."""
         self.leases = leases
         self.attempts = attempts
         self.keys = keys
         self.shared = False
 
     def columns(self) -> list[array[int]]:
-        """The columns, all of one length."""
+        """Return the columns, which all have the same length."""
         columns = [self.offsets, self.until, self.leases, self.attempts]
         return columns if self.keys is None else [*columns, self.keys]
 
     def copy(self) -> Chunk:
-        """One that may change."""
+        """Return an unshared copy."""
         return Chunk(
             self.offsets[:], self.until[:], self.leases[:], self.attempts[:], None if self.keys is None else self.keys[:]
         )
 
 
-class LedgerImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """A ledger as a checkpoint holds it; each chunk is its columns, as bytes."""
+class InFlightImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """The checkpoint form of ``InFlightRecords``. Each chunk is a list of its columns as bytes."""
 
     frontier: int
     leased: int
@@ -86,8 +83,11 @@ class LedgerImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     chunks: list[list[bytes]]
 
 
-class Ledger:
-    """See the module. ``keyed``: keys are kept, because records of one key follow each other."""
+class InFlightRecords:
+    """The records of one queue partition that have been read but not finished (acknowledged, dead-lettered or trimmed).
+
+    With ``keyed``, key hashes are stored too, so that records with the same key can be delivered in order.
+    """
 
     __slots__ = ("_lasts", "chunks", "frontier", "keyed", "leased", "owner", "size", "watcher")
 
@@ -99,20 +99,20 @@ class Ledger:
         self._lasts: list[int] = []
         """The last offset of each chunk."""
         self.size = 0
-        """How many records are unfinished."""
+        """Number of unfinished records."""
         self.leased = 0
-        """How many of them belong to a worker."""
+        """Number of unfinished records that are leased to a worker."""
         self.owner = ""
-        """The worker that has the whole partition, in a queue ordered by partition."""
+        """The worker to which the whole partition is assigned, in a queue ordered by partition."""
         self.watcher: Watcher | None = None
 
     @property
     def floor(self) -> int:
-        """The first unfinished offset: everything before it is done with."""
+        """The first unfinished offset. All earlier records are finished."""
         return self.chunks[0].offsets[0] if self.chunks else self.frontier
 
     def unfinished_from(self, offset: int) -> int:
-        """The first unfinished offset from there on; ``frontier`` if there is none."""
+        """Return the first unfinished offset at or after ``offset``, or ``frontier`` if there is none."""
         number = bisect_left(self._lasts, offset)
         if number == len(self.chunks):
             return self.frontier
@@ -120,13 +120,13 @@ class Ledger:
         return offsets[bisect_left(offsets, offset)]
 
     def chunk_from(self, offset: int) -> Chunk | None:
-        """The chunk with the first unfinished record from ``offset`` on."""
+        """Return the chunk that contains the first unfinished record at or after ``offset``."""
         number = bisect_left(self._lasts, offset)
         return self.chunks[number] if number < len(self.chunks) else None
 
-    # -- looking --------------------------------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------------------------
     def pieces(self, first: int, count: int) -> Iterator[tuple[int, int, int]]:
-        """Where the unfinished records of a range stand, as (chunk, begin, end)."""
+        """Yield the locations of the unfinished records in a range, as (chunk number, begin, end)."""
         number, stop = bisect_left(self._lasts, first), first + count
         while number < len(self.chunks):
             offsets = self.chunks[number].offsets
@@ -140,29 +140,29 @@ class Ledger:
             number += 1
 
     def attempts_of(self, first: int, count: int) -> list[int]:
-        """How often the unfinished records of a range were given out."""
+        """Return the delivery count of each unfinished record in a range."""
         found: list[int] = []
         for number, begin, end in self.pieces(first, count):
             found += self.chunks[number].attempts[begin:end]
         return found
 
     def key_of(self, offset: int) -> int:
-        """The number that stands for the key of an unfinished record; 0: it has none."""
+        """Return the key hash of an unfinished record, or 0 if it has no key."""
         return next((keys[at] for number, at, _ in self.pieces(offset, 1) if (keys := self.chunks[number].keys) is not None), 0)
 
     def is_free(self, offset: int, now_ms: int) -> bool:
-        """Whether a record is unfinished, and neither belongs to a worker nor waits."""
+        """Return whether a record is unfinished and available, with no unexpired lease or delay."""
         return any(self.chunks[number].until[at] <= now_ms for number, at, _ in self.pieces(offset, 1))
 
     def refusal(self, offset: int, lease: int) -> str:
-        """Why a record does not belong to ``lease``; empty: it does."""
+        """Return the reason why a record is not held under ``lease``, or an empty string if it is."""
         for number, at, _ in self.pieces(offset, 1):
             held_by = self.chunks[number].leases[at]
             return "" if held_by == lease and lease else TAKEN_OVER if held_by else GIVEN_BACK
         return FINISHED if offset < self.frontier else ENDED
 
     def held(self, first: int, count: int, lease: int) -> bool:
-        """Whether all records of a range belong to ``lease``."""
+        """Return whether all records in a range are held under ``lease``."""
         total = 0
         for number, begin, end in self.pieces(first, count):
             leases = self.chunks[number].leases
@@ -173,16 +173,16 @@ class Ledger:
 
     # -- changes --------------------------------------------------------------------------------------------------
     def _own(self, number: int) -> Chunk:
-        """The chunk, after it was copied if a checkpoint refers to it."""
+        """Return a chunk for modification, copying it first if a checkpoint shares it."""
         chunk = self.chunks[number]
         if chunk.shared:
             chunk = self.chunks[number] = chunk.copy()
         return chunk
 
     def add(self, count: int, until_ms: int, lease: int, keys: array[int] | None, *, is_each: bool = False) -> None:
-        """The next ``count`` records were read: they belong to ``lease``, or (0) wait until log time ``until_ms``.
+        """Add the next ``count`` records under ``lease`` until log time ``until_ms``. Lease 0 delays them until then instead.
 
-        ``is_each``: each to a lease of its own, numbered upwards from ``lease``.
+        With ``is_each``, every record gets its own lease, numbered consecutively from ``lease``.
         """
         first = self.frontier
         self.frontier = first + count
@@ -214,11 +214,11 @@ class Ledger:
             self.watcher.waits(first, count, until_ms)
 
     def skip(self, offset: int) -> None:
-        """Records before ``offset`` that were never read will not be."""
+        """Advance the frontier past any unread records before ``offset``."""
         self.frontier = max(self.frontier, offset)
 
     def lease_again(self, first: int, count: int, now_ms: int, until_ms: int, lease: int) -> bool:
-        """Give records that were read before to a worker; False, and nothing changes, unless all are unfinished and free."""
+        """Lease previously read records. Return False, changing nothing, unless all are unfinished and available."""
         pieces = list(self.pieces(first, count))
         if sum(end - begin for _, begin, end in pieces) != count:
             return False
@@ -229,13 +229,13 @@ class Ledger:
             self.leased += chunk.leases[begin:end].count(0)
             chunk.until[begin:end] = array("q", (until_ms,)) * (end - begin)
             chunk.leases[begin:end] = array("Q", (lease,)) * (end - begin)
-            chunk.attempts[begin:end] = array("H", (min(one + 1, _MOST_ATTEMPTS) for one in chunk.attempts[begin:end]))
+            chunk.attempts[begin:end] = array("H", (min(one + 1, _MAX_ATTEMPTS) for one in chunk.attempts[begin:end]))
         if self.watcher is not None:
             self.watcher.waits(first, count, until_ms)
         return True
 
     def finish(self, first: int, count: int) -> None:
-        """Forget the unfinished records of a range."""
+        """Remove the unfinished records in a range."""
         gone = []
         for number, begin, end in reversed(list(self.pieces(first, count))):
             chunk = self._own(number)
@@ -251,8 +251,10 @@ class Ledger:
             self.watcher.finished(offsets, keys)
 
     def finish_one(self, offset: int, lease: int) -> bool:
-        """``finish`` for one record, if it belongs to this lease: nearly every acknowledgement of a worker that takes one at a
-        time."""
+        """Finish one record if it is held under ``lease``, and return whether it was.
+
+        This is the fast path for workers that receive one record at a time.
+        """
         number = bisect_left(self._lasts, offset)
         if number == len(self.chunks) or not lease:
             return False
@@ -274,9 +276,9 @@ class Ledger:
         return True
 
     def finish_all(self, first: int, leases: array[int]) -> bool:
-        """``finish`` for the records from ``first`` on that should have these leases; False, and nothing changes, unless they do.
+        """Finish the records from ``first`` on. Return False, changing nothing, unless they are held under ``leases``.
 
-        They must stand in one chunk, as nearly all do that are acknowledged together.
+        The records must also lie in one chunk, as nearly all records that are acknowledged together do.
         """
         number = bisect_left(self._lasts, first)
         if number == len(self.chunks) or not leases[0]:
@@ -299,13 +301,13 @@ class Ledger:
         return True
 
     def finish_each(self, first: int, count: int, lease: int) -> list[int]:
-        """``finish_one`` for records of consecutive leases; returns the offsets of those that do not belong to theirs."""
+        """Finish records that have consecutive leases, and return the offsets of those not held under the expected lease."""
         if self.finish_all(first, array("Q", range(lease, lease + count))):
             return []
         return [first + nth for nth in range(count) if not self.finish_one(first + nth, lease + nth)]
 
     def _tidy(self, number: int) -> None:
-        """Records were removed from a chunk: drop it if it is empty, join it with the one before it if both are small."""
+        """After a removal, drop the chunk if it is empty, or merge it with a neighbour if both are small."""
         offsets = self.chunks[number].offsets
         if not offsets:
             del self.chunks[number], self._lasts[number]
@@ -316,7 +318,7 @@ class Ledger:
                 self._join(left)
 
     def _join(self, left: int) -> None:
-        """Join a chunk with the one behind it, where one of them holds little and both together are small."""
+        """Merge a chunk with the next one if either is sparse and their combined size is small."""
         if not 0 <= left < len(self.chunks) - 1:
             return
         sizes = [len(chunk.offsets) for chunk in self.chunks[left : left + 2]]
@@ -327,14 +329,14 @@ class Ledger:
             del self.chunks[left + 1], self._lasts[left]
 
     def extend(self, first: int, count: int, until_ms: int) -> None:
-        """The leases of a range end at another time."""
+        """Set a new expiry time for the leases in a range."""
         for number, begin, end in list(self.pieces(first, count)):
             self._own(number).until[begin:end] = array("q", (until_ms,)) * (end - begin)
         if self.watcher is not None:
             self.watcher.waits(first, count, until_ms)
 
     def give_back(self, offset: int, until_ms: int) -> None:
-        """A worker gave one record back: it waits until then."""
+        """Release a nacked record and delay its redelivery until ``until_ms``."""
         for number, at, _ in self.pieces(offset, 1):
             chunk = self._own(number)
             self.leased -= chunk.leases[at] != 0
@@ -343,7 +345,7 @@ class Ledger:
             self.watcher.waits(offset, 1, until_ms)
 
     def end_leases(self, from_offset: int) -> None:
-        """All records from there on go back untried, so that they are given out in order again."""
+        """Revoke all leases from this offset on without counting the attempt, so that the records are redelivered in order."""
         for number in range(bisect_left(self._lasts, from_offset), len(self.chunks)):
             chunk = self.chunks[number]
             begin = bisect_left(chunk.offsets, from_offset)
@@ -357,7 +359,7 @@ class Ledger:
                     self.leased -= 1
 
     def trim(self, log_start: int) -> int:
-        """Retention removed the records before ``log_start``; returns how many of them were unfinished."""
+        """Drop the records before ``log_start``, which retention has removed, and return how many were unfinished or unread."""
         before = self.size
         never_read = max(0, log_start - self.frontier)
         if self.chunks and self.chunks[0].offsets[0] < log_start:
@@ -366,7 +368,7 @@ class Ledger:
         return before - self.size + never_read
 
     def busy(self, now_ms: int) -> bool:
-        """Whether a worker has a record whose lease has not ended."""
+        """Return whether any record has an unexpired lease."""
         if not self.leased:
             return False
         return any(
@@ -375,22 +377,22 @@ class Ledger:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def share(self) -> list[Chunk]:
-        """The chunks as they are now; they are copied before they change."""
+        """Return the current chunks for a checkpoint and mark them copy-on-write."""
         for chunk in self.chunks:
             chunk.shared = True
         return self.chunks[:]
 
     @classmethod
-    def of(cls, image: LedgerImage, *, keyed: bool) -> Ledger:
-        """The ledger of an image."""
-        ledger = cls(image.frontier, keyed=keyed)
-        ledger.leased, ledger.owner = image.leased, image.owner
+    def of(cls, image: InFlightImage, *, keyed: bool) -> InFlightRecords:
+        """Rebuild the records from a checkpoint image."""
+        records = cls(image.frontier, keyed=keyed)
+        records.leased, records.owner = image.leased, image.owner
         for columns in image.chunks:
             filled = [array(code) for code in ("Q", "q", "Q", "H", "Q")[: len(columns)]]
             for column, data in zip(filled, columns, strict=True):
                 column.frombytes(data)
             offsets, until, leases, attempts, *keys = filled
-            ledger.chunks.append(Chunk(offsets, until, leases, attempts, keys[0] if keys else None))
-            ledger._lasts.append(offsets[-1])
-            ledger.size += len(offsets)
-        return ledger
+            records.chunks.append(Chunk(offsets, until, leases, attempts, keys[0] if keys else None))
+            records._lasts.append(offsets[-1])
+            records.size += len(offsets)
+        return records

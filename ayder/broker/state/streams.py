@@ -1,10 +1,9 @@
-"""Continuous queries in the replicated state: their definitions and progress.
+"""The definitions and progress of continuous queries in the replicated state.
 
-Must not know: the language of queries, what their operators remember, which node runs them, which steps count
-(``model/fence.py``).
+A *step* of a continuous query is one atomic group of commands: its output rows, its operator state and the offsets that its
+sources have reached. ``model/fence.py`` decides which steps are accepted.
 
-A step of a continuous query is one group of commands: the rows it puts out, the facts its operators need, the offsets its sources
-have reached. Invariant: within one incarnation ``seq`` grows by one with each step that counts.
+Invariant: within one incarnation of a query, ``seq`` increases by one with each accepted step.
 """
 
 from __future__ import annotations
@@ -27,19 +26,19 @@ _UID_BITS: Final = (1 << _SOURCE_SHIFT) - 1
 
 
 class StreamChanged(NamedTuple):
-    """A continuous query was created, deleted, paused or resumed; not ``changed``: it was as asked for already."""
+    """Result of creating, deleting, pausing or resuming a query. ``changed`` is false if it was already in that state."""
 
     changed: bool
 
 
 class StreamStepped(NamedTuple):
-    """Whether a step counts, and with it the commands it guards."""
+    """Result of a step: whether it was accepted, along with the commands that it guards."""
 
     taken: bool
 
 
 class Stream(msgspec.Struct, array_like=True):
-    """One continuous query. Changed in place."""
+    """One continuous query. It is modified in place."""
 
     name: str
     incarnation: int
@@ -50,36 +49,36 @@ class Stream(msgspec.Struct, array_like=True):
     reason: str = ""
     """Why the query failed."""
     next_offsets: dict[int, int] = {}
-    """Next offset to read, by partition uid and, in the bits above, the number of the source."""
+    """The next offset to read. Each key is a partition uid, with the source number in the bits above it."""
     facts: bytes = b""
-    """State of the operators, opaque here."""
+    """Operator state, which is opaque to the broker."""
     stepped_at_ms: int = 0
-    """Log time of the last step that counted; 0: none has."""
+    """Log time of the last accepted step, or 0 if there has been none."""
 
     @property
     def fence(self) -> Fence:
-        """The facts that decide which commands count."""
+        """The fencing state that determines which commands are accepted."""
         return Fence(self.incarnation, self.seq, self.state == RUNNING)
 
     @property
     def topic_ids(self) -> set[int]:
-        """The topics it has read; none before its first step."""
+        """Ids of the topics that the query has read. Empty before its first step."""
         return {topic_of(place & _UID_BITS) for place in self.next_offsets}
 
     def sides_of(self, topic_ids: Collection[int]) -> set[int]:
-        """The numbers of its sources that are among these topics."""
+        """Return the numbers of the query's sources that read any of these topics."""
         return {place >> _SOURCE_SHIFT for place in self.next_offsets if topic_of(place & _UID_BITS) in topic_ids}
 
 
 @attrs.define(slots=True, eq=False)
 class StreamTable:
-    """All continuous queries by name. ``version`` is raised when one is created, deleted, paused or resumed."""
+    """All continuous queries by name. ``version`` is incremented when one is created, deleted, paused or resumed."""
 
     by_name: dict[str, Stream] = attrs.field(factory=dict)
     version: int = 0
 
     def apply(self, command: StreamCommand, index: int, log_time_ms: int) -> StreamChanged | StreamStepped | AyderError:
-        """Apply a command of the entry at ``index``. A step that does not count is no error: the result says so."""
+        """Apply a command from the entry at ``index``. A rejected step is reported in the result and is not an error."""
         stream = self.by_name.get(command.name)
         counts, _ = judge(None if stream is None else stream.fence, command)
         if isinstance(command, StreamStep):
@@ -110,5 +109,7 @@ class StreamTable:
 
 def _exists(name: str) -> AyderError:
     return AyderError(
-        ErrorCode.STREAM_EXISTS, f"a continuous query {name!r} with another definition exists: delete it first", stream=name
+        ErrorCode.STREAM_EXISTS,
+        f"continuous query {name!r} already exists with a different definition; delete it first",
+        stream=name,
     )

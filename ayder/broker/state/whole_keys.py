@@ -1,6 +1,6 @@
 """The idempotency window of one partition below feature level 2.
 
-It keeps whole keys, because the checkpoints that older releases read contain them. ``key_window.py`` has its successor.
+It stores full keys, because older releases expect them in checkpoints. Its successor is in ``key_window.py``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _KEY_BYTES: Final = 360
 
 
 class Seen(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The first use of an idempotency key, from which duplicates are answered. Not tracked by the garbage collector."""
+    """The first use of an idempotency key, which supplies the result for duplicates. Not tracked by the garbage collector."""
 
     base_offset: int
     count: int
@@ -31,22 +31,22 @@ class Seen(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class IdempotencyWindow:
     """The idempotency keys of the last ``entries`` requests, none older than ``window_ms`` of log time (guarantee I-2).
 
-    Keys are kept whole, with a 128-bit digest of the request (guarantee I-1), in generations, oldest first. Only the oldest,
-    which is being emptied, and the newest, which is being filled, ever change; snapshots of the state share all others, so that
-    taking one costs no work per key.
+    Keys are stored in full, with a 128-bit digest of the request (guarantee I-1), in generations, oldest first. Only the
+    oldest generation, which is being emptied, and the newest, which is being filled, ever change. Snapshots share all the
+    others, so taking one does no work per key.
     """
 
     __slots__ = ("_count", "_generation_entries", "_newest", "_oldest", "_oldest_keys", "_settled", "entries", "window_ms")
 
     def __init__(self, entries: int, window_ms: int, seen: dict[bytes, Seen] | None = None) -> None:
-        """``seen``: the keys to begin with, oldest first."""
+        """``seen`` holds the initial keys, oldest first."""
         self.entries = entries
         self.window_ms = window_ms
         self._generation_entries = max(entries // 8, 1)
         self._oldest: dict[bytes, Seen] = {}
         """The generation that is being emptied."""
         self._oldest_keys: list[bytes] = []
-        """Its keys, the oldest last: finding the first key of a ``dict`` takes longer the more keys were deleted before it."""
+        """The keys of ``_oldest``, oldest last. Finding a dict's first key slows down as keys are deleted from its front."""
         self._settled: tuple[dict[bytes, Seen], ...] = ()
         """Generations that never change any more."""
         self._newest: dict[bytes, Seen] = {}
@@ -64,7 +64,7 @@ class IdempotencyWindow:
         return self._count * _KEY_BYTES
 
     def generations(self) -> tuple[dict[bytes, Seen], ...]:
-        """All keys with their first use, oldest first, in dictionaries that never change."""
+        """Return all keys with their first use, oldest first, in dictionaries that will not change."""
         if not self._count:
             return ()
         if self._count == len(self._newest):
@@ -72,7 +72,7 @@ class IdempotencyWindow:
         return tuple(filter(None, (self._oldest.copy(), *self._settled, self._newest.copy())))
 
     def find(self, key: bytes, now_ms: int) -> Seen | None:
-        """The first use of ``key``, if it is still inside the window at log time ``now_ms``."""
+        """Return the first use of ``key``, unless it is unknown or has expired by log time ``now_ms``."""
         found = self._newest.get(key) or self._oldest.get(key)
         if found is None:
             for generation in self._settled:
@@ -98,7 +98,7 @@ class IdempotencyWindow:
             self.forget_oldest()
 
     def oldest_use(self) -> Seen:
-        """The first use of the oldest key."""
+        """Return the first use of the oldest key."""
         if not self._oldest_keys:
             self._begin_generation()
         return self._oldest[self._oldest_keys[-1]]
@@ -111,7 +111,7 @@ class IdempotencyWindow:
         self._count -= 1
 
     def _begin_generation(self) -> None:
-        """Make the next generation the one that is emptied: a copy, because snapshots may share it."""
+        """Start emptying the next generation, copying it first because snapshots may share it."""
         if self._settled:
             self._oldest, self._settled = self._settled[0].copy(), self._settled[1:]
         else:
