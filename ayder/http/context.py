@@ -28,7 +28,7 @@ if TYPE_CHECKING:
     from ayder.broker.broker import Broker
     from ayder.broker.eraser import Eraser
     from ayder.broker.group_lag import GroupLag
-    from ayder.broker.levels import CommandLevels
+    from ayder.broker.levels import FeatureLevels
     from ayder.broker.log_cleaner import LogCleaner
     from ayder.broker.queues.desk import QueueDesk
     from ayder.broker.record_reader import Fetcher
@@ -74,7 +74,7 @@ class NodeFacts(Protocol):
         ...
 
     @property
-    def levels(self) -> CommandLevels:
+    def levels(self) -> FeatureLevels:
         """Lets new commands into the log."""
         ...
 

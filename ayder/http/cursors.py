@@ -20,7 +20,7 @@ from collections.abc import Sequence
 from typing import Final
 from zlib import crc32
 
-from ayder.broker.rocket import RocketPartition, demand_epoch
+from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.params import invalid
@@ -79,7 +79,7 @@ class TopicCursors:
                 topic_id=self._identity,
             )
         if epoch != self.epoch:
-            demand_epoch(epoch, self.partitions[0])
+            require_epoch(epoch, self.partitions[0])
         turn, base, *above = numbers
         count = len(self.partitions)
         if not above or turn >= max(count, len(above)) or (len(above) > count and not may_be_ahead):

@@ -334,7 +334,7 @@ class KvFlusher:
                 await self._try_export(None)
 
     # -- erased keys ----------------------------------------------------------------------------------------------
-    async def write_anew(self) -> LogIndex:
+    async def rewrite_files(self) -> LogIndex:
         """Replace the backend with a copy that has no history, export it, and return the export's log index.
 
         This removes deleted keys that linger in free pages and in the history. Afterwards only older exports contain them

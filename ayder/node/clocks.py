@@ -15,7 +15,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.timekeeping import DAY_MS, STEP_MS, Timekeeper
 from ayder.model.clocks import ClockReading, LogClock, log_time_at_start, next_wake
 from ayder.model.commands import CLOCK_LEVEL, CorrectClock
@@ -61,7 +61,7 @@ class NodeClocks:
     def __init__(
         self,
         broker: Broker,
-        levels: CommandLevels,
+        levels: FeatureLevels,
         clock: LogClock,
         network: PeerNetwork | None,
         *,

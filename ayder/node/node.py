@@ -24,7 +24,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.eraser import Eraser
 from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.queues.desk import QueueDesk
 from ayder.broker.record_reader import Fetcher
@@ -86,7 +86,7 @@ class Node:
     eraser: Eraser
     clocks: NodeClocks
     releases: PeerReleases
-    levels: CommandLevels
+    levels: FeatureLevels
     idempotency: IdempotencyKeeper
     idle_groups: IdleGroups
     kv: KvApi
@@ -169,7 +169,7 @@ class Node:
 
     def standing_changed(self) -> None:
         """The term, the role or the leader changed: end what belonged to this leadership, then call ``standing_listeners``."""
-        self.rocket.standing_changed()
+        self.rocket.role_changed()
         self.queues.standing_changed()
         for tell in self.standing_listeners:
             tell()
@@ -280,7 +280,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         driver.connect(directory.network, has_polled_peers=directory.network.is_polled)
     kept_in = config.storage.data_dir if data.log.survives_restart else ""
     releases = PeerReleases(broker, directory.network, kept_in)
-    levels = CommandLevels(broker, releases.member_levels)
+    levels = FeatureLevels(broker, releases.member_levels)
     clocks = NodeClocks(broker, levels, clock, directory.network, directory=kept_in, counts_all=counts_all, saved=saved)
     driver.entry_received = clocks.entry_received
     driver.membership_listeners.append(directory.renew)
@@ -341,7 +341,7 @@ def _introduce(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
-    node.eraser.queries_at_rest = node.streams.suspended
+    node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
         node.archive, cleaner.archived_index = archive, archive.reach
         node.warning_sources.append(archive.warnings)

@@ -143,7 +143,7 @@ class NodeSnapshots:
     @asynccontextmanager
     async def exclusive(self) -> AsyncIterator[None]:
         """See ``SnapshotHolder.exclusive``."""
-        async with self._cleaner.resting(), self._broker.driver.applying:
+        async with self._cleaner.paused(), self._broker.driver.applying:
             yield
 
     def install(self, manifest: Manifest) -> None:

@@ -402,7 +402,7 @@ class Driver:
             return True
         if self._probing_for_room:
             return False
-        return all(entry.kind is not EntryKind.BLOCK or self._source.makes_room(entry.index) for entry in ready.entries)
+        return all(entry.kind is not EntryKind.BLOCK or self._source.frees_disk(entry.index) for entry in ready.entries)
 
     def _keep_written(self, entries: tuple[LogEntry, ...], placements: list[Placement], size: int) -> None:
         """Keep entries that were written until they are committed. They replace those of the same index and later ones.

@@ -30,7 +30,7 @@ class BlockSource(Protocol):
         """How many more requests the block applied last had than there are now: their clients may be about to send the next."""
         ...
 
-    def makes_room(self, index: LogIndex) -> bool:
+    def frees_disk(self, index: LogIndex) -> bool:
         """Whether the block in flight at ``index`` has only commands that free disk space."""
         ...
 

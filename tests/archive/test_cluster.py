@@ -58,7 +58,7 @@ async def restored(
 
 async def test_what_was_erased_is_gone_after_a_change_of_the_leader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive waits for the member that is away; then a member that is restored from it has what the others have."""
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     archive = tmp_path / "archive"
     archive.mkdir()
     settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
@@ -129,7 +129,7 @@ async def test_a_member_comes_back_and_another_cluster_begins(tmp_path: Path) ->
 @pytest.mark.soak
 async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Founders restored to a time in the outage agree on the erasure that is appended, and drop the erased row."""
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
     archive = tmp_path / "archive"
     archive.mkdir()

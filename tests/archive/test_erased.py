@@ -22,7 +22,7 @@ BODY: dict[str, Any] = {"keys": [KEY.decode()], "topics": "*", "stored": [{"name
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
 
 
@@ -83,7 +83,7 @@ async def test_a_restore_of_an_earlier_moment_leaves_out_what_was_erased_since(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # the files are not written anew, so the archive is not either
+        patched.setattr(eraser, "_POLL_INTERVAL_S", 1e6)  # the files are not written anew, so the archive is not either
         async with archiving(tmp_path / "a") as client:
             moment = await filled(client)
             await client.post("/broker/erase", BODY)

@@ -101,7 +101,7 @@ def erase(root: Path, steps: int = 1 << 30) -> None:
 
 
 async def test_every_moment_can_be_restored_wherever_it_is_killed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
         await client.post("/broker/erase", BODY)
@@ -136,7 +136,7 @@ async def test_every_moment_can_be_restored_wherever_it_is_killed(tmp_path: Path
 
 
 async def test_after_errors_of_the_bucket_it_goes_on_where_it_was(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
         await client.post("/broker/erase", BODY)
@@ -157,7 +157,7 @@ async def test_after_errors_of_the_bucket_it_goes_on_where_it_was(tmp_path: Path
 
 
 async def test_pieces_that_stay_are_noticed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     monkeypatch.setattr(ErasurePass, "_drop_chunks", lambda _self: None)
     async with archiving(tmp_path / "a") as client:
         await filled(client)

@@ -35,7 +35,7 @@ async def test_a_restore_remembers_and_refuses_the_same_keys(tmp_path, monkeypat
     monkeypatch.setattr(idempotency, "configured_policy", lambda _: policy)
     monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 0)
     monkeypatch.setattr(idempotency, "_CHECK_INTERVAL_S", 0.02)
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
 
     def held():
         return held_keys(client.node.kv.store, namespace_prefix("app"))

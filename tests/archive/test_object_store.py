@@ -101,7 +101,7 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
 
 
 async def test_what_was_erased_is_gone_from_a_bucket(service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     place = await trio.to_thread.run_sync(bucket, service, "erased")
     settings = SETTINGS | {"archive__endpoint": service, "archive__encryption_key": "5" * 64}
     envelope = Envelope(b"\x55" * 32)

@@ -24,7 +24,7 @@ from tests.support.lives import living
 
 @pytest.fixture(autouse=True)
 def erases_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.02)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.02)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.05)
 
 

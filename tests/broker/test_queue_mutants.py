@@ -11,7 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from ayder.broker.queues import shelf
 from ayder.broker.state import ledger, queues
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from tests.broker import test_queue_shelf, test_queue_state
 from tests.support.drawn import drawn
 
@@ -24,7 +24,7 @@ def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Patch:
 
 
 def in_state(name: str, make: Callable[[Any], Any]) -> Patch:
-    return replaced(Ledger, name, make)
+    return replaced(InFlightRecords, name, make)
 
 
 def in_shelf(name: str, make: Callable[[Any], Any]) -> Patch:
@@ -47,7 +47,9 @@ STATE = {
     ),
     "records behind one that went back stay with their worker": in_state("end_leases", lambda _real: lambda self, _offset: None),
     "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.chunks[:]),
-    "the committed offset runs ahead": replaced(ledger.Ledger, "floor", lambda _real: property(lambda self: self.frontier)),
+    "the committed offset runs ahead": replaced(
+        ledger.InFlightRecords, "floor", lambda _real: property(lambda self: self.frontier)
+    ),
     "retention forgets to count": in_state("trim", lambda real: lambda self, log_start: real(self, log_start) * 0),
     "plain commits do not wait for workers": in_state("busy", lambda _real: lambda self, _now: False),
     "the first backoff is for all": replaced(queues, "BACKOFF_MS", lambda _real: -2),

@@ -11,7 +11,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from ayder.broker.queues.shelf import Shelf
 from ayder.broker.state import ledger as ledgers
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from ayder.model.queue_steps import Step, StepKind
 from tests.support.drawn import drawn
 
@@ -45,7 +45,7 @@ class Machine(RuleBasedStateMachine):
     @initialize(keyed=st.booleans())
     def begin(self, keyed: bool) -> None:
         self.keyed = keyed
-        self.ledger = Ledger(0, keyed=keyed)
+        self.ledger = InFlightRecords(0, keyed=keyed)
         self.shelf = Shelf(self.ledger, 0, self.wake)
 
     def wake(self) -> None:
@@ -159,7 +159,7 @@ TestShelf = Machine.TestCase
 
 
 def test_a_heap_of_leases_that_were_acknowledged_is_cleared() -> None:
-    ledger = Ledger(0)
+    ledger = InFlightRecords(0)
     shelf = Shelf(ledger, 0, lambda: None)
     for number in range(20_000):
         step = shelf.offer_plain(1, LEASE_MS)

@@ -78,7 +78,7 @@ async def test_it_needs_the_right_and_the_topic() -> None:
 
 async def test_while_an_older_node_is_a_member_nothing_enters_the_log() -> None:
     class Levels:
-        def demand(self, level: int) -> tuple[()]:
+        def require(self, level: int) -> tuple[()]:
             raise AyderError(produce_submission.ErrorCode.NOT_SUPPORTED, f"n2 does not know level {level}")
 
     async with running() as client:

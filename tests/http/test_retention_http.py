@@ -199,7 +199,7 @@ async def test_the_one_shot_collection_loses_nothing_that_is_kept() -> None:
 
 async def test_every_partition_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """Where many have a limit, the event loop serves others in between."""
-    monkeypatch.setattr(enforcer, "_LOOKED_AT_IN_ONE_TURN", 2)
+    monkeypatch.setattr(enforcer, "_CHECKS_PER_YIELD", 2)
     async with running(topics__retention_check_ms=3_600_000) as client:
         await client.post("/broker/topics", {"name": "free", "partitions": 2})
         await client.post("/broker/topics", {"name": "bounded", "partitions": 5, "retention": {"max_bytes": 1}})

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.storage.clock_file import load_clock
 from tests.support.clocks import Clocks
@@ -21,7 +21,7 @@ def a_new_member(directory: Path) -> NodeClocks:
     consensus: Any = SimpleNamespace(last_time_ms=0)
     broker: Any = SimpleNamespace(driver=SimpleNamespace(consensus=consensus, alone=False))
     clock, counts_all = start_log_clock(None, 0)
-    return NodeClocks(broker, CommandLevels(broker, dict), clock, None, directory=str(directory), counts_all=counts_all)
+    return NodeClocks(broker, FeatureLevels(broker, dict), clock, None, directory=str(directory), counts_all=counts_all)
 
 
 async def test_no_log_time_is_kept_that_only_a_wall_clock_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -30,7 +30,7 @@ SETTINGS: dict[str, Any] = {"storage__log": "aof", "storage__preallocate_bytes":
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
 
 

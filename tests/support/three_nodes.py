@@ -125,8 +125,8 @@ def withhold_copies(node: Node) -> None:
 async def end_wait_for_copies(client: Client) -> None:
     """Once a write at this leader waits for nothing but the copies of all, its time is over."""
     proposals = client.node.broker.proposals
-    await until(lambda: proposals.every_copy)
-    proposals.every_copy.expire(FAR_NS)
+    await until(lambda: proposals.ack_all)
+    proposals.ack_all.expire(FAR_NS)
 
 
 @contextlib.asynccontextmanager

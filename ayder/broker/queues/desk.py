@@ -14,7 +14,7 @@ from typing import Final
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.queues.handout import Handout, Settlement, Wanted, nothing
 from ayder.broker.queues.last_attempts import GivenBack, LastLetters, Range, bury_exhausted, by_attempts, give_back, last_letters
 from ayder.broker.queues.line import Cold, Line
@@ -43,7 +43,7 @@ _SHORT_READ_BYTES: Final = 256 << 10
 class QueueDesk:
     """All queues of the topics that this node leads."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, levels: CommandLevels) -> None:
+    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels) -> None:
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
@@ -81,7 +81,7 @@ class QueueDesk:
         most = self._broker.config.topics.max_groups
         if settings is None and len(self._broker.state.queues.by_id) >= most:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"there are {most} queues already: remove groups first", max_groups=most)
-        self._broker.proposals.put_first(self._levels.demand(QUEUES_LEVEL))
+        self._broker.proposals.put_first(self._levels.require(QUEUES_LEVEL))
         result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or USUAL_SETTINGS))
         assert isinstance(result, QueueChanged), result
         queue = self._broker.state.queues.by_id.get(result.queue_id)

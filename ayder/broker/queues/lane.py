@@ -11,7 +11,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable
 
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 
 __all__ = ["Lane"]
 
@@ -19,7 +19,7 @@ __all__ = ["Lane"]
 class Lane:
     """See the module. Implements ``Watcher``. ``on_free`` is called when something may be free earlier than was known."""
 
-    def __init__(self, ledger: Ledger, on_free: Callable[[], None]) -> None:
+    def __init__(self, ledger: InFlightRecords, on_free: Callable[[], None]) -> None:
         self.ledger = ledger
         self.leasing = False
         """Whether a lease is not applied yet: until then nobody knows what comes next."""

@@ -22,7 +22,7 @@ from ayder.broker.queues.shelf import Shelf
 from ayder.broker.queues.workers import Workers
 from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.run_cache import CachedRun
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
@@ -349,7 +349,7 @@ class Line:
                 self.looked_through += step.count
         return weight
 
-    def _alike(self, ledger: Ledger, first: int, count: int) -> tuple[int, int, bool]:
+    def _alike(self, ledger: InFlightRecords, first: int, count: int) -> tuple[int, int, bool]:
         """The first of these records, as many as are alike, and whether they had their last attempt: then they become dead
         letters."""
         settings = self.queue.settings

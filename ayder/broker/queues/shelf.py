@@ -21,7 +21,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from ayder.broker.queues.delays import Delivery
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from ayder.model.queue_steps import Step, StepKind
 
 __all__ = ["Shelf", "key_number"]
@@ -41,7 +41,7 @@ def key_number(key: bytes) -> int:
 class Shelf:
     """See the module. Implements ``Watcher``. ``on_free`` is called when something may be free earlier than was known."""
 
-    def __init__(self, ledger: Ledger, partition: int, on_free: Callable[[], None]) -> None:
+    def __init__(self, ledger: InFlightRecords, partition: int, on_free: Callable[[], None]) -> None:
         self.ledger = ledger
         self.next_unread = ledger.frontier
         """The first offset that no worker was offered."""

@@ -20,7 +20,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.ledger import ENDED, TOO_EARLY, Chunk, Ledger, LedgerImage, Refused
+from ayder.broker.state.ledger import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -60,7 +60,7 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True):
     settings: QueueSettings
     dead: int
     removed: int
-    ledgers: dict[int, LedgerImage]
+    ledgers: dict[int, InFlightImage]
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -83,7 +83,7 @@ class Queue:
     """Records that were tried for the last time."""
     removed: int = 0
     """Records that retention took before they were done with."""
-    ledgers: dict[int, Ledger] = attrs.field(factory=dict)
+    ledgers: dict[int, InFlightRecords] = attrs.field(factory=dict)
     """By partition uid; every partition has one."""
 
 
@@ -121,7 +121,7 @@ class QueueTable:
                         order=queue.settings.order,
                     )
                 keyed = settings.order == BY_KEY
-                queue.ledgers = {uid: Ledger(ledger.frontier, keyed=keyed) for uid, ledger in queue.ledgers.items()}
+                queue.ledgers = {uid: InFlightRecords(ledger.frontier, keyed=keyed) for uid, ledger in queue.ledgers.items()}
             queue.settings = settings
         return QueueChanged(queue.queue_id)
 
@@ -189,7 +189,7 @@ class QueueTable:
             _commit(queue, uid, queue.ledgers.get(uid), now_ms, groups)
         return StepsTaken(outcomes)
 
-    def _lease(self, queue: Queue, ledger: Ledger, step: Step, now_ms: int, catalogue: TopicCatalogue) -> int:
+    def _lease(self, queue: Queue, ledger: InFlightRecords, step: Step, now_ms: int, catalogue: TopicCatalogue) -> int:
         lease = self.last_lease + 1
         if step.first == ledger.frontier:
             if not _exist(queue, step, catalogue):
@@ -277,7 +277,7 @@ class QueueTable:
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
         for one in image.queues:
             keyed = one.settings.order == BY_KEY
-            ledgers = {uid: Ledger.of(ledger, keyed=keyed) for uid, ledger in one.ledgers.items()}
+            ledgers = {uid: InFlightRecords.of(ledger, keyed=keyed) for uid, ledger in one.ledgers.items()}
             table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, ledgers))
         return table
 
@@ -322,7 +322,7 @@ def _begin(queue: Queue, partition: Partition, groups: ConsumerGroups) -> None:
     """Have a queue begin after the committed offset, else at the log start."""
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
-    queue.ledgers[partition.uid] = Ledger(first, keyed=queue.settings.order == BY_KEY)
+    queue.ledgers[partition.uid] = InFlightRecords(first, keyed=queue.settings.order == BY_KEY)
 
 
 def _exist(queue: Queue, step: Step, catalogue: TopicCatalogue) -> bool:
@@ -330,7 +330,7 @@ def _exist(queue: Queue, step: Step, catalogue: TopicCatalogue) -> bool:
     return partition is not None and step.first + step.count <= partition.next_offset
 
 
-def _read(queue: Queue, ledger: Ledger, step: Step, catalogue: TopicCatalogue) -> int:
+def _read(queue: Queue, ledger: InFlightRecords, step: Step, catalogue: TopicCatalogue) -> int:
     """Records were read and are not given out; 0, and nothing changes, unless they are the next ones."""
     if step.first != ledger.frontier or not _exist(queue, step, catalogue):
         return 0
@@ -341,7 +341,7 @@ def _read(queue: Queue, ledger: Ledger, step: Step, catalogue: TopicCatalogue) -
     return 1
 
 
-def _settle(queue: Queue, ledger: Ledger, step: Step, now_ms: int) -> tuple[Refused, ...]:
+def _settle(queue: Queue, ledger: InFlightRecords, step: Step, now_ms: int) -> tuple[Refused, ...]:
     """A worker is done with records, gives them back, or wants more time; returns those that are not its own any more."""
     in_order = queue.settings.order == BY_PARTITION
     if step.kind == _ACK and not in_order and ledger.finish_all(step.first, array("Q", (step.lease,)) * step.count):
@@ -360,7 +360,7 @@ def _settle(queue: Queue, ledger: Ledger, step: Step, now_ms: int) -> tuple[Refu
     return tuple(refused)
 
 
-def _settle_each(queue: Queue, ledger: Ledger | None, step: Step, now_ms: int) -> tuple[Refused, ...]:
+def _settle_each(queue: Queue, ledger: InFlightRecords | None, step: Step, now_ms: int) -> tuple[Refused, ...]:
     """Workers are done with records, of which each has a lease of its own; returns those that are not theirs any more."""
     _, partition, first, count, lease, *_ = step
     if ledger is not None and queue.settings.order != BY_PARTITION:
@@ -373,7 +373,7 @@ def _settle_each(queue: Queue, ledger: Ledger | None, step: Step, now_ms: int) -
     return tuple(refused)
 
 
-def _refusals(ledger: Ledger | None, first: int, count: int, lease: int) -> list[Refused]:
+def _refusals(ledger: InFlightRecords | None, first: int, count: int, lease: int) -> list[Refused]:
     if ledger is None:
         return [(offset, ENDED) for offset in range(first, first + count)]
     if ledger.held(first, count, lease):
@@ -382,7 +382,7 @@ def _refusals(ledger: Ledger | None, first: int, count: int, lease: int) -> list
     return [(offset, reason) for offset, reason in found if reason]
 
 
-def _settle_held(queue: Queue, ledger: Ledger, step: Step, first: int, count: int, now_ms: int) -> None:
+def _settle_held(queue: Queue, ledger: InFlightRecords, step: Step, first: int, count: int, now_ms: int) -> None:
     if step.kind == StepKind.EXTEND:
         ledger.extend(first, count, now_ms + step.ms)
     elif step.kind == StepKind.NACK:
@@ -399,7 +399,7 @@ def _settle_held(queue: Queue, ledger: Ledger, step: Step, first: int, count: in
         ledger.finish(first, count)
 
 
-def _commit(queue: Queue, uid: int, ledger: Ledger | None, now_ms: int, groups: ConsumerGroups) -> None:
+def _commit(queue: Queue, uid: int, ledger: InFlightRecords | None, now_ms: int, groups: ConsumerGroups) -> None:
     """Have the group's committed offset follow what is done with."""
     if ledger is None or ledger.floor == 0:
         return

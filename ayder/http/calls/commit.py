@@ -24,8 +24,8 @@ from typing import Annotated, Final, NamedTuple
 
 import msgspec
 
-from ayder.broker.idle_groups import outlived_groups, removal
-from ayder.broker.rocket import RocketPartition, demand_epoch
+from ayder.broker.idle_groups import obsolete_groups, removal
+from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import Committed
@@ -133,7 +133,7 @@ def _require_same_epochs(context: Context, asked: list[list[_Commit]]) -> None:
         if isinstance(first.partition, RocketPartition):
             topic = context.broker.topic(first.topic.name)
             partitions = topic_cursors(context, topic).partitions
-            demand_epoch(first.partition.epoch, partitions[0])
+            require_epoch(first.partition.epoch, partitions[0])
 
 
 def _submit(context: Context, body: CommitBody | list[CommitBody], asked: list[list[_Commit]]) -> Answer:
@@ -195,7 +195,7 @@ def remember_start(context: Context, commits: Sequence[CommitOffset]) -> None:
     """Have groups that are reset to the start stay known, if every node of the cluster can."""
     if any(one.offset == AT_START for one in commits):
         try:
-            context.broker.proposals.put_first(context.node.levels.demand(GROUPS_LEVEL))
+            context.broker.proposals.put_first(context.node.levels.require(GROUPS_LEVEL))
         except AyderError:
             return  # until the last old node is upgraded, they are forgotten
 
@@ -224,7 +224,7 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
     if topic.storage == ROCKET:
         partition = context.rocket.partition(topic, partition_of(partition.uid))
     if body.epoch:
-        demand_epoch(body.epoch, partition)
+        require_epoch(body.epoch, partition)
     adjusted = _is_end(body, partition)
     return [_Commit(_commit_offset(body, topic, partition, offset - adjusted), topic, partition, adjusted)]
 
@@ -276,7 +276,7 @@ def make_room(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[Comm
     new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
     most = context.config.topics.max_groups
     surplus = len(sealed) + len(rocket) + len(new) - most if new else 0
-    outlived = outlived_groups(context.broker.state, surplus) if surplus > 0 else {}
+    outlived = obsolete_groups(context.broker.state, surplus) if surplus > 0 else {}
     if len(outlived) < surplus:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"this node has the {most} consumer groups it may have", max_groups=most)
     return tuple(one for group, offsets in outlived.items() for one in removal(group, offsets))

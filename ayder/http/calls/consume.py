@@ -17,7 +17,7 @@ import attrs
 import trio
 
 from ayder.broker.record_reader import Page
-from ayder.broker.rocket import RocketPartition, demand_epoch
+from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
@@ -134,7 +134,7 @@ def _read_here(
     if topic.storage == ROCKET:
         partition, groups = context.rocket.partition(topic, int(raw_partition)), context.rocket.committed()
     if options.epoch:
-        demand_epoch(options.epoch, partition)
+        require_epoch(options.epoch, partition)
     committed = None if group is None else groups.get(group, partition.uid)
     accept = request.header(b"accept") or b""
     reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
@@ -145,7 +145,7 @@ def _read_here(
             raise broker.not_ready()  # with ``consistency=local`` too: a tail ends when its node does not lead
         resumed = resume_offset(request)
         if resumed is not None and (resumed[1] or topic.storage == ROCKET):
-            demand_epoch(resumed[1], partition)
+            require_epoch(resumed[1], partition)
         return Work(lambda: _tail(reader, None if resumed is None else resumed[0]))
     start = _start_in_memory(reader)
     if start is not None:
@@ -267,7 +267,7 @@ def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
     epoch = ""
     if isinstance(partition, RocketPartition):
         epoch = partition.epoch
-        demand_epoch(epoch, partition)  # it may have ended during a long-poll
+        require_epoch(epoch, partition)  # it may have ended during a long-poll
     skipped = page.start_offset if page.start_offset > asked else None
     if skipped is not None and options.offset is not None and not reader.skips:
         _check_not_below(reader.partition, options.offset)  # retention moved the log start during this read

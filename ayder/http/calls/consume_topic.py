@@ -12,7 +12,7 @@ from __future__ import annotations
 import attrs
 import msgspec
 
-from ayder.broker.rocket import demand_epoch
+from ayder.broker.rocket import require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
@@ -67,7 +67,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
         topic = context.broker.topic(name)
         cursors = topic_cursors(context, topic)
         if options.epoch:
-            demand_epoch(options.epoch, cursors.partitions[0])
+            require_epoch(options.epoch, cursors.partitions[0])
         if cursor:
             place = _CURSOR_HEADER if resumed else "cursor"
             start: TopicPosition | None = cursors.position(cursor, place, may_be_ahead=options.local)
@@ -160,7 +160,7 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     if options.local:
         facts["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:
-        demand_epoch(cursors.epoch, cursors.partitions[0])  # it may have ended during a long-poll
+        require_epoch(cursors.epoch, cursors.partitions[0])  # it may have ended during a long-poll
         facts["epoch"] = cursors.epoch
     content_type = page_type(reader.accept)
     if content_type == JSON:

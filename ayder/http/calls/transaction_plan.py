@@ -156,12 +156,12 @@ class Plan:
             yield 5 + 3 * (self._expanded + self._receipts - before) + headers // 2
         changed = set[Hashable]()
         for number, operation in enumerate(self.operations):
-            looks_at, changes = operation.looks_at, operation.changes
-            if not changed.isdisjoint(looks_at):  # the client could not have known what to expect
+            reads, changes = operation.reads, operation.changes
+            if not changed.isdisjoint(reads):  # the client could not have known what to expect
                 text = f"operation {number}: an earlier one changes what this one depends on"
                 raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
             changed.update(changes)
-            yield 1 + (len(looks_at) + len(changes)) // 4
+            yield 1 + (len(reads) + len(changes)) // 4
         for uid, records in self.records.items():
             yield 8 + len(records) + len(self._run(uid)) // 512
 

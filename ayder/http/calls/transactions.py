@@ -148,7 +148,7 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use, room: tuple[CommitOffset, ...]) -> Response:
     """Do what must come before the first transaction, for a new group, or for values that a schema decides on."""
     broker = context.broker
-    for command in context.node.levels.demand(TRANSACTIONS_LEVEL):
+    for command in context.node.levels.require(TRANSACTIONS_LEVEL):
         await broker.execute(command)
     if room:
         await broker.execute(CommitOffsets(room))

@@ -22,7 +22,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import encoded_size
-from ayder.broker.erased_streams import STATE_KEY_BYTES, mark_key, owed_by, state_prefix
+from ayder.broker.erased_streams import STATE_KEY_BYTES, mark_key, pending_erasures, state_prefix
 from ayder.broker.state.streams import Stream
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.kv.state_machine import KvEntry, KvStateMachine
@@ -105,7 +105,7 @@ class StateEraser:
     async def run(self) -> None:
         """Apply the query's pending erasures. May raise ``StepRejected``, ``AyderError``, ``KvDamaged`` or ``SpecRefused``."""
         stream = self.stream
-        erasures = owed_by(self.broker.state, stream, self.broker.erased.done_index)
+        erasures = pending_erasures(self.broker.state, stream, self.broker.erased.done_index)
         if not erasures:
             return
         self._seq, self._metadata = stream.seq, stream.facts

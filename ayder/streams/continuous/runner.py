@@ -19,7 +19,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
-from ayder.broker.erased_streams import mark_key, owed_by, state_prefix
+from ayder.broker.erased_streams import mark_key, pending_erasures, state_prefix
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
@@ -235,7 +235,7 @@ class StreamRunner:
     # -- one round --------------------------------------------------------------------------------------------------
     async def _run_round(self, parts: _Parts) -> None:
         """Read records and commit a step if anything changed; otherwise wait for records."""
-        if owed_by(self.broker.state, self.stream, self.broker.erased.done_index):
+        if pending_erasures(self.broker.state, self.stream, self.broker.erased.done_index):
             raise StreamInterrupted("the query is restarting to remove erased records from its state")
         self._check_topics(parts)
         self._take_new_partitions(parts)

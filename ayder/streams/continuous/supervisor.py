@@ -16,7 +16,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.erased_streams import owed_by
+from ayder.broker.erased_streams import pending_erasures
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.kv.api import KvApi
@@ -180,7 +180,7 @@ class StreamSupervisor:
     def _has_work(self, stream: Stream) -> bool:
         """Return whether a query is running or has pending erasures."""
         try:
-            return stream.state == RUNNING or bool(owed_by(self.broker.state, stream, self.broker.erased.done_index))
+            return stream.state == RUNNING or bool(pending_erasures(self.broker.state, stream, self.broker.erased.done_index))
         except KvDamaged:
             return False  # skip the query until the KV store is repaired
 

@@ -102,7 +102,7 @@ def test_rot_in_a_sealed_segment_that_nobody_reads_is_found_and_repaired(tmp_pat
         oldest = cluster.nodes[name].segments[0]
         flip(oldest, oldest.stat().st_size // 2)
         assert cluster.nodes[name].wait() != 0, "goes on after its disk lost bytes"
-        assert "the scrub found bytes" in cluster.nodes[name].stderr
+        assert "scrubbing found a damaged file" in cluster.nodes[name].stderr
         assert "repairs itself from the other nodes" in cluster.nodes[name].stderr
         cluster.start(name)
         wait_whole(cluster, name)

@@ -288,12 +288,12 @@ class AofDisk:
         assert self._writing is None and snapshot is None, snapshot
         self._writing = Ready(entries, hard_state, repaired=repaired)
 
-    def sync(self, *, makes_room: bool = False) -> None:
+    def sync(self, *, frees_disk: bool = False) -> None:
         """Raises ``StorageFull`` (nothing was written), ``Crash`` (the store is poisoned)."""
         ready = self._writing
         assert ready is not None
         try:
-            placements = self._alive(lambda: self._append_or_use_the_ballast(ready, makes_room))
+            placements = self._alive(lambda: self._append_or_use_the_ballast(ready, frees_disk))
         except StorageFull:
             self._writing = None
             raise
@@ -318,13 +318,13 @@ class AofDisk:
             self.index.mark_repaired()
         return placements
 
-    def _append_or_use_the_ballast(self, ready: Ready, makes_room: bool) -> list[Placement]:
+    def _append_or_use_the_ballast(self, ready: Ready, frees_disk: bool) -> list[Placement]:
         """The rule of ``Driver._may_use_reserve``."""
         try:
             return self._append(ready)
         except StorageFull:
             only_ours = all(entry.kind is not EntryKind.BLOCK for entry in ready.entries)
-            if not (only_ours or makes_room) or not self.index.release_reserve():
+            if not (only_ours or frees_disk) or not self.index.release_reserve():
                 raise
             return self._append(ready)
 

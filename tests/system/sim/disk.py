@@ -149,12 +149,12 @@ class Disk:
             before = checksum
         self._writing = (frames, hard_state, snapshot, repaired)
 
-    def sync(self, *, makes_room: bool = False) -> None:
+    def sync(self, *, frees_disk: bool = False) -> None:
         """What was written is on the disk. Raises ``StorageFull``: nothing of it is."""
         assert self._writing is not None
         if self.failed:
             raise Crash
-        if self.full and not makes_room:
+        if self.full and not frees_disk:
             self._writing = None
             raise StorageFull("full")
         frames, hard_state, snapshot, repaired = self._writing

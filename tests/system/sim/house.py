@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from ayder.broker.eraser import Eraser
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.timekeeping import Timekeeper
 from ayder.config.loading import load_config
@@ -99,7 +99,7 @@ class House:
             loops.append(self.cleaner._collect_loop())
         if world.knobs.erasures:
             self.eraser = Eraser(
-                broker, self.cleaner, CommandLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
+                broker, self.cleaner, FeatureLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
                 directory=disk.directory,
             )  # fmt: skip
             self.eraser.done_listeners.append(lambda: world.erasing_clients.done(node))

@@ -405,16 +405,16 @@ class SimNode:
         """Raises ``Crash`` when nobody knows what the disk holds: the node halts (S-2)."""
         blocks = [entry.index for entry in ready.entries if entry.kind is EntryKind.BLOCK]
         try:
-            self.sync_disk(ready, makes_room=all(self.broker.proposals.makes_room(index) for index in blocks))
+            self.sync_disk(ready, frees_disk=all(self.broker.proposals.frees_disk(index) for index in blocks))
         except StorageFull:
             self.no_room(core)
             return
         self.written(core, ready)
 
-    def sync_disk(self, ready: Ready, *, makes_room: bool) -> None:
+    def sync_disk(self, ready: Ready, *, frees_disk: bool) -> None:
         """The write ends."""
         del ready
-        self.disk.sync(makes_room=makes_room)
+        self.disk.sync(frees_disk=frees_disk)
 
     def no_room(self, core: Consensus) -> None:
         """Nothing was written: alone, nothing happened; in a group others may hold it, so it is tried again (S-9)."""

@@ -13,7 +13,7 @@ import ayder.broker.state.machine as state_machine
 from ayder.broker.broker import Broker
 from ayder.broker.proposals import Proposals
 from ayder.broker.state.groups import ConsumerGroups
-from ayder.broker.state.machine import Appended, BatchJudged, StateMachine
+from ayder.broker.state.machine import Appended, BatchChecked, StateMachine
 from ayder.broker.state.partition import IdempotencyWindow, Partition, Seen
 from ayder.broker.undecided_blocks import UndecidedBlocks
 from ayder.model.commands import BatchHead
@@ -49,7 +49,7 @@ def _duplicate_by_key_alone(first: Seen, digest: bytes) -> Any:
 
 
 def _every_batch_is_new(self: StateMachine, head: BatchHead, entry: LogEntry) -> Any:
-    return BatchJudged(False)
+    return BatchChecked(False)
 
 
 def _commits_go_back(self: ConsumerGroups, group: str, uid: int, offset: int, *, reset: bool) -> bool:
@@ -247,7 +247,7 @@ def _snapshot_of_founders(message: Any) -> list[bytes]:
 PART_MUTANTS: tuple[Mutant, ...] = (
     Mutant("idempotency keys not in the checkpoint", ((IdempotencyWindow, "__init__", _window_restored_empty),), seeds=10),
     Mutant("another body under a used key is a duplicate", ((state_machine, "_duplicate", _duplicate_by_key_alone),), seeds=2),
-    Mutant("batches are not recognised", ((StateMachine, "_judge_batch", _every_batch_is_new),), seeds=2),
+    Mutant("batches are not recognised", ((StateMachine, "_check_batch", _every_batch_is_new),), seeds=2),
     Mutant("a node forgets keys by itself", ((IdempotencyWindow, "add", _evict_by_own_clock),), seeds=3),
     Mutant("commits go back", ((ConsumerGroups, "commit", _commits_go_back),), seeds=1),
     Mutant("log starts go back", ((Partition, "trim", _trims_go_back),), seeds=3),

@@ -79,13 +79,13 @@ class StartingNode(SimNode):
             self.world.note("older copy", self.name)
         assert not core.rollback.contradiction, ("R-16: acknowledged entries were lost", self, core.rollback.contradiction)
 
-    def sync_disk(self, ready: Ready, *, makes_room: bool) -> None:
+    def sync_disk(self, ready: Ready, *, frees_disk: bool) -> None:
         """The order of ``WriteCalls.append``."""
         if ready.remembered is not None and self.start_file is not None:
             self.start_file.remember(ready.remembered)
         if ready.damaged_incarnation:
             self.mark_damaged(ready.damaged_incarnation)
-        super().sync_disk(ready, makes_room=makes_room)
+        super().sync_disk(ready, frees_disk=frees_disk)
 
     def mark_damaged(self, incarnation: int) -> None:
         """Only a disk that was exchanged is found to be an older copy."""

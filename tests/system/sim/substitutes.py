@@ -104,11 +104,11 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
     yield snapshot_stream, "KEEP_S", 2.0
     yield snapshot_stream, "_PIN_RETRY_S", 0.1
     yield log_cleaner, "_COLLECT_INTERVAL_S", 0.15
-    yield log_cleaner, "_COLLECT_SHARE", 0
+    yield log_cleaner, "_PAUSE_FACTOR", 0
     yield log_cleaner, "_FULL_RETRY_S", 0.1
     yield log_cleaner, "_FULL_S", 0.5
     yield log_cleaner, "_RECLAIM_S", 1.0
-    yield log_cleaner, "_ENTRY_LOOK_S", 0.02
+    yield log_cleaner, "_ENTRY_POLL_S", 0.02
     yield log_cleaner, "_MIN_WASTE_BYTES", 1
     yield expiry_loop, "_TICK_MS", 60
     yield kv_flusher, "_IDLE_POLL_S", 0.08
@@ -116,12 +116,12 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
     yield kv_flusher, "_FULL_RETRY_S", 0.1
     yield kv_flusher, "_EXPORT_CHECK_INTERVAL_S", 0.3
     yield expiry_loop, "_EXPIRY_TIMEOUT_MS", 500
-    yield eraser, "_LOOK_INTERVAL_S", 0.1
+    yield eraser, "_POLL_INTERVAL_S", 0.1
     yield eraser, "_RETRY_S", 0.1
     yield eraser, "load_erased", lambda directory: load_erased(directory, disks.files(directory))
     yield eraser, "save_erased", lambda directory, until: save_erased(directory, until, disks.files(directory))
     yield eraser, "forget_erased", lambda directory: forget_erased(directory, disks.files(directory))
-    yield eraser, "_PARTS_LOOK_S", 0.0
+    yield eraser, "_PARTS_CHECK_INTERVAL_S", 0.0
     yield eraser, "_KEPT_PARTS_S", 0.5
     yield eraser, "has_received", lambda directory: has_received(directory, disks.files(directory))
     yield eraser, "pinned_files", lambda directory: pinned_files(directory, disks.files(directory))

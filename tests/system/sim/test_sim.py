@@ -89,7 +89,7 @@ def test_transactions_happen_one_after_the_other_or_not_at_all() -> None:
 
 @pytest.mark.parametrize("operation", [Append, Commit])
 def test_transactions_that_are_not_judged_are_noticed(operation: type[Append | Commit], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(operation, "judge", lambda *_: None)
+    monkeypatch.setattr(operation, "evaluate", lambda *_: None)
     with pytest.raises(Failure, match="X-2"):
         transactions(range(12))
 

@@ -130,10 +130,10 @@ class WholeDisk(AofDisk):
         assert self._writing is None
         self._writing = Ready(entries, hard_state, snapshot, repaired=repaired)
 
-    def sync(self, *, makes_room: bool = False) -> None:
+    def sync(self, *, frees_disk: bool = False) -> None:
         """See ``AofDisk``."""
         ready = self._writing
-        super().sync(makes_room=makes_room)
+        super().sync(frees_disk=frees_disk)
         assert ready is not None
         if ready.snapshot is not None:
             self.installs += 1
