@@ -412,7 +412,7 @@ class Driver:
             return True
         if self._probing_for_space:
             return False
-        return all(entry.kind is not EntryKind.BLOCK or self._source.makes_room(entry.index) for entry in ready.entries)
+        return all(entry.kind is not EntryKind.BLOCK or self._source.frees_disk(entry.index) for entry in ready.entries)
 
     def _keep_written(self, entries: tuple[LogEntry, ...], placements: list[Placement], size: int) -> None:
         """Keep written entries in memory until they are committed, replacing any with the same or a later index.

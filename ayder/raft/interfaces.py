@@ -30,7 +30,7 @@ class BlockSource(Protocol):
         """Return how many fewer requests are pending than the last applied block had. Their clients may soon send more."""
         ...
 
-    def makes_room(self, index: LogIndex) -> bool:
+    def frees_disk(self, index: LogIndex) -> bool:
         """Return whether the block in flight at ``index`` contains only commands that free disk space."""
         ...
 

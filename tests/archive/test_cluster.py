@@ -58,7 +58,7 @@ async def restored(
 
 async def test_erased_data_is_gone_after_a_leader_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive waits for the member that is down. A member restored from it afterwards has the same data as the others."""
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     archive = tmp_path / "archive"
     archive.mkdir()
     settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
@@ -130,7 +130,7 @@ async def test_restoring_a_member_and_then_a_new_cluster(tmp_path: Path) -> None
 @pytest.mark.soak
 async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members restored to a time during the outage agree on the appended erasure, and drop the erased row."""
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
     archive = tmp_path / "archive"
     archive.mkdir()

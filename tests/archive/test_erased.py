@@ -22,7 +22,7 @@ BODY: dict[str, Any] = {"keys": [KEY.decode()], "topics": "*", "stored": [{"name
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 0.05)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
 
 
@@ -81,7 +81,7 @@ async def test_erased_data_leaves_the_archive_and_every_point_in_time_stays_rest
 
 async def test_a_restore_to_an_earlier_time_omits_data_erased_since(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as patched:
-        patched.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)  # the local files are not rewritten, so neither is the archive
+        patched.setattr(eraser, "_POLL_INTERVAL_S", 1e6)  # the local files are not rewritten, so neither is the archive
         async with archiving(tmp_path / "a") as client:
             moment = await filled(client)
             await client.post("/broker/erase", BODY)

@@ -103,7 +103,7 @@ def erase(root: Path, steps: int = 1 << 30) -> None:
 async def test_every_point_in_time_can_be_restored_after_a_crash_at_any_step(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
         await client.post("/broker/erase", BODY)
@@ -138,7 +138,7 @@ async def test_every_point_in_time_can_be_restored_after_a_crash_at_any_step(
 
 
 async def test_erasure_resumes_after_bucket_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     async with archiving(tmp_path / "a") as client:
         moment = await filled(client)
         await client.post("/broker/erase", BODY)
@@ -159,7 +159,7 @@ async def test_erasure_resumes_after_bucket_errors(tmp_path: Path, monkeypatch: 
 
 
 async def test_leftover_chunks_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_LOOK_INTERVAL_S", 1e6)
+    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)
     monkeypatch.setattr(ErasurePass, "_drop_chunks", lambda _self: None)
     async with archiving(tmp_path / "a") as client:
         await filled(client)

@@ -12,7 +12,7 @@ from typing import Final
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.queues.handout import LeasedBatch, ReceiveOptions, Settlement, empty_batch
 from ayder.broker.queues.last_attempts import (
     NackPlan,
@@ -49,7 +49,7 @@ _SHORT_READ_BYTES: Final = 256 << 10
 class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, levels: CommandLevels) -> None:
+    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels) -> None:
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
@@ -95,7 +95,7 @@ class QueueCoordinator:
                 f"cannot create the queue: the limit of {limit} queues (topics.max_groups) is reached; delete unused groups",
                 max_groups=limit,
             )
-        self._broker.proposals.put_first(self._levels.demand(QUEUES_LEVEL))
+        self._broker.proposals.put_first(self._levels.require(QUEUES_LEVEL))
         result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
         assert isinstance(result, QueueChanged), result
         queue = self._broker.state.queues.by_id.get(result.queue_id)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Callable
 
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 
 __all__ = ["ExclusivePartition"]
 
@@ -17,7 +17,7 @@ class ExclusivePartition:
     ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
-    def __init__(self, records: Ledger, on_available: Callable[[], None]) -> None:
+    def __init__(self, records: InFlightRecords, on_available: Callable[[], None]) -> None:
         self.records = records
         self.leasing = False
         """Whether a lease has been proposed but not applied. The next record is unknown until it is."""

@@ -18,7 +18,7 @@ from heapq import heappop, heappush
 from typing import Final
 
 from ayder.broker.queues.delays import Delivery
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from ayder.model.queue_steps import QueueOp, QueueOpKind
 
 __all__ = ["SharedPartition", "key_hash"]
@@ -41,7 +41,7 @@ class SharedPartition:
     Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
-    def __init__(self, records: Ledger, partition: int, on_available: Callable[[], None]) -> None:
+    def __init__(self, records: InFlightRecords, partition: int, on_available: Callable[[], None]) -> None:
         self.records = records
         self.next_unread = records.frontier
         """The first offset that has not been offered to any worker."""

@@ -23,7 +23,7 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.ledger import ENDED, TOO_EARLY, Chunk, Ledger, LedgerImage, Refused
+from ayder.broker.state.ledger import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
@@ -67,7 +67,7 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True):
     settings: QueueSettings
     dead: int
     removed: int
-    in_flight: dict[int, LedgerImage]
+    in_flight: dict[int, InFlightImage]
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -90,7 +90,7 @@ class Queue:
     """Number of records that were dead-lettered."""
     removed: int = 0
     """Number of records that retention removed before they were acknowledged."""
-    in_flight: dict[int, Ledger] = attrs.field(factory=dict)
+    in_flight: dict[int, InFlightRecords] = attrs.field(factory=dict)
     """The in-flight records of every partition, keyed by partition uid."""
 
 
@@ -129,7 +129,7 @@ class QueueTable:
                         order=queue.settings.order,
                     )
                 keyed = settings.order == BY_KEY
-                queue.in_flight = {uid: Ledger(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()}
+                queue.in_flight = {uid: InFlightRecords(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()}
             queue.settings = settings
         return QueueChanged(queue.queue_id)
 
@@ -197,7 +197,7 @@ class QueueTable:
             _commit(queue, uid, queue.in_flight.get(uid), now_ms, groups)
         return OpsApplied(outcomes)
 
-    def _lease(self, queue: Queue, records: Ledger, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
+    def _lease(self, queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
         lease = self.last_lease + 1
         if op.first == records.frontier:
             if not _records_exist(queue, op, catalogue):
@@ -285,7 +285,7 @@ class QueueTable:
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
         for one in image.queues:
             keyed = one.settings.order == BY_KEY
-            in_flight = {uid: Ledger.of(records, keyed=keyed) for uid, records in one.in_flight.items()}
+            in_flight = {uid: InFlightRecords.of(records, keyed=keyed) for uid, records in one.in_flight.items()}
             table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, in_flight))
         return table
 
@@ -330,7 +330,7 @@ def _start_partition(queue: Queue, partition: Partition, groups: ConsumerGroups)
     """Start a queue's partition after the committed offset, or at the log start if that is later or nothing is committed."""
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
-    queue.in_flight[partition.uid] = Ledger(first, keyed=queue.settings.order == BY_KEY)
+    queue.in_flight[partition.uid] = InFlightRecords(first, keyed=queue.settings.order == BY_KEY)
 
 
 def _records_exist(queue: Queue, op: QueueOp, catalogue: TopicCatalogue) -> bool:
@@ -338,7 +338,7 @@ def _records_exist(queue: Queue, op: QueueOp, catalogue: TopicCatalogue) -> bool
     return partition is not None and op.first + op.count <= partition.next_offset
 
 
-def _park_or_skip(queue: Queue, records: Ledger, op: QueueOp, catalogue: TopicCatalogue) -> int:
+def _park_or_skip(queue: Queue, records: InFlightRecords, op: QueueOp, catalogue: TopicCatalogue) -> int:
     """Apply a park or skip operation and return 1. Return 0 and change nothing unless it covers the next unread records."""
     if op.first != records.frontier or not _records_exist(queue, op, catalogue):
         return 0
@@ -349,7 +349,7 @@ def _park_or_skip(queue: Queue, records: Ledger, op: QueueOp, catalogue: TopicCa
     return 1
 
 
-def _settle(queue: Queue, records: Ledger, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
+def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Apply an acknowledgement, nack, extension or dead-letter operation, and return the receipts that were rejected."""
     in_order = queue.settings.order == BY_PARTITION
     if op.kind == _ACK and not in_order and records.finish_all(op.first, array("Q", (op.lease,)) * op.count):
@@ -368,7 +368,7 @@ def _settle(queue: Queue, records: Ledger, op: QueueOp, now_ms: int) -> tuple[Re
     return tuple(refused)
 
 
-def _settle_each(queue: Queue, records: Ledger | None, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
+def _settle_each(queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
     """Acknowledge consecutive records that each have their own lease, and return the receipts that were rejected."""
     _, partition, first, count, lease, *_ = op
     if records is not None and queue.settings.order != BY_PARTITION:
@@ -381,7 +381,7 @@ def _settle_each(queue: Queue, records: Ledger | None, op: QueueOp, now_ms: int)
     return tuple(refused)
 
 
-def _refusals(records: Ledger | None, first: int, count: int, lease: int) -> list[Refused]:
+def _refusals(records: InFlightRecords | None, first: int, count: int, lease: int) -> list[Refused]:
     if records is None:
         return [(offset, ENDED) for offset in range(first, first + count)]
     if records.held(first, count, lease):
@@ -390,7 +390,7 @@ def _refusals(records: Ledger | None, first: int, count: int, lease: int) -> lis
     return [(offset, reason) for offset, reason in found if reason]
 
 
-def _settle_held(queue: Queue, records: Ledger, op: QueueOp, first: int, count: int, now_ms: int) -> None:
+def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int, count: int, now_ms: int) -> None:
     if op.kind == QueueOpKind.EXTEND:
         records.extend(first, count, now_ms + op.ms)
     elif op.kind == QueueOpKind.NACK:
@@ -407,7 +407,7 @@ def _settle_held(queue: Queue, records: Ledger, op: QueueOp, first: int, count: 
         records.finish(first, count)
 
 
-def _commit(queue: Queue, uid: int, records: Ledger | None, now_ms: int, groups: ConsumerGroups) -> None:
+def _commit(queue: Queue, uid: int, records: InFlightRecords | None, now_ms: int, groups: ConsumerGroups) -> None:
     """Advance the group's committed offset to just before the first unfinished record."""
     if records is None or records.floor == 0:
         return
