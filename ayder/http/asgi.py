@@ -1,19 +1,18 @@
-"""The ASGI application, and the replacement of hypercorn's connections: ``hypercorn --worker-class trio ayder.http.asgi:app``.
+"""The ASGI application, run with ``hypercorn --worker-class trio ayder.http.asgi:app``.
 
-Owns: the ASGI callable, its lifespan (which is the node's), and which implementation serves which protocol under hypercorn. Must
-not know: routes. The only importer of hypercorn.
+The node starts and stops with the ASGI lifespan. This is the only module that imports hypercorn.
 
-Hypercorn 0.18 on Trio by itself lets any client end the process with three small packets, goes on serving after the node failed
-in its lifespan, never stops while a client does not read, and ends an HTTP/2 connection when one request on it is refused before
-its body came. So importing this module replaces hypercorn's ``TCPServer`` and ``H2Protocol`` by subclasses: an exception in a
-connection closes that connection only, HTTP/1.1 (plain or over TLS) is served by ``connection/http1.py``, HTTP/2 and Upgrade by
-hypercorn, every write has a stall deadline, and stopping has a deadline. If
-hypercorn's internals differ from what the subclass needs, nothing is replaced, a warning says so, and every request comes as
-plain ASGI.
+Hypercorn 0.18 on Trio has four problems: any client can crash the process with three small packets; it keeps serving after
+the lifespan task fails; it never shuts down while a client is not reading; and it closes a whole HTTP/2 connection when one
+request is rejected before its body has arrived. Importing this module therefore replaces hypercorn's ``TCPServer`` and
+``H2Protocol`` with subclasses. With them, an exception closes only the affected connection, and both writes and shutdown have
+deadlines. HTTP/1.1 (plain or over TLS) is served by ``connection/http1.py``; HTTP/2 and Upgrade are left to hypercorn. If
+hypercorn's internals are not what the subclasses expect, nothing is replaced, a warning is issued, and all requests use plain
+ASGI.
 
-Invariants: when the node's tasks fail the process ends (``LifespanFailureError``); no client can end it.
+Invariants: the process exits if the node's tasks fail (``LifespanFailureError``), and no client can make it exit.
 
-Source: ASGI 3.0 (lifespan, HTTP); hypercorn 0.18 `trio/run.py`, `trio/tcp_server.py`, `protocol/h2.py`.
+References: ASGI 3.0 (lifespan, HTTP); hypercorn 0.18 ``trio/run.py``, ``trio/tcp_server.py`` and ``protocol/h2.py``.
 """
 
 from __future__ import annotations
@@ -58,52 +57,55 @@ from ayder.node.survivors import freeze_survivors
 from ayder.raft.poller import Poller
 from ayder.runtime.tls import TlsSocket, TlsStream
 
-__all__ = ["AsgiLaunch", "GuardedServer", "Opened", "app", "install"]
+__all__ = ["AsgiLaunch", "GuardedServer", "RunningNode", "app", "install"]
 
 TCP_SERVER_PARAMETERS = ["self", "app", "config", "context", "state", "stream"]
-"""Of the constructor that ``GuardedServer`` inherits."""
-STALL_PIECE_BYTES = 65536
-"""Written at once under the stall deadline."""
+"""The expected parameters of the constructor that ``GuardedServer`` inherits."""
+WRITE_CHUNK_BYTES = 65536
+"""Maximum size of one write. The write stall timeout applies to each write separately."""
 DRAIN_MARGIN_S = 1.0
-"""How much longer hypercorn waits for connections than the node drains them."""
+"""Seconds that hypercorn waits for connections to close, in addition to the node's drain timeout."""
 logger = logging.getLogger("ayder.http.asgi")
 
 
-class Opened(Protocol):
-    """A running node as the launch needs it."""
+class RunningNode(Protocol):
+    """The interface of a running node that ``AsgiLaunch`` uses."""
 
     @property
     def application(self) -> Application:
-        """The application that servers call."""
+        """The application that handles requests."""
         ...
 
     @property
     def poller(self) -> Poller | None:
-        """The poller of the node; ``None``: the server needs one of its own."""
+        """The node's poller, or ``None`` if the server must create its own."""
         ...
 
     def add_server(self, server: ServerState) -> None:
-        """Add a server that answers for the node."""
+        """Register a server that handles requests for the node."""
         ...
 
     async def wait_ready(self) -> None:
-        """Wait until the node can answer."""
+        """Wait until the node can serve requests."""
         ...
 
     async def begin_stop(self) -> None:
-        """Let another node lead, then refuse new requests; those in flight still finish."""
+        """Transfer leadership, then reject new requests. Requests in progress still complete."""
         ...
 
 
-Open = Callable[[], AbstractAsyncContextManager[tuple[Opened, HttpConfig]]]
+NodeOpener = Callable[[], AbstractAsyncContextManager[tuple[RunningNode, HttpConfig]]]
 
 
 class AsgiLaunch:
-    """The ASGI callable of one node. ``open_node`` yields the running node and the HTTP settings; leaving it stops the node."""
+    """The ASGI callable for one node.
 
-    def __init__(self, open_node: Open) -> None:
+    ``open_node`` returns a context manager that yields the running node and its HTTP settings, and stops the node on exit.
+    """
+
+    def __init__(self, open_node: NodeOpener) -> None:
         self._open_node = open_node
-        self._node: Opened | None = None
+        self._node: RunningNode | None = None
         self._tasks: trio.Nursery | None = None
         self._hypercorn_connections: set[GuardedServer] = set()
         self._stopping = False
@@ -115,7 +117,7 @@ class AsgiLaunch:
         if scope["type"] == "lifespan":
             await self._lifespan(receive, send)
         elif scope["type"] == "http":
-            assert self.server is not None, "the lifespan has started"
+            assert self.server is not None, "lifespan startup must complete before the first request"
             await answer_request(self.server, scope, receive, send)
         elif scope["type"] == "websocket":
             await receive()
@@ -145,7 +147,7 @@ class AsgiLaunch:
         except Exception as error:
             causes = _expected_causes(error)
             if running or not causes or self._worker is None:
-                # Hypercorn logs any other exception and goes on serving without a node.
+                # Hypercorn would only log any other exception type, and keep serving without a node.
                 logger.critical("the node %s: %r", "failed" if running else "did not start", error, exc_info=error)
                 raise LifespanFailureError("run" if running else "startup", repr(error)) from error
             for cause in causes:
@@ -154,11 +156,11 @@ class AsgiLaunch:
         finally:
             self.server = None
         if self._worker is not None and self._worker.cancel_called:
-            await trio.sleep_forever()  # if this ended, hypercorn would say that it serves
+            await trio.sleep_forever()  # if this task returned, hypercorn would log that it is serving
         await send({"type": "lifespan.shutdown.complete"})
 
     async def run_worker(self, serve: Callable[[], Awaitable[None]]) -> None:
-        """Run hypercorn's worker. If the node refuses to start, it ends with status 1, not with the traceback of an exception."""
+        """Run hypercorn's worker. If the node fails to start, exit with status 1 instead of printing a traceback."""
         with trio.CancelScope() as self._worker:
             await serve()
         if self._worker.cancelled_caught:
@@ -167,7 +169,7 @@ class AsgiLaunch:
     # --- stopping
 
     def drain_on(self, terminated: Any) -> None:
-        """Drain all connections once hypercorn's ``terminated`` event is set. Repeatable."""
+        """Drain all connections once hypercorn's ``terminated`` event is set. Idempotent."""
         if not self._stopping and self._tasks is not None:
             self._stopping = True
             self._tasks.start_soon(self._drain_when, terminated)
@@ -182,7 +184,7 @@ class AsgiLaunch:
         server.drain()
         with trio.move_on_at(deadline):
             await server.wait_until_empty()
-            await trio.sleep_forever()  # until hypercorn's own connections end and the lifespan with them
+            await trio.sleep_forever()  # cancelled when hypercorn's own connections close and the lifespan ends
         for connection in tuple(server.connections):
             connection.lost()
         for guarded in tuple(self._hypercorn_connections):
@@ -193,7 +195,7 @@ class AsgiLaunch:
         self._hypercorn_connections.add(server)
 
     def leave(self, server: GuardedServer) -> None:
-        """Forget it: it is over."""
+        """Unregister a connection that has closed."""
         self._hypercorn_connections.discard(server)
 
 
@@ -203,18 +205,18 @@ class GuardedServer(TCPServer):
     stream: Any  # plain, TLS or ``_Prefixed``; hypercorn declares TLS
 
     async def run(self) -> None:
-        """Serve the connection. Exceptions are logged, not raised: they would end the process."""
+        """Serve the connection. Exceptions are logged instead of raised, because they would terminate the process."""
         stream = self.stream
         try:
             await self._run_guarded()
         except* Exception as group:
-            logger.error("a connection broke: %r", group, exc_info=group)
+            logger.error("a connection failed with an unexpected error: %r", group, exc_info=group)
         finally:
-            if self.stream is not stream:  # hypercorn closes only the stream it made
+            if self.stream is not stream:  # hypercorn closes only the stream that it created
                 await trio.aclose_forcefully(self.stream)
 
     def _launch(self) -> AsgiLaunch | None:
-        """The application that hypercorn has wrapped, if it is an ``AsgiLaunch``."""
+        """Return the application that hypercorn wraps if it is an ``AsgiLaunch``, otherwise ``None``."""
         launch = getattr(self.app, "app", None)
         return launch if isinstance(launch, AsgiLaunch) else None
 
@@ -224,7 +226,7 @@ class GuardedServer(TCPServer):
             await super().run()
             return
         launch.drain_on(self.context.terminated)
-        # Hypercorn would cut off what is open after 3 s, before the node has stopped by its own deadline.
+        # By default hypercorn closes connections after 3 s, which may be before the node's drain timeout.
         drain_s = launch.server.config.drain_timeout_ms / 1000
         self.config.graceful_timeout = max(self.config.graceful_timeout, drain_s + DRAIN_MARGIN_S)
         if is_reserved(self._socket().fileno()):
@@ -232,21 +234,21 @@ class GuardedServer(TCPServer):
         try:
             peer = str(self._socket().getpeername()[0])
         except (OSError, IndexError):
-            peer = ""  # disconnected already, or a UNIX socket
+            peer = ""  # already disconnected, or a UNIX socket
         if not launch.clients.admit(peer):
-            await self._turn_away(launch.server)
+            await self._reject(launch.server)
             return
         try:
             await self._serve(launch, launch.server, peer)
         finally:
             launch.clients.leave(peer)
 
-    async def _turn_away(self, server: ServerState) -> None:
+    async def _reject(self, server: ServerState) -> None:
         if not isinstance(self.stream, trio.SSLStream):
             await reject_client(server, self._take_socket())
 
     async def _serve(self, launch: AsgiLaunch, server: ServerState, peer: str) -> None:
-        """Choose the protocol, by ALPN over TLS, by the first bytes on a plain connection, and serve it."""
+        """Detect the protocol (by ALPN over TLS, otherwise from the first bytes) and serve the connection."""
         if isinstance(self.stream, trio.SSLStream):
             tls = await accept_tls(self._take_socket(), self.stream.context, self.config.ssl_handshake_timeout)
             if tls is None:
@@ -269,7 +271,7 @@ class GuardedServer(TCPServer):
             launch.leave(self)
 
     async def _read_data(self) -> None:
-        """As hypercorn's, but a connection without a request for ``idle_timeout_ms`` ends, even if single bytes arrive."""
+        """Read like hypercorn, but close after ``idle_timeout_ms`` without a request, even if bytes trickle in."""
         launch = self._launch()
         if launch is None or launch.server is None:
             await super()._read_data()
@@ -295,27 +297,27 @@ class GuardedServer(TCPServer):
         await self.protocol.handle(Closed())
 
     def _busy(self) -> bool:
-        spoken = self.protocol.protocol
-        return bool(getattr(spoken, "streams", None) or getattr(spoken, "stream", None))
+        protocol = self.protocol.protocol
+        return bool(getattr(protocol, "streams", None) or getattr(protocol, "stream", None))
 
     async def protocol_send(self, event: Event) -> None:
-        """As hypercorn's, but a client that reads nothing for ``write_stall_timeout_ms`` is disconnected."""
+        """Send like hypercorn, but disconnect a client that reads nothing for ``write_stall_timeout_ms``."""
         launch = self._launch()
         if not isinstance(event, RawData) or launch is None or launch.server is None:
             await super().protocol_send(event)
             return
         async with self.send_lock:
-            if not await self._send_pieces(event.data, launch.server.write_stall_timeout):
+            if not await self._send_chunks(event.data, launch.server.write_stall_timeout):
                 self.cut()
                 await self.protocol.handle(Closed())
 
-    async def _send_pieces(self, data: bytes, seconds: float) -> bool:
+    async def _send_chunks(self, data: bytes, seconds: float) -> bool:
         view = memoryview(data)
         try:
-            for start in range(0, len(view), STALL_PIECE_BYTES):
-                # Shielded as in hypercorn: a frame must not be cut in two by a cancelled stream of the same connection.
+            for start in range(0, len(view), WRITE_CHUNK_BYTES):
+                # Shielded as in hypercorn: cancelling one stream must not leave a partial frame on the shared connection.
                 with trio.CancelScope(shield=True, deadline=trio.current_time() + seconds) as scope:
-                    await self.stream.send_all(view[start : start + STALL_PIECE_BYTES])
+                    await self.stream.send_all(view[start : start + WRITE_CHUNK_BYTES])
                 if scope.cancelled_caught:
                     return False
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -323,7 +325,7 @@ class GuardedServer(TCPServer):
         return True
 
     def cut(self) -> None:
-        """Disconnect the client: pending reads and writes then fail."""
+        """Disconnect the client, so that pending reads and writes fail."""
         try:
             self._socket().shutdown(socket.SHUT_RDWR)
         except OSError:
@@ -340,17 +342,17 @@ class GuardedServer(TCPServer):
 
 
 class GuardedH2Protocol(H2Protocol):
-    """Hypercorn's HTTP/2, on which the rest of a refused request harms no other."""
+    """Hypercorn's HTTP/2 protocol, patched so that the unread body of a rejected request does not affect other streams."""
 
-    def __init__(self, *args: Any, **named: Any) -> None:
-        super().__init__(*args, **named)
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
         self.streams = AnsweredStreams(self._reset)
 
     def _reset(self, number: int) -> None:
         try:
             self.connection.reset_stream(number, ErrorCodes.NO_ERROR)
         except ProtocolError:
-            pass  # the client has ended it
+            pass  # the client has already closed the stream
 
 
 class _NegotiatedTls(TlsStream):
@@ -369,7 +371,10 @@ class _NegotiatedTls(TlsStream):
 
 
 class _Prefixed:
-    """A stream that first returns bytes which were read before. It has no ``do_handshake``: so hypercorn knows plain TCP."""
+    """A stream that first replays bytes that were already read.
+
+    It must not define ``do_handshake``, because hypercorn uses that attribute to detect TLS.
+    """
 
     def __init__(self, stream: trio.SocketStream, already_read: bytes) -> None:
         self._stream = stream
@@ -393,21 +398,21 @@ class _Prefixed:
 
 
 def _expected_causes(error: Exception) -> list[Exception]:
-    """The causes of a refused start, if their messages say everything: ayder's own errors and those of the system."""
+    """Return the causes of a startup failure if all are ayder or OS errors, which need no traceback; otherwise ``[]``."""
     if isinstance(error, ExceptionGroup):
         found = [_expected_causes(part) for part in error.exceptions]
         return [cause for causes in found for cause in causes] if all(found) else []
     return [error] if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == "ayder" else []
 
 
-async def _worker_serve(app: Any, *arguments: Any, **named: Any) -> None:
-    """Hypercorn's function of this name, for the command ``hypercorn``."""
-    serve = partial(hypercorn_worker_serve, app, *arguments, **named)
+async def _worker_serve(app: Any, *arguments: Any, **kwargs: Any) -> None:
+    """Wrap hypercorn's ``worker_serve``, which the ``hypercorn`` command calls, to add signal handling and an exit status."""
+    serve = partial(hypercorn_worker_serve, app, *arguments, **kwargs)
     launch = getattr(app, "app", None)
     if not isinstance(launch, AsgiLaunch):
         await serve()
-    elif named.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
-        # With --workers 0, the only mode that passes on the exit status, hypercorn handles no signals on Trio.
+    elif kwargs.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
+        # Only --workers 0 preserves the exit status, and in that mode hypercorn does not handle signals on Trio.
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             await launch.run_worker(partial(serve, shutdown_trigger=partial(anext, signals)))
     else:
@@ -415,12 +420,12 @@ async def _worker_serve(app: Any, *arguments: Any, **named: Any) -> None:
 
 
 def install() -> bool:
-    """Replace hypercorn's connections by the guarded ones. Returns whether that was possible; if not, it warns."""
+    """Patch hypercorn with the guarded connection classes. Warn and return ``False`` if its version is incompatible."""
     module: Any = hypercorn.trio.run
     protocols: Any = hypercorn.protocol
     if module.TCPServer is GuardedServer:
         return True
-    fits = (
+    is_compatible = (
         module.TCPServer is TCPServer
         and protocols.H2Protocol is H2Protocol
         and list(inspect.signature(TCPServer.__init__).parameters) == TCP_SERVER_PARAMETERS
@@ -428,9 +433,11 @@ def install() -> bool:
         and inspect.iscoroutinefunction(TCPServer.protocol_send)
         and inspect.iscoroutinefunction(getattr(TCPServer, "_read_data", None))
     )
-    if not fits:
+    if not is_compatible:
         warnings.warn(
-            "this hypercorn cannot be guarded: plain ASGI, slower and open to hostile packets", RuntimeWarning, stacklevel=2
+            "this hypercorn version cannot be patched; using plain ASGI, which is slower and which malformed packets can crash",
+            RuntimeWarning,
+            stacklevel=2,
         )
         return False
     module.TCPServer = GuardedServer
@@ -440,8 +447,8 @@ def install() -> bool:
 
 
 @asynccontextmanager
-async def _open_real_node() -> AsyncIterator[tuple[Opened, HttpConfig]]:
-    """The node of this process's settings (environment, and the TOML file ``AYDER_CONFIG`` names)."""
+async def _open_real_node() -> AsyncIterator[tuple[RunningNode, HttpConfig]]:
+    """Open the node configured by the environment and by the TOML file that ``AYDER_CONFIG`` names."""
     launch.refuse_optimised()
     raise_limit()
     share_heaps()
@@ -449,11 +456,14 @@ async def _open_real_node() -> AsyncIterator[tuple[Opened, HttpConfig]]:
     set_up_logging(config.logging)
     async with open_node(config) as node, trio.open_nursery() as nursery:
         if generated is not None:
-            logger.info("no token is configured: clients use the one in a file", extra={"file": launch.token_path(config)})
+            logger.info(
+                "no token is configured; clients must use the generated token in the token file",
+                extra={"file": launch.token_path(config)},
+            )
         if multiprocessing.parent_process() is not None:  # hypercorn's parent process discards its workers' exit status
             logger.warning("hypercorn exits with status 0 if this node fails: pass --workers 0, or restart it on every exit")
         served = ServedNode(node)
-        nursery.start_soon(served.renewals.run)  # the certificate for clients is hypercorn's
+        nursery.start_soon(served.reloader.run)  # hypercorn manages the HTTPS certificate, so it is not reloaded here
         nursery.start_soon(freeze_survivors)
         yield served, config.http
         nursery.cancel_scope.cancel()

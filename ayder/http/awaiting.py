@@ -1,7 +1,4 @@
-"""Waiting for the response of an answer of any kind, for callers that run in a task anyway.
-
-Must not know: connections, routes.
-"""
+"""Awaits any kind of handler result, for callers that already run in their own task."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ __all__ = ["response_of"]
 
 
 async def response_of(answer: Answer) -> Response:
-    """The response, as soon as it is available. A ``Deferred`` is abandoned when the caller is cancelled."""
+    """Wait for the response and return it. If the caller is cancelled, a ``Deferred`` is abandoned."""
     if isinstance(answer, Response):
         return answer
     if isinstance(answer, Work):

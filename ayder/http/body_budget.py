@@ -17,7 +17,7 @@ __all__ = ["BodyBudget", "Reservation"]
 
 
 class BodyBudget:
-    """The bytes that all requests of a node hold. Worker threads update it too."""
+    """The total body memory held by a node's requests, in bytes. Thread-safe."""
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
@@ -48,7 +48,7 @@ class Reservation:
         self.size = 0
 
     def grow(self, size: int) -> None:
-        """Reserve ``size`` more bytes. Raises ``AyderError`` (overloaded) if other requests leave no room for them."""
+        """Reserve ``size`` more bytes. Raises ``AyderError`` (overloaded) if other requests have used up the budget."""
         if not self._budget.try_add(size, self.size):
             raise AyderError(
                 ErrorCode.OVERLOADED,

@@ -1,4 +1,4 @@
-"""A dictionary with a maximum size, for what is derived from requests that clients tend to repeat."""
+"""A size-limited dictionary for values derived from requests that clients tend to repeat."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ V = TypeVar("V")
 
 
 class BoundedCache(dict[K, V]):
-    """A cache that is cleared when it is full: nothing is counted or reordered when it is read."""
+    """A cache that is cleared when it is full, so that reads need no bookkeeping."""
 
     __slots__ = ("_max_entries",)
 

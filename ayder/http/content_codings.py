@@ -1,12 +1,12 @@
-"""Content codings of request bodies: gzip and deflate are unpacked up to a limit, every other coding is refused.
+"""Decompresses gzip and deflate request bodies up to a size limit, and rejects other content codings.
 
-Owns: the header ``Content-Encoding``, when a packed body is whole. Must not know: routes, threads.
+``deflate`` means the zlib format, but some clients send a raw deflate stream under that name, so both are accepted. A gzip
+body may have several members, as concatenated files do.
 
-``deflate`` is the zlib format; some clients send the bare deflate stream under that name, and both are taken. A gzip body may
-have several members, as concatenated files do.
+Invariants: the result is the complete content or an error, so trailing bytes, truncation and a wrong checksum are rejected.
+At most ``limit`` + 1 bytes are ever decompressed.
 
-Invariants: the result is all of what was packed, or an error: bytes behind the end, a missing end and a wrong checksum are
-refused; no more than ``limit`` + 1 bytes are ever unpacked. Source: RFC 9110 section 8.4; RFC 1950, 1951, 1952.
+References: RFC 9110 section 8.4; RFCs 1950, 1951 and 1952.
 """
 
 from __future__ import annotations
@@ -18,92 +18,101 @@ from typing import Any, Final
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["CODINGS", "MAX_SMALL_BYTES", "coding_of", "unpack", "unpack_small"]
+__all__ = ["CODINGS", "MAX_SMALL_BYTES", "coding_of", "decompress", "decompress_small"]
 
 CODINGS: Final = ("gzip", "deflate")
 MAX_SMALL_BYTES: Final = 32 << 10
-"""Of what ``unpack_small`` takes, and of what it gives: a tenth of a millisecond."""
+"""Maximum input and output size of ``decompress_small``, which then takes about 0.1 ms."""
 _MAX_MEMBERS: Final = 10_000
-"""Of a gzip body: each costs some microseconds, even an empty one."""
-_PIECE_BYTES: Final = 16 << 10
-"""zlib copies the input that it has not consumed, so it gets pieces."""
+"""Maximum number of members in a gzip body. Even an empty member costs a few microseconds."""
+_INPUT_CHUNK_BYTES: Final = 16 << 10
+"""Input is passed to zlib in chunks of this size, because zlib copies the input that it has not consumed."""
 _OUTPUT_STEP_BYTES: Final = 256 << 10
-_GZIP, _ZLIB, _BARE = 16 + zlib.MAX_WBITS, zlib.MAX_WBITS, -zlib.MAX_WBITS
+_GZIP, _ZLIB, _RAW = 16 + zlib.MAX_WBITS, zlib.MAX_WBITS, -zlib.MAX_WBITS
 _NAMES: Final = {b"gzip": "gzip", b"x-gzip": "gzip", b"deflate": "deflate"}
 
 
 def coding_of(header: bytes) -> str:
-    """The coding that a ``Content-Encoding`` names; empty for ``identity``. Raises ``AyderError`` (unsupported_media_type)."""
+    """Return the coding that a ``Content-Encoding`` header names, or ``""`` for ``identity``.
+
+    Raises ``AyderError`` (unsupported_media_type).
+    """
     named = [one for part in header.lower().split(b",") if (one := part.strip()) not in (b"", b"identity")]
     if not named:
         return ""
     coding = _NAMES.get(named[0])
     if coding is None or len(named) > 1:
-        said = b", ".join(named)[:64].decode("latin-1")
+        shown = b", ".join(named)[:64].decode("latin-1")
         raise AyderError(
             ErrorCode.UNSUPPORTED_MEDIA_TYPE,
-            f"Content-Encoding: {said!r} cannot be unpacked here, only one of {', '.join(CODINGS)}; or send plain bytes",
+            f"Content-Encoding: {shown!r} is not supported; use one of {', '.join(CODINGS)}, or send the body uncompressed",
             parameter="Content-Encoding",
             codings=list(CODINGS),
         )
     return coding
 
 
-def unpack_small(coding: str, body: bytes) -> bytes | None:
-    """Unpack a body if that takes no time worth speaking of, else return ``None``: ``unpack`` has to do it."""
+def decompress_small(coding: str, body: bytes) -> bytes | None:
+    """Decompress a small, valid body. Return ``None`` for any other body; the caller then uses ``decompress``."""
     if len(body) > MAX_SMALL_BYTES:
         return None
-    machine = _machine(coding, body)
+    decompressor = _decompressor(coding, body)
     try:
-        content: bytes = machine.decompress(body, MAX_SMALL_BYTES)
+        content: bytes = decompressor.decompress(body, MAX_SMALL_BYTES)
     except zlib.error:
         return None
-    return content if machine.eof and not machine.unused_data else None
+    return content if decompressor.eof and not decompressor.unused_data else None
 
 
-def unpack(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERED) -> bytes:
-    """Decompress a whole body. The result replaces the body, so ``meter`` is told only of the bytes by which it is larger.
+def decompress(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERED) -> bytes:
+    """Decompress a whole body. The result replaces the body, so only the growth in size is reported to ``meter``.
 
-    Raises ``AyderError``: payload_too_large, invalid_request for anything but one whole stream.
+    Raises ``AyderError``: payload_too_large, or invalid_request if the body is not exactly one complete stream.
     """
-    machine, members = _machine(coding, body), 1
-    unpacked, position, counted = io.BytesIO(), 0, len(body)
+    decompressor, members = _decompressor(coding, body), 1
+    output, position, counted = io.BytesIO(), 0, len(body)
     has_output = False
     while position < len(body) or has_output:
-        if machine.eof:
+        if decompressor.eof:
             members += 1
             if coding != "gzip" or members > _MAX_MEMBERS:
-                raise _broken(coding, "bytes follow its end" if coding != "gzip" else f"it has more than {_MAX_MEMBERS} members")
-            machine = _machine(coding, body)
-        piece = body[position : position + _PIECE_BYTES]
-        step = min(_OUTPUT_STEP_BYTES, limit + 1 - unpacked.tell())
+                raise _invalid_stream(
+                    coding, "it has trailing bytes" if coding != "gzip" else f"it has more than {_MAX_MEMBERS} members"
+                )
+            decompressor = _decompressor(coding, body)
+        chunk = body[position : position + _INPUT_CHUNK_BYTES]
+        step = min(_OUTPUT_STEP_BYTES, limit + 1 - output.tell())
         try:
-            content = machine.decompress(piece, step)
+            content = decompressor.decompress(chunk, step)
         except zlib.error as error:
-            raise _broken(coding, str(error) if members == 1 else f"what follows its end is no other member ({error})") from None
-        size = unpacked.tell() + len(content)
+            raise _invalid_stream(
+                coding, str(error) if members == 1 else f"it has trailing bytes that are not a gzip member ({error})"
+            ) from None
+        size = output.tell() + len(content)
         if size > limit:
-            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, f"the body is larger than {limit} bytes when it is unpacked")
+            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, f"the body is larger than {limit} bytes after decompression")
         meter.allocate(max(0, size - counted))
         meter.spend(10 + len(content) // 256)
         counted = max(counted, size)
-        unpacked.write(content)
-        position += len(piece) - len(machine.unused_data if machine.eof else machine.unconsumed_tail)
-        has_output = len(content) == step and not machine.eof
-    if not machine.eof:
-        raise _broken(coding, "its end is missing")
-    return unpacked.getvalue()
+        output.write(content)
+        position += len(chunk) - len(decompressor.unused_data if decompressor.eof else decompressor.unconsumed_tail)
+        has_output = len(content) == step and not decompressor.eof
+    if not decompressor.eof:
+        raise _invalid_stream(coding, "it is truncated")
+    return output.getvalue()
 
 
-def _machine(coding: str, body: bytes) -> Any:
-    """A decompressor. Whether a deflate body has the zlib header shows in its first two bytes (RFC 1950 section 2.2)."""
+def _decompressor(coding: str, body: bytes) -> Any:
+    """Return a decompressor. A deflate body's first two bytes show whether it has a zlib header (RFC 1950 section 2.2)."""
     if coding == "gzip":
         return zlib.decompressobj(_GZIP)
     has_header = len(body) >= 2 and body[0] & 0x0F == 8 and (body[0] << 8 | body[1]) % 31 == 0
-    return zlib.decompressobj(_ZLIB if has_header else _BARE)
+    return zlib.decompressobj(_ZLIB if has_header else _RAW)
 
 
-def _broken(coding: str, why: str) -> AyderError:
+def _invalid_stream(coding: str, why: str) -> AyderError:
     return AyderError(
-        ErrorCode.INVALID_REQUEST, f"the body is not a whole {coding} stream, as Content-Encoding says: {why}", parameter="body"
+        ErrorCode.INVALID_REQUEST,
+        f"Content-Encoding is {coding}, but the body is not a valid {coding} stream: {why}",
+        parameter="body",
     )

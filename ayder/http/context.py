@@ -1,9 +1,7 @@
-"""The context of handlers: references to the parts of the node, and the checks that come before reads and writes.
+"""The context through which handlers reach the node, and the leadership checks that precede reads and writes.
 
-Owns: the references, linearizable reads. Must not know: routes, sockets, what is read.
-
-A deposed leader may not know yet that another node leads. Only a round of heartbeats to a majority tells (ReadIndex, guarantee
-R-13). A linearizable read looks everything up after that round, also whether something exists.
+A deposed leader may not yet know that it was replaced. It can only be sure after a round of heartbeats to a majority
+(ReadIndex, guarantee R-13). A linearizable read therefore does all its lookups after that round, including existence checks.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ if TYPE_CHECKING:
     from ayder.broker.rocket_topics import RocketTopics
     from ayder.http.auth import Authenticator
     from ayder.http.fan_out.keys import Watchers
-    from ayder.http.fan_out.places import StreamPlaces
+    from ayder.http.fan_out.places import StreamLimiter
     from ayder.http.fan_out.records import FanOut
     from ayder.http.rate_limits import RateLimiter
     from ayder.kv.api import KvApi
@@ -50,64 +48,67 @@ if TYPE_CHECKING:
 
 __all__ = [
     "Context",
-    "NodeFacts",
-    "demand_ready",
+    "NodeServices",
     "linearizable",
-    "read_as_asked",
+    "read_with_consistency",
     "reads_are_current",
+    "require_ready",
     "topic_cursors",
     "wants_local",
 ]
 
 
-class NodeFacts(Protocol):
-    """Facts about the node that only the node itself knows."""
+class NodeServices(Protocol):
+    """The node-level state and services that handlers use."""
 
     @property
     def starting_reasons(self) -> list[str]:
-        """Why the node is not ready; empty when it is."""
+        """The reasons why the node is not ready; empty when it is ready."""
         ...
 
     @property
     def warnings(self) -> list[str]:
-        """What an operator should look at, though the node serves requests."""
+        """Problems that need an operator's attention but do not stop the node from serving requests."""
         ...
 
     @property
     def levels(self) -> CommandLevels:
-        """Lets new commands into the log."""
+        """Decides whether the cluster's feature level permits a log command."""
         ...
 
     @property
     def eraser(self) -> Eraser:
-        """Erases records, and knows how far the members are."""
+        """Erases records and tracks each member's progress."""
         ...
 
     @property
     def archive(self) -> ArchiveWriter | None:
-        """Writes the archive, where one is configured."""
+        """The archive writer, or ``None`` if no archive is configured."""
         ...
 
     @property
     def growth(self) -> ClusterConversion:
-        """Makes a node that is alone the first member of a cluster."""
+        """Converts a standalone node into the first member of a cluster."""
         ...
 
     @property
     def traffic_history(self) -> TrafficHistory:
-        """What this node did in the last hour."""
+        """This node's traffic statistics for the last hour."""
         ...
 
     def group_reads(self, group: str) -> None:
-        """A consumer of this group reads: the group is not idle."""
+        """Record that a consumer of this group is reading, so that the group does not count as idle."""
         ...
 
     def confirm_clock(self) -> int:
-        """Count the time that passed while no node could, in milliseconds. Raises ``AyderError``."""
+        """Add unconfirmed downtime to log time, and return the number of milliseconds added.
+
+        Raises ``AyderError``.
+        """
         ...
 
     def peer_status(self) -> Mapping[str, PeerStatus]:
-        """The state of the connections to the other nodes, by node id; empty for a node that is alone."""
+        """Return the status of each peer connection by node id; empty on a standalone node."""
         ...
 
 
@@ -135,13 +136,13 @@ class Context:
     metrics: Metrics
     fan_out: FanOut
     watchers: Watchers
-    stream_places: StreamPlaces
-    node: NodeFacts
+    stream_limiter: StreamLimiter
+    node: NodeServices
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
 
 
-def demand_ready(context: Context) -> None:
-    """Raise ``AyderError`` (not_leader, no_quorum) unless this node leads and has applied its log."""
+def require_ready(context: Context) -> None:
+    """Raise ``AyderError`` (not_leader, no_quorum) unless this node is the leader and has applied its log."""
     if not context.broker.proposals.driver.ready:
         raise context.broker.not_ready()
 
@@ -153,10 +154,10 @@ def reads_are_current(context: Context) -> bool:
 
 
 def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answer:
-    """Call ``read`` once this node is known to lead. Raises ``AyderError``: not_leader, no_quorum."""
+    """Call ``read`` once this node's leadership is confirmed. Raises ``AyderError`` (not_leader, no_quorum)."""
     if reads_are_current(context):
         return read()
-    demand_ready(context)
+    require_ready(context)
 
     async def run() -> Response:
         await context.broker.read_barrier()
@@ -166,19 +167,19 @@ def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answe
 
 
 def wants_local(query: Query) -> bool:
-    """Whether ``consistency=local`` is asked for: the state of this node, which may be old."""
+    """Return whether the request has ``consistency=local``, which reads this node's possibly stale state."""
     return query.text("consistency", "linearizable", choices=("linearizable", "local")) == "local"
 
 
-def read_as_asked(context: Context, query: Query, read: Callable[[], Response | Work]) -> Answer:
-    """Call ``read`` at once with ``consistency=local``, else as ``linearizable`` does."""
+def read_with_consistency(context: Context, query: Query, read: Callable[[], Response | Work]) -> Answer:
+    """Call ``read`` immediately if the request has ``consistency=local``, otherwise as a linearizable read."""
     return read() if wants_local(query) else linearizable(context, read)
 
 
 def topic_cursors(context: Context, topic: Topic) -> TopicCursors:
-    """The cursors of a topic, with its partitions.
+    """Return the cursor codec for a topic, which also holds its partitions.
 
-    Raises ``AyderError`` for a rocket topic where this node does not lead: not_leader, no_quorum.
+    Raises ``AyderError`` (not_leader, no_quorum) for a rocket topic if this node is not the leader.
     """
     live = context.rocket.topic(topic) if topic.storage == ROCKET else topic
     return TopicCursors(topic, context.broker.store.cluster_id, live.partitions)

@@ -1,15 +1,14 @@
-"""Cursors: the position of a reader in all partitions of a topic, as a short text that clients send back.
-
-Owns: the format, and which topic a cursor belongs to. Must not know: how records are read, routes.
+"""Encodes and decodes cursors: short strings that hold a reader's position in every partition of a topic.
 
 A cursor is these bytes in base64url without padding::
 
     u8 version = 1 | u8[8] topic id | u8 length of the epoch | epoch
-    turn | base | offset - base of each partition | u16 check sum
+    turn | base | offset - base of each partition | u16 checksum
 
-Numbers without a width are LEB128. The epoch is that of a rocket topic, else empty. ``turn`` is the partition that the next page
-begins with. ``base`` is not above any offset: those of one topic tend to be close to each other. The check sum, little-endian, is
-the lower half of the CRC-32 of all before it; without it a cursor that was cut short would be another position.
+Numbers without a width are LEB128. The epoch is empty except for rocket topics. ``turn`` is the partition with which the next
+page begins. ``base`` is at most the smallest offset; it keeps cursors short, because a topic's offsets tend to be close
+together. The checksum is the low 16 bits of the CRC-32 of all preceding bytes, little-endian. Without it, a truncated cursor
+would decode to a different position.
 """
 
 from __future__ import annotations
@@ -32,14 +31,14 @@ __all__ = ["TopicCursors"]
 _VERSION: Final = b"\1"
 _ID_BYTES: Final = 8
 _TEXT: Final = re.compile(rb"[A-Za-z0-9_-]+")
-_MOST_BITS: Final = 63
+_MAX_BITS: Final = 63
 
 
 class TopicCursors:
-    """The cursors of one topic; of a rocket topic, those of its present epoch."""
+    """Encodes and decodes the cursors of one topic. For a rocket topic, only cursors of the current epoch are valid."""
 
     def __init__(self, topic: Topic, cluster_id: str, partitions: Sequence[Partition]) -> None:
-        """``partitions``: of a rocket topic those of the epoch."""
+        """For a rocket topic, ``partitions`` must be those of the current epoch."""
         self.partitions = partitions
         self._topic = topic
         self._identity = topic.identity(cluster_id)
@@ -49,32 +48,33 @@ class TopicCursors:
 
     # -- writing --------------------------------------------------------------------------------------------------
     def cursor(self, position: TopicPosition) -> bytes:
-        """The cursor of a position."""
+        """Encode a position as a cursor."""
         base = min(position.offsets)
         numbers = (position.turn, base, *[offset - base for offset in position.offsets])
-        return _sealed(self._head + b"".join(map(_leb128, numbers)))
+        return _with_checksum(self._head + b"".join(map(_leb128, numbers)))
 
-    def behind_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
-        """The cursor behind each of the offsets ``read`` in one partition, for a reader that is at ``offsets`` in the others."""
+    def after_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
+        """Return the cursor after each offset in ``read`` of partition ``number``. Other partitions stay at ``offsets``."""
         base = min(offsets)
         columns = [_leb128(offset - base) for offset in offsets]
         before = self._head + _leb128(number) + _leb128(base) + b"".join(columns[:number])
         after = b"".join(columns[number + 1 :])
-        return [_sealed(before + _leb128(offset + 1 - base) + after) for offset in read]
+        return [_with_checksum(before + _leb128(offset + 1 - base) + after) for offset in read]
 
     # -- reading --------------------------------------------------------------------------------------------------
     def position(self, text: bytes, name: str = "cursor", *, may_be_ahead: bool = False) -> TopicPosition:
-        """The position that a cursor stands for; ``name`` is that of the parameter or header with it.
+        """Decode a cursor. ``name`` is the parameter or header that it came from, for use in error messages.
 
-        ``may_be_ahead``: it may come from a node that knows already of further partitions.
-        Raises ``AyderError``: invalid_request for what is no cursor or one of another topic, epoch_changed.
+        If ``may_be_ahead`` is true, the cursor may include partitions that this node does not know about yet.
+
+        Raises ``AyderError``: invalid_request if the cursor is malformed or belongs to another topic, or epoch_changed.
         """
-        identity, epoch, numbers = _taken_apart(text, name)
+        identity, epoch, numbers = _decode(text, name)
         if identity != self._identity:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
-                f"{name}: is of the topic with the id {identity}, and {self._topic.name!r} has the id {self._identity}: it is"
-                " another topic, or was deleted and created again",
+                f"{name}: belongs to the topic with id {identity}, but {self._topic.name!r} has id {self._identity}; "
+                "the cursor is from another topic, or the topic was deleted and created again",
                 parameter=name,
                 topic_id=self._identity,
             )
@@ -83,13 +83,13 @@ class TopicCursors:
         turn, base, *above = numbers
         count = len(self.partitions)
         if not above or turn >= max(count, len(above)) or (len(above) > count and not may_be_ahead):
-            raise _broken(name)
-        if (base + max(above)) >> _MOST_BITS:
-            raise _broken(name)
+            raise _malformed(name)
+        if (base + max(above)) >> _MAX_BITS:
+            raise _malformed(name)
         return TopicPosition(tuple([base + offset for offset in above]), turn)
 
 
-def _sealed(data: bytes) -> bytes:
+def _with_checksum(data: bytes) -> bytes:
     return urlsafe_b64encode(data + (crc32(data) & 0xFFFF).to_bytes(2, "little")).rstrip(b"=")
 
 
@@ -104,35 +104,35 @@ def _leb128(value: int) -> bytes:
     return bytes(groups)
 
 
-def _taken_apart(text: bytes, name: str) -> tuple[str, str, list[int]]:
-    """Topic id, epoch, and the numbers of a cursor: turn, base, offsets. Raises ``AyderError``."""
+def _decode(text: bytes, name: str) -> tuple[str, str, list[int]]:
+    """Return a cursor's topic id, epoch and numbers (turn, base, offsets). Raises ``AyderError``."""
     if not _TEXT.fullmatch(text) or len(text) % 4 == 1:
-        raise _broken(name)
+        raise _malformed(name)
     data = urlsafe_b64decode(text + b"=" * (-len(text) % 4))
-    if data[:1] != _VERSION and _is_whole(data):
-        raise invalid(name, f"has the format {data[0]}, which this release does not know")
+    if data[:1] != _VERSION and _checksum_matches(data):
+        raise invalid(name, f"uses cursor format {data[0]}, which this release does not support")
     epoch_at = 1 + _ID_BYTES + 1
-    if not _is_whole(data) or len(data) < epoch_at + 2:
-        raise _broken(name)
+    if not _checksum_matches(data) or len(data) < epoch_at + 2:
+        raise _malformed(name)
     numbers_at = epoch_at + data[epoch_at - 1]
     numbers = _numbers(data[numbers_at:-2])
     if len(numbers) < 2:
-        raise _broken(name)
+        raise _malformed(name)
     return data[1 : 1 + _ID_BYTES].hex(), data[epoch_at:numbers_at].decode("latin-1"), numbers
 
 
-def _is_whole(data: bytes) -> bool:
+def _checksum_matches(data: bytes) -> bool:
     return len(data) > 2 and crc32(data[:-2]) & 0xFFFF == int.from_bytes(data[-2:], "little")
 
 
 def _numbers(data: bytes) -> list[int]:
-    """The LEB128 numbers in ``data``; none if one is cut short or too large."""
+    """Decode the LEB128 numbers in ``data``. Return ``[]`` if one is truncated or too large."""
     numbers: list[int] = []
     value = shift = 0
     for byte in data:
         value |= (byte & 0x7F) << shift
         shift += 7
-        if shift > _MOST_BITS:
+        if shift > _MAX_BITS:
             return []
         if byte < 0x80:
             numbers.append(value)
@@ -140,5 +140,5 @@ def _numbers(data: bytes) -> list[int]:
     return [] if shift else numbers
 
 
-def _broken(name: str) -> AyderError:
-    return invalid(name, "is no cursor, or not a whole one: send next_cursor of a page, or the id of an event, as it came")
+def _malformed(name: str) -> AyderError:
+    return invalid(name, "is not a valid cursor; send a page's next_cursor or an event's id, complete and unchanged")

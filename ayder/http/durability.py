@@ -1,7 +1,4 @@
-"""The durability fields of receipts, as JSON, encoded once for each ack level.
-
-Owns: what a receipt may claim about the disk (guarantee D-1). Must not know: what was written.
-"""
+"""The durability fields of write acknowledgements, pre-encoded as JSON for each ack level (guarantee D-1)."""
 
 from __future__ import annotations
 
@@ -11,9 +8,9 @@ __all__ = ["DurabilityClaims"]
 
 
 class DurabilityClaims:
-    """The durability fields of the receipts of one node: JSON fields without the braces around them.
+    """The durability fields of a node's write acknowledgements, as JSON without the enclosing braces.
 
-    They depend on the log store only, never on a request.
+    They depend only on the log store, never on a request.
     """
 
     __slots__ = ("committed", "written")
@@ -24,9 +21,9 @@ class DurabilityClaims:
         else:
             fields = {"sealed": False, "durable": False, "mode": "memory", "synced": None}
         self.committed = _encode(fields)
-        """Of a write that is committed."""
+        """The fields for a committed write."""
         self.written = _encode({**fields, "durable": False})
-        """Of a write that is on the leader's disk only."""
+        """The fields for a write that is only on the leader's disk."""
 
 
 def _encode(fields: dict[str, bool | str | None]) -> bytes:

@@ -1,7 +1,7 @@
-"""The HTTP status of each error code, and the error response.
+"""Maps error codes to HTTP statuses and builds error responses.
 
-Owns: statuses and the format of the error body. Must not know: where errors are raised. The import fails if a code has no status.
-After 4xx, 503 and 507 the operation did not happen and never will; after 504 and 500 its outcome is unknown (guarantee API-0).
+After a 4xx, 503 or 507 the operation did not happen and never will. After a 500 or 504 its outcome is unknown (guarantee
+API-0). Importing this module fails if an error code has no status.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ STATUS: Final[dict[ErrorCode, int]] = {
 
 assert set(STATUS) == set(ErrorCode), f"codes without a status: {set(ErrorCode) - set(STATUS)}"
 for _code, _status in STATUS.items():
-    assert (_status in (500, 504)) == (_code.outcome is Outcome.UNKNOWN), f"{_code} says {_code.outcome} but answers {_status}"
+    assert (_status in (500, 504)) == (_code.outcome is Outcome.UNKNOWN), f"{_code} has {_code.outcome} but status {_status}"
 
 _RATE_HEADERS: Final = tuple((f"rate_{name}", b"x-ratelimit-" + name.encode()) for name in ("limit", "remaining", "reset"))
 _encode = msgspec.json.Encoder().encode
@@ -91,7 +91,7 @@ def abbreviated(text: str) -> str:
 
 
 def _bounded(value: Any) -> Any:
-    """A JSON value with its long strings abbreviated. Lists stay complete, because programs act on their elements."""
+    """Return a JSON value with its long strings abbreviated. Lists stay complete, because programs act on their elements."""
     if isinstance(value, str):
         return abbreviated(value)
     if isinstance(value, dict):
@@ -102,7 +102,7 @@ def _bounded(value: Any) -> Any:
 
 
 def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:
-    """The response to an error: its body, and the headers that its status requires."""
+    """Build the response for an error, including the headers that its status requires."""
     status = STATUS[error.code]
     body = {"ok": False, "error": error.code.wire, "message": error.message, "outcome": error.code.outcome.value, **error.facts}
     headers: list[tuple[bytes, bytes]] = [(b"cache-control", b"no-store")]

@@ -23,7 +23,7 @@ _UNFINISHED_ESCAPE: Final = re.compile(r"%[0-9A-Fa-f]?$")
 
 
 def prefix_warnings(prefixes: Iterable[str], routes: Sequence[Route]) -> tuple[str, ...]:
-    """One warning for each prefix."""
+    """Return one warning for each prefix, listing the endpoints that it exposes."""
     return tuple(_warning(prefix, exposed_routes(prefix, routes)) for prefix in prefixes)
 
 
@@ -39,7 +39,7 @@ def _warning(prefix: str, exposed: dict[Route, str]) -> str:
 
 
 def exposed_routes(prefix: str, routes: Sequence[Route]) -> dict[Route, str]:
-    """The protected routes that a path starting with ``prefix`` can reach, each with a description of the names it covers."""
+    """Return the protected routes that a path starting with ``prefix`` can reach, each with the names that it covers."""
     if "?" in prefix:  # the query is not part of the path
         return {}
     *whole, partial = _UNFINISHED_ESCAPE.sub("", prefix).split("/")
@@ -54,9 +54,9 @@ def exposed_routes(prefix: str, routes: Sequence[Route]) -> dict[Route, str]:
 
 
 def _names(given: list[tuple[str, bool]], template: list[str], templates: list[list[str]]) -> list[str] | None:
-    """How the prefix restricts the template's parameters; ``None`` if no path matches both.
+    """Describe how the prefix restricts the template's parameters. Return ``None`` if no path matches both.
 
-    ``given`` holds the prefix's segments, each with whether it is complete.
+    ``given`` holds the prefix's segments, each with a flag that says whether the segment is complete.
     """
     names: list[str] = []
     for at, (text, is_whole) in enumerate(given):

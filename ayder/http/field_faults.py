@@ -1,7 +1,4 @@
-"""What msgspec says about a field that has the wrong type or is out of range, in the words of JSON.
-
-Owns: those words, and the values that a field may have. Must not know: calls, how a request is refused.
-"""
+"""Rewrites msgspec's validation errors in JSON terms, and lists the allowed values of a field where possible."""
 
 from __future__ import annotations
 
@@ -10,10 +7,10 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["plain_fault"]
+__all__ = ["describe_field_error"]
 
 _TYPES: Final = {
-    "int": "a whole number", "float": "a number", "str": "a text", "bool": "true or false", "array": "an array",
+    "int": "an integer", "float": "a number", "str": "a string", "bool": "true or false", "array": "an array",
     "object": "an object", "null": "null",
 }  # fmt: skip
 _EXPECTED: Final = re.compile(r"expected `([a-z |]+)`(?:, got `([a-z]+)`)?( [<>]=? -?\d+)?", re.IGNORECASE)
@@ -21,8 +18,11 @@ _PATTERN: Final = re.compile(r"expected `str` matching regex '\^(.+?)(?:\(\?!.+\
 _CHOICE: Final = re.compile(r"invalid enum value (.+)", re.IGNORECASE | re.DOTALL)
 
 
-def plain_fault(message: str, kind: Any, path: str) -> str:
-    """``must be a whole number, not a text``. ``kind`` is the type that was decoded, ``path`` leads from there to the field."""
+def describe_field_error(message: str, kind: Any, path: str) -> str:
+    """Rewrite a msgspec error message, for example as ``must be an integer, not a string``.
+
+    ``kind`` is the type that was being decoded, and ``path`` is the dotted path from it to the field.
+    """
     if found := _EXPECTED.fullmatch(message):
         wanted = [_TYPES.get(one, one) for one in found[1].split(" | ") if one != "null"]
         given = f", not {_TYPES.get(found[2], found[2])}" if found[2] else ""
@@ -36,7 +36,7 @@ def plain_fault(message: str, kind: Any, path: str) -> str:
 
 
 def _choices(kind: Any, path: str) -> list[str]:
-    """The values that a field may have, if they are few words."""
+    """Return the allowed values of a literal or enum field, or ``[]`` for any other field."""
     about = [msgspec.inspect.type_info(kind)] if kind is not None else []
     for name in path.split("."):
         structs = [one for one in _alternatives(about) if isinstance(one, msgspec.inspect.StructType)]

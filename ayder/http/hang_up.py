@@ -1,7 +1,6 @@
-"""What SIGHUP means to ``ayder serve``: look at tokens and certificates now, or stop because the terminal was closed.
+"""SIGHUP handling for ``ayder serve``: reload tokens and certificates, or shut down if the terminal was closed.
 
-Owns: telling the two apart. Must not know: what is renewed. A process that was started to ignore the signal, as by ``nohup``,
-goes on to ignore it.
+A process that was started with the signal ignored, for example by ``nohup``, keeps ignoring it.
 """
 
 from __future__ import annotations
@@ -14,14 +13,14 @@ from contextlib import contextmanager
 
 import trio
 
-__all__ = ["follow_hang_ups", "hang_ups", "has_terminal"]
+__all__ = ["handle_sighup", "has_terminal", "sighup_receiver"]
 
 logger = logging.getLogger("ayder.node")
 
 
 @contextmanager
-def hang_ups() -> Iterator[AsyncIterator[int] | None]:
-    """A block in which SIGHUP does not end the process; gives those that come, or ``None`` where they are ignored."""
+def sighup_receiver() -> Iterator[AsyncIterator[int] | None]:
+    """Catch SIGHUP within the block. Yield an iterator of received signals, or ``None`` if the signal is ignored."""
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         yield None
     else:
@@ -29,18 +28,18 @@ def hang_ups() -> Iterator[AsyncIterator[int] | None]:
             yield received
 
 
-async def follow_hang_ups(received: AsyncIterator[int], *, had_terminal: bool, renew: Callable[[], None]) -> None:
-    """Call ``renew`` for each signal, until the terminal that the process had is gone: then stop as by SIGTERM."""
+async def handle_sighup(received: AsyncIterator[int], *, had_terminal: bool, reload: Callable[[], None]) -> None:
+    """Call ``reload`` for each signal. If the process has lost its terminal, raise SIGTERM to shut down instead."""
     async for _ in received:
         if had_terminal and not has_terminal():
             logger.info("the terminal was closed")
             signal.raise_signal(signal.SIGTERM)
         else:
-            renew()
+            reload()
 
 
 def has_terminal() -> bool:
-    """Whether this process has a controlling terminal."""
+    """Return whether this process has a controlling terminal."""
     try:
         os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
     except OSError:

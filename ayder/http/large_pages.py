@@ -26,7 +26,7 @@ from ayder.model.work_meter import WorkMeter
 
 __all__ = ["cost_us", "is_slow", "join_messages", "render_in_thread"]
 
-# Each of these three takes about 15 ms.
+# Encoding each of these amounts takes about 15 ms.
 _MANY_HEADER_BYTES: Final = 128 << 10
 _MANY_RECORD_BYTES: Final = 2 << 20
 _MANY_BINARY_BYTES: Final = 8 << 20
@@ -43,7 +43,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def cost_us(slices: list[Slice], count: int, body_bytes: int, *, binary: bool = False) -> int:
-    """The estimated CPU time, in microseconds, of encoding and sending ``count`` records on the event loop."""
+    """Estimate the CPU time, in microseconds, of encoding and sending ``count`` records on the event loop."""
     if binary or not slices:
         return len(slices) + body_bytes // 1024
     has_columns = slices[0].cached.run.flags  # keys, headers and timestamps are handled record by record
@@ -51,9 +51,9 @@ def cost_us(slices: list[Slice], count: int, body_bytes: int, *, binary: bool = 
 
 
 def is_slow(slices: list[Slice], *, b64: bool, binary: bool = False) -> bool:
-    """Whether encoding these records would block the event loop for too long."""
+    """Return whether encoding these records would block the event loop for too long."""
     if sum([piece.cached.length for piece in slices]) <= (_MANY_BINARY_BYTES if binary else _MANY_HEADER_BYTES):
-        return False  # the usual case, decided without looking into the runs
+        return False  # the common case, decided without inspecting the runs
     header_bytes = record_bytes = 0
     for piece in slices:
         run = piece.cached.run
@@ -72,7 +72,10 @@ def is_slow(slices: list[Slice], *, b64: bool, binary: bool = False) -> bool:
 
 
 def _has_many_escapes(slices: list[Slice]) -> bool:
-    """Whether over a quarter of the bytes are control characters. Uses a sample: counting all costs as much as encoding."""
+    """Return whether over a quarter of the bytes are control characters.
+
+    This uses a sample, because counting all bytes costs as much as encoding them.
+    """
     control = total = 0
     for piece in slices[:: len(slices) // _SAMPLED_SLICES + 1]:
         run = piece.cached.run
@@ -87,7 +90,7 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
 
 
 async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
-    """Return what ``page_formats.render`` does, for one record or more."""
+    """Encode a non-empty page in a worker thread, with the same result as ``page_formats.render``."""
     if content_type == BINARY:
         return await parse_in_thread(partial(_join_frames, slices), None, Threads.ENCODING)
     if content_type == NDJSON:
@@ -129,7 +132,7 @@ def _steps(slices: list[Slice]) -> Iterator[Slice]:
 
 
 def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]:
-    """The parts of one message, without its closing brace."""
+    """Encode one large record as a list of JSON fragments, without the closing brace."""
     value = record.cached.run.value_columns(record.first, record.last)[1]
     parts = None if b64 else _escaped(value, meter)
     # The other fields are encoded around a one-byte stand-in. Only headers, which follow the value, can repeat its field name.
@@ -142,7 +145,7 @@ def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]
 
 
 def _escaped(value: memoryview, meter: WorkMeter) -> list[bytes] | None:
-    """The parts of a JSON string, without its quotes; ``None`` if the value is not UTF-8."""
+    """Encode a value as fragments of a JSON string, without its quotes. Return ``None`` if the value is not UTF-8."""
     decoder = codecs.getincrementaldecoder("utf-8")()
     try:
         parts = [_encode(decoder.decode(chunk))[1:-1] for chunk in _chunks(value, meter)]

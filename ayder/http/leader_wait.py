@@ -1,12 +1,10 @@
-"""Requests that wait until somebody leads, so that a change of leaders costs clients time and no refusal.
+"""Holds requests during an election, so that a leader change delays clients instead of failing their requests.
 
-Owns: the line of those that wait, its limits. Must not know: what a request asks for, how it is answered when its wait is over.
+A "no leader" error guarantees that the request was not applied, so it can be retried as soon as this node becomes the leader
+or learns which node is. Waiting requests resume one at a time in arrival order, which keeps each client's writes in order.
 
-An error that says that nobody leads also says that nothing happened. So the request can be answered anew as soon as this node
-leads, or knows who does. They go on one after the other, in the order in which they came: writes of one client stay in order.
-
-Invariants: at most ``MAX_REQUESTS`` wait, with at most as many bytes of bodies as may be read at once; none longer than its time
-limit. Source: docs/http/cluster.md.
+Invariants: at most ``MAX_REQUESTS`` requests wait, their bodies total at most ``http.max_bodies_in_flight_bytes``, and no
+request waits beyond its time limit.
 """
 
 from __future__ import annotations
@@ -28,44 +26,47 @@ MAX_REQUESTS: Final = 1_000
 
 
 class LeaderWait:
-    """The requests of one node that wait for a leader."""
+    """The queue of requests that are waiting for a leader."""
 
     def __init__(self, broker: Broker, config: HttpConfig) -> None:
         self._broker = broker
         self._config = config
-        self._line = trio.lowlevel.ParkingLot()
+        self._waiters = trio.lowlevel.ParkingLot()
         self._scopes: set[trio.CancelScope] = set()
         self._latest = float("inf")
         self._held_bytes = 0
         self.moves = 0
-        """How often the leader changed, or this node became ready to lead."""
+        """The number of times that the leader has changed or this node has become ready to lead."""
 
     def __len__(self) -> int:
         return len(self._scopes)
 
     def concerns(self, error: AyderError) -> bool:
-        """Whether an error says that this node knows no leader: another answer may be possible soon."""
+        """Return whether an error means that no leader is available, so that a retry may soon succeed."""
         if self._broker.driver.alone:
             return False
         return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.facts.get("leader_url"))
 
     def moved(self) -> None:
-        """The term, the role or the leader changed, or this node became ready to lead."""
+        """Record that the term, role or leader has changed, or that this node has become ready to lead."""
         self.moves += 1
         self._next()
 
     def end_by(self, latest: float) -> None:
-        """The node stops: nobody waits beyond this time of Trio's clock."""
+        """End all current and future waits by ``latest``, a Trio clock time. Called at shutdown."""
         self._latest = latest
         for scope in self._scopes:
             scope.deadline = min(scope.deadline, latest)
 
     async def over(self, request: Request, error: AyderError, since: int) -> bool:
-        """Wait until the request may be answered anew. ``False``: it may not, and ``error`` stands.
+        """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
-        ``since``: ``moves`` when it was last tried, -1 before. When nothing moved, another try would fail the same way; only a
-        leader that could not be reached may be replaced soon. When the time is over, the client still hears at once who leads.
-        Raises ``AyderError`` (invalid_request) for a time limit that is none.
+        ``since`` is the value of ``moves`` at the previous attempt, or -1 for the first wait. If leadership has not changed
+        since then, a retry would fail in the same way, unless the leader was unreachable and may soon be replaced. A request
+        whose time limit has already passed is still retried once if another node is known to lead, so that the client learns
+        its address.
+
+        Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """
         if self.moves == since and self._is_known and not error.facts.get("leader_url"):
             return False
@@ -81,7 +82,7 @@ class LeaderWait:
             self._held_bytes += size
             try:
                 while self.moves == since or not self._is_known:
-                    await self._line.park()
+                    await self._waiters.park()
                 return True
             finally:
                 self._held_bytes -= size
@@ -91,7 +92,7 @@ class LeaderWait:
 
     @property
     def _is_known(self) -> bool:
-        """Whether this node leads and is ready, or knows whom clients should ask."""
+        """Whether this node is a ready leader, knows the leader's URL, or has been removed from the cluster."""
         driver = self._broker.driver
         leader_id = driver.consensus.leader_id
         if driver.ready or (leader_id != driver.consensus.node_id and leader_id in self._broker.client_urls):
@@ -99,6 +100,6 @@ class LeaderWait:
         return self._broker.removal() is not None
 
     def _next(self) -> None:
-        """The first one may go on. It wakes the next, which so runs after it."""
+        """Wake the first waiting request. Each request wakes the next, which preserves their order."""
         if self._is_known:
-            self._line.unpark()
+            self._waiters.unpark()

@@ -174,7 +174,7 @@ async def parse_in_thread(
         result = await trio.to_thread.run_sync(attempt, limiter=threads)
         nursery.cancel_scope.cancel()
     await trio.lowlevel.checkpoint_if_cancelled()
-    assert result is not None, "a request stays cancelled"
+    assert result is not None, "cancellation was raised by the checkpoint above"
     if isinstance(result, AyderError):
         raise AyderError(result.code, result.message, **result.facts)
     return result

@@ -1,11 +1,9 @@
-"""Recognition of misspelt parameter names and paths, and what they were meant to be.
+"""Detects misspelt query parameters and paths, and suggests the intended ones.
 
-Owns: the names of all query parameters, what counts as a slip. Must not know: which call takes which parameter, how a request is
-refused.
-
-A slip is one letter too many, missing or changed, or two neighbours swapped. Only names of five letters or more are recognised by
-it: shorter ones are too close to each other. Those that decide what a write leaves behind are also recognised in another style,
-as ``idempotencyKey``, and without their unit, as ``ttl``. Others, such as ``timeout``, do no harm when they are ignored.
+A typo is one extra, missing or changed letter, or two adjacent letters swapped. Typos are detected only for parameters of at
+least five letters, because shorter names are too similar to each other. Parameters that affect the result of a write are also
+recognised in other naming styles (``idempotencyKey``) and without their unit (``ttl``). Other variants, such as ``timeout``,
+are harmless to ignore.
 """
 
 from __future__ import annotations
@@ -14,25 +12,25 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-__all__ = ["PARAMETERS", "is_slip", "meant_parameters", "meant_path"]
+__all__ = ["PARAMETERS", "is_typo", "suggest_parameters", "suggest_path"]
 
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding epoch format forward from"
     b" group idempotency_key key lease_ms limit max_bytes offset partition prefix raw_key receipt redirect since sizes skip_lost"
     b" timeout_ms timing topic ttl_ms values version wait_ms watch worker durable linearizable_timeout_ms".split()
 )
-"""Every query parameter of a call, then those that only the C program has. None of them is taken for another one misspelt."""
-_DECISIVE: Final = frozenset(b"cas idempotency_key key ttl_ms".split())
-"""Ignored, they let a retry take effect twice, or a key be overwritten or live for ever."""
-_LEAST_LETTERS: Final = 5
+"""All query parameters, followed by those that only the C implementation has. None of them is treated as a typo."""
+_UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key ttl_ms".split())
+"""Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
+_MIN_LETTERS: Final = 5
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1
-_MOST_SEGMENTS: Final = 8
+_MAX_SEGMENTS: Final = 8
 _BUDGET: Final = 2
-"""The cost up to which a path is taken for another one: a segment too many or missing, or two that are misspelt."""
+"""Maximum edit cost between a path and a suggestion: one extra or missing fixed segment, or two misspelt ones."""
 
 
-def is_slip(given: bytes, right: bytes) -> bool:
-    """Whether ``given`` is ``right`` with one slip."""
+def is_typo(given: bytes, right: bytes) -> bool:
+    """Return whether ``given`` differs from ``right`` by exactly one typo."""
     if given == right or abs(len(given) - len(right)) > 1:
         return False
     at = 0
@@ -43,32 +41,32 @@ def is_slip(given: bytes, right: bytes) -> bool:
     return swapped or wrong[1:] == wanted or wrong == wanted[1:] or wrong[1:] == wanted[1:]
 
 
-def meant_parameters(name: bytes) -> tuple[bytes, ...]:
-    """The parameters that an unknown name may be, misspelt."""
-    return _meant_parameters(name) if len(name) <= _LONGEST else ()
+def suggest_parameters(name: bytes) -> tuple[bytes, ...]:
+    """Return the parameters of which an unknown name may be a misspelling."""
+    return _suggest_parameters(name) if len(name) <= _LONGEST else ()
 
 
 @lru_cache(1024)
-def _meant_parameters(name: bytes) -> tuple[bytes, ...]:
+def _suggest_parameters(name: bytes) -> tuple[bytes, ...]:
     letters = _letters(name)
     return tuple(
         right
         for right in sorted(PARAMETERS)
-        if (len(right) >= _LEAST_LETTERS and is_slip(name, right))
-        or (right in _DECISIVE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
+        if (len(right) >= _MIN_LETTERS and is_typo(name, right))
+        or (right in _UNSAFE_TO_IGNORE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
     )
 
 
 def _letters(name: bytes) -> bytes:
-    """What ``ttl_ms``, ``ttlMs`` and ``TTL-MS`` have in common."""
+    """Normalise a name, so that ``ttl_ms``, ``ttlMs`` and ``TTL-MS`` compare equal."""
     return name.lower().translate(None, b"-_")
 
 
 @lru_cache(256)
-def meant_path(templates: tuple[str, ...], path: bytes) -> str | None:
-    """The template of the route that an unknown path was probably meant for; ``None`` if no route is near."""
+def suggest_path(templates: tuple[str, ...], path: bytes) -> str | None:
+    """Return the route template that is closest to an unknown path, or ``None`` if none is close."""
     given = [segment for segment in path.split(b"/") if segment]
-    if len(given) > _MOST_SEGMENTS:
+    if len(given) > _MAX_SEGMENTS:
         return None
     found = []
     for template in dict.fromkeys(templates):
@@ -79,9 +77,9 @@ def meant_path(templates: tuple[str, ...], path: bytes) -> str | None:
 
 
 def _fit(wanted: Sequence[bytes], given: Sequence[bytes], budget: int) -> tuple[int, int] | None:
-    """What is left of ``budget``, and how many fixed segments are there; ``None``: they do not fit.
+    """Return the remaining ``budget`` and the number of matched fixed segments, or ``None`` if the path is too different.
 
-    A name may be missing, a fixed segment only before another one: the last of them says what the call does.
+    A path parameter may be missing. So may any fixed segment except the last, which identifies the operation.
     """
     if budget < 0:
         return None
@@ -97,7 +95,7 @@ def _fit(wanted: Sequence[bytes], given: Sequence[bytes], budget: int) -> tuple[
         tries.append(_fit(wanted, given[1:], budget - 2))
     if given and is_name:
         tries.append(_fit(wanted[1:], given[1:], budget))
-    elif given and (first == given[0] or is_slip(given[0], first)):
+    elif given and (first == given[0] or is_typo(given[0], first)):
         rest = _fit(wanted[1:], given[1:], budget - (first != given[0]))
         tries.append(rest and (rest[0], rest[1] + 1))
     return max((one for one in tries if one is not None), default=None)

@@ -1,10 +1,7 @@
-"""Generator of the OpenAPI document, from the routes and the classes that decode their bodies.
+"""Generates the OpenAPI 3.1.0 document from the route table and the classes that decode request bodies.
 
-Owns: the description of each operation beyond its route (``DESCRIBED``). Must not know: how requests are handled. A test fails
-when a route of the table (``routes.py``) is not described here.
-
-Every operation lists all statuses it can answer with: its own, those of authentication and rate limits, and those of the server
-(limits of head and body, deadlines, draining). Source: OpenAPI 3.1.0.
+``OPERATIONS`` supplies the details that routes do not have; a test fails if a route is missing from it. Each operation lists
+every status that it can return, including those for authentication, rate limits, size limits, timeouts and shutdown.
 """
 
 from __future__ import annotations
@@ -32,14 +29,14 @@ from ayder.http.calls import (
 )
 from ayder.http.calls import schemas as registry
 from ayder.http.errors import STATUS
-from ayder.http.reply_schemas import REPLIES, Schema, header, integer, query, reference, text
+from ayder.http.reply_schemas import RESPONSES, Schema, header, integer, query, reference, text
 from ayder.http.router import Body, Route
 from ayder.model.csv_numbers import DECIMALS
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
 from ayder.streams.spec import JoinRequest, QueryRequest
 
-__all__ = ["DESCRIBED", "document"]
+__all__ = ["OPERATIONS", "document"]
 
 hand_on_old_names(__name__)
 
@@ -61,37 +58,37 @@ _JSON_ERRORS: Final = (_E.INVALID_JSON, _E.MISSING_FIELDS)
 
 
 @attrs.frozen(kw_only=True)
-class Described:
-    """The description of one operation, beside its route."""
+class OperationSpec:
+    """The OpenAPI details of one operation that its route does not provide."""
 
     reply: str = ""
-    """Name of the reply's schema; empty where the reply is not JSON."""
+    """The name of the response schema; empty if the response is not JSON."""
     other_replies: tuple[str, ...] = ()
-    """Content types besides JSON."""
+    """Response content types other than JSON."""
     body: object = None
-    """The type that decodes the request body; a tuple where it may be one of several."""
+    """The type that decodes the request body, or a tuple of alternatives."""
     raw_bodies: tuple[str, ...] = ()
     """Content types of a body that is not decoded as JSON."""
     body_required: bool = True
     parameters: tuple[Schema, ...] = ()
     errors: tuple[ErrorCode, ...] = ()
     not_modified: bool = False
-    """Whether ``If-None-Match`` may be answered 304."""
+    """Whether a request with ``If-None-Match`` can return 304."""
 
 
 _PRODUCE_QUERY: Final = (
-    query("partition", integer("Where to; without it the key decides, else all partitions in turn", least=0)),
-    query("idempotency_key", text("A retry with the same key and body has one effect")),
-    query("timeout_ms", integer("How long to wait for durability, then 504", least=0)),
+    query("partition", integer("Target partition. By default it is chosen by key, or round-robin without a key", minimum=0)),
+    query("idempotency_key", text("Retries with the same key and body are applied only once")),
+    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
     query("ack", text("", choices=("leader", "majority", "all"))),
-    query("timing", text("1: where the time went", choices=("0", "1"))),
-    query("receipt", text("1: which copies there are", choices=("0", "1"))),
-    query("epoch", text("Rocket topics: in this epoch or not at all")),
-    header("Idempotency-Key", text("As the query parameter")),
+    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    header("Idempotency-Key", text("Same as the `idempotency_key` query parameter")),
 )
 _TRACE: Final = (
-    header("traceparent", text("W3C trace context: becomes a header of the record; an invalid one is ignored")),
-    header("tracestate", text("As traceparent, with which it goes")),
+    header("traceparent", text("W3C trace context, stored as a record header. An invalid value is ignored")),
+    header("tracestate", text("W3C trace state, stored as a record header together with traceparent")),
 )
 _QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
 _RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
@@ -108,17 +105,17 @@ _PRODUCE_ERRORS: Final = (
     _E.PAYLOAD_TOO_LARGE,
 )
 _READ_QUERY: Final = (
-    query("offset", integer("The first offset; -1 is the log start", least=-1)),
-    query("from", text("earliest, latest, tail:N or time:RFC3339; excludes offset")),
-    query("limit", integer("Most records", least=1, most=10_000)),
-    query("max_bytes", integer("Most bytes of records; at least one record comes", least=1)),
-    query("wait_ms", integer("Wait so long for the first record", least=0)),
-    query("encoding", text("b64: values and keys in base64")),
+    query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
+    query("from", text("Start position: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")),
+    query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
+    query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
+    query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
+    query("encoding", text("b64: return values and keys in base64")),
     query("consistency", text("", choices=("linearizable", "local"))),
-    query("epoch", text("Rocket topics: of this epoch or not at all")),
-    header("Last-Event-ID", text("Event streams: go on behind this event")),
+    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
-_READ: Final = Described(
+_READ: Final = OperationSpec(
     reply="Page",
     other_replies=("application/x-ndjson", "application/octet-stream", "text/event-stream"),
     parameters=_READ_QUERY,
@@ -131,8 +128,8 @@ _READ_TOPIC: Final = attrs.evolve(
     _READ,
     reply="TopicPage",
     parameters=(
-        query("cursor", text("next_cursor of an earlier page, or the id of an event: go on behind it")),
-        query("group", text("Without cursor and from: begin behind what this group has committed")),
+        query("cursor", text("Resume after this cursor: the next_cursor of an earlier page, or an event id")),
+        query("group", text("Start after this group's committed offsets, unless cursor or from is given")),
         *(each for each in _READ_QUERY if each["name"] != "offset"),
     ),
 )
@@ -141,102 +138,103 @@ _QUERY_ERRORS: Final = (
     *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_OUT_OF_RANGE, _E.NO_QUORUM, _E.STORAGE_DAMAGED,
 )  # fmt: skip
 _SCHEMA_READ_ERRORS: Final = (_E.SCHEMA_NOT_FOUND, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
-_SCHEMA: Final = Described(reply="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
+_SCHEMA: Final = OperationSpec(reply="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
 _KV_WRITE_QUERY: Final = (
-    query("cas", integer("The version the key must have; 0: absent", least=0)),
-    query("timeout_ms", integer("How long to wait for durability, then 504", least=0)),
+    query("cas", integer("Required current version of the key; 0 means that the key must not exist", minimum=0)),
+    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
     query("ack", text("", choices=("leader", "majority", "all"))),
-    query("timing", text("1: where the time went", choices=("0", "1"))),
-    query("receipt", text("1: which copies there are", choices=("0", "1"))),
-    header("If-Match", text("As cas: the version in quotes")),
-    header("If-None-Match", text("*: as cas=0")),
-    query("idempotency_key", text("The same request with the same key is judged once and answered as the first time")),
-    header("Idempotency-Key", text("As the query parameter")),
+    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+    header("If-Match", text("Same as `cas`, with the version in quotes")),
+    header("If-None-Match", text("`*` is the same as `cas=0`")),
+    query("idempotency_key", text("A retry with the same key is not applied again, and gets the original response")),
+    header("Idempotency-Key", text("Same as the `idempotency_key` query parameter")),
 )
 _KV_WRITE_ERRORS: Final = (*_WRITE_ERRORS, _E.CAS_MISMATCH, _E.IDEMPOTENCY_KEY_REUSED, _E.KEYS_DAMAGED, _E.KV_FULL)
-_KV_PUT: Final = Described(
+_KV_PUT: Final = OperationSpec(
     reply="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
-    parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("The key expires so long after this; 0: never", least=0))),
+    parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
     errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
 )  # fmt: skip
-_PAGING: Final = (query("after", text("Names behind this one")), query("limit", integer("", least=1, most=1000)))
+_PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
-DESCRIBED: Final[dict[tuple[str, str], Described]] = {
-    ("POST", "/broker/topics/{topic}/produce"): Described(
+OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
+    ("POST", "/broker/topics/{topic}/produce"): OperationSpec(
         reply="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,
         parameters=(
             *_PRODUCE_QUERY, query("key", text("The record's key")),
-            query("deliver_after_ms", integer("Queues deliver it so much later", least=0)),
-            query("deliver_at", text("Queues deliver it from then on; RFC 3339")),
+            query("deliver_after_ms", integer("Delay before queues deliver the record", minimum=0)),
+            query("deliver_at", text("Earliest time at which queues deliver the record, in RFC 3339 format")),
             *_TRACE,
         ),
     ),
-    ("POST", "/broker/topics/{topic}/produce-ndjson"): Described(
+    ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
         reply="BatchReceipt", raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson"),
         parameters=(
             *_PRODUCE_QUERY,
-            query("format", text("csv: a record for each row of a CSV file")),
-            query("decimal", text("How numbers in the CSV file are written", choices=DECIMALS)),
+            query("format", text("csv: the body is a CSV file, and each row becomes a record")),
+            query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
         ),
         errors=(*_PRODUCE_ERRORS, _E.INVALID_JSON),
     ),
     ("GET", "/broker/consume/{topic}/{group}/{partition}"): _READ,
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
-    ("POST", "/broker/topics"): Described(
+    ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
     ),
-    ("PUT", "/broker/topics/{topic}"): Described(
+    ("PUT", "/broker/topics/{topic}"): OperationSpec(
         reply="TopicGrown", body=topics.ChangeTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
     ),
-    ("PUT", "/broker/topics/{topic}/schema"): Described(
+    ("PUT", "/broker/topics/{topic}/schema"): OperationSpec(
         reply="TopicSchemaSet", body=topics.TopicSchemaBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
     ),
-    ("DELETE", "/broker/topics/{topic}/schema"): Described(
+    ("DELETE", "/broker/topics/{topic}/schema"): OperationSpec(
         reply="TopicSchemaSet", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)
     ),
-    ("GET", "/broker/topics"): Described(
-        reply="TopicList", parameters=(*_PAGING, query("sizes", text("Also what each topic keeps", choices=("0", "1")))),
+    ("GET", "/broker/topics"): OperationSpec(
+        reply="TopicList", parameters=(*_PAGING, query("sizes", text("1: include the size of each topic", choices=("0", "1")))),
         errors=(_E.NO_QUORUM,),
     ),
-    ("GET", "/broker/topics/{topic}"): Described(reply="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
-    ("DELETE", "/broker/topics/{topic}"): Described(reply="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
-    ("POST", "/broker/retention"): Described(
+    ("GET", "/broker/topics/{topic}"): OperationSpec(reply="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
+    ("DELETE", "/broker/topics/{topic}"): OperationSpec(reply="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
+    ("POST", "/broker/retention"): OperationSpec(
         reply="RetentionSet", body=topics.RetentionBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
     ),
-    ("POST", "/broker/delete-before"): Described(
+    ("POST", "/broker/delete-before"): OperationSpec(
         reply="DeletedBefore", body=topics.DeleteBeforeBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
     ),
-    ("POST", "/broker/erase"): Described(
-        reply="Erasure", body=erase.EraseBody, parameters=(query("encoding", text("b64: keys in base64", choices=("b64",))),),
+    ("POST", "/broker/erase"): OperationSpec(
+        reply="Erasure", body=erase.EraseBody,
+        parameters=(query("encoding", text("b64: the keys are base64-encoded", choices=("b64",))),),
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
     ),
-    ("GET", "/broker/erase/{id}"): Described(reply="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
-    ("POST", "/broker/groups/{group}/reset"): Described(
+    ("GET", "/broker/erase/{id}"): OperationSpec(reply="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
+    ("POST", "/broker/groups/{group}/reset"): OperationSpec(
         reply="GroupReset", body=groups.ResetBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
     ),
-    ("DELETE", "/broker/groups/{group}"): Described(reply="GroupDeleted", errors=_WRITE_ERRORS),
-    ("POST", "/broker/commit"): Described(
+    ("DELETE", "/broker/groups/{group}"): OperationSpec(reply="GroupDeleted", errors=_WRITE_ERRORS),
+    ("POST", "/broker/commit"): OperationSpec(
         reply="Committed", body=commit.CommitBody | list[commit.CommitBody],
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
             _E.QUEUE_BUSY,
         ),
     ),
-    ("POST", "/broker/transaction"): Described(
+    ("POST", "/broker/transaction"): OperationSpec(
         reply="Transacted", body=transactions.TransactionBody,
         parameters=(
-            query("timeout_ms", integer("How long to wait for durability, then 504", least=0)),
+            query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
             query("ack", text("", choices=("leader", "majority", "all"))),
-            query("timing", text("1: where the time went", choices=("0", "1"))),
-            query("receipt", text("1: which copies there are", choices=("0", "1"))),
-            header("Idempotency-Key", text("As `idempotency_key`")),
+            query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+            query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+            header("Idempotency-Key", text("Same as the `idempotency_key` field")),
         ),
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,
@@ -244,157 +242,159 @@ DESCRIBED: Final[dict[tuple[str, str], Described]] = {
             _E.GROUP_NOT_FOUND, _E.QUEUE_BUSY, _E.LEASE_LOST,
         ),
     ),
-    ("GET", "/broker/groups"): Described(
-        reply="GroupList", parameters=(*_PAGING, query("topic", text("Those that committed in this topic"))),
+    ("GET", "/broker/groups"): OperationSpec(
+        reply="GroupList", parameters=(*_PAGING, query("topic", text("List only groups with commits in this topic"))),
         errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
     ),
-    ("GET", "/broker/groups/{group}"): Described(reply="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
-    ("POST", "/broker/queue/{topic}/{group}/receive"): Described(
+    ("GET", "/broker/groups/{group}"): OperationSpec(reply="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
+    ("POST", "/broker/queue/{topic}/{group}/receive"): OperationSpec(
         reply="Received", body=queues.ReceiveBody, body_required=False,
         errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
         parameters=(
-            query("limit", integer("Most records", least=1, most=10_000)),
-            query("lease_ms", integer("They are this worker's for so long", least=1)),
-            query("wait_ms", integer("Wait so long for the first record", least=0)),
-            query("worker", text("Order by partition: the name of this worker")),
-            query("max_bytes", integer("Most bytes of records; at least one record comes", least=1)),
-            query("encoding", text("b64: values and keys in base64")),
+            query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
+            query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
+            query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
+            query("worker", text("Name of this worker, for queues that are ordered by partition")),
+            query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
+            query("encoding", text("b64: return values and keys in base64")),
         ),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/ack"): Described(reply="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
-    ("POST", "/broker/queue/{topic}/{group}/nack"): Described(
+    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(reply="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
         reply="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
     ),
-    ("POST", "/broker/queue/{topic}/{group}/extend"): Described(
+    ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
         reply="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
     ),
-    ("PUT", "/broker/queue/{topic}/{group}"): Described(
+    ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="QueuePut", body=queue_settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
     ),
-    ("GET", "/broker/queue/{topic}/{group}"): Described(
+    ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
-        parameters=(query("limit", integer("Most records in flight to show", least=1, most=10_000)),),
+        parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)),),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/redrive"): Described(
+    ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         reply="Redriven", body=queue_settings.RedriveBody, body_required=False,
         errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.STORAGE_DAMAGED),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/purge"): Described(reply="Purged", errors=_QUEUE_ERRORS),
-    ("POST", "/broker/query"): Described(
+    ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
+    ("POST", "/broker/query"): OperationSpec(
         reply="QueryResult", body=QueryRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
     ),
-    ("POST", "/broker/join"): Described(reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS),
-    ("PUT", "/streams/{name}"): Described(
+    ("POST", "/broker/join"): OperationSpec(
+        reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+    ),
+    ("PUT", "/streams/{name}"): OperationSpec(
         reply="StreamPut", body=(StreamQuery, StreamJoin),
-        parameters=(query("dry_run", text("1: show what it would put out, and change nothing", choices=("0", "1"))),),
+        parameters=(query("dry_run", text("1: preview the output without changing anything", choices=("0", "1"))),),
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
     ),
-    ("GET", "/streams"): Described(reply="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
-    ("GET", "/streams/{name}"): Described(
+    ("GET", "/streams"): OperationSpec(reply="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
+    ("GET", "/streams/{name}"): OperationSpec(
         reply="Stream", parameters=(_CONSISTENCY,), errors=(_E.STREAM_NOT_FOUND, _E.NO_QUORUM)
     ),
-    ("POST", "/streams/{name}/pause"): Described(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
-    ("POST", "/streams/{name}/resume"): Described(
+    ("POST", "/streams/{name}/pause"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("POST", "/streams/{name}/resume"): OperationSpec(
         reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND),
-        parameters=(query("skip_lost", text("1: pass over what retention took before it was read", choices=("0", "1"))),),
+        parameters=(query("skip_lost", text("1: skip unread records that retention has deleted", choices=("0", "1"))),),
     ),
-    ("DELETE", "/streams/{name}"): Described(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("DELETE", "/streams/{name}"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
     ("PUT", "/kv/{ns}/{key*}"): _KV_PUT,
     ("POST", "/kv/{ns}/{key*}"): _KV_PUT,
-    ("GET", "/kv/{ns}/{key*}"): Described(
+    ("GET", "/kv/{ns}/{key*}"): OperationSpec(
         reply="KeyValue", other_replies=("application/octet-stream", "text/event-stream"),
         parameters=(
-            query("raw_key", text("1: a key that ends in /meta itself", choices=("0", "1"))), _CONSISTENCY,
-            query("watch", text("1: the changes of this key, as of `GET /kv/{ns}`", choices=("0", "1"))),
-            query("since", integer("Changes after this revision; without it from now on", least=0)),
-            query("wait_ms", integer("Wait so long for a change; without it 30000", least=0)),
-            header("If-None-Match", text("The version in quotes: 304 while the key has it")),
+            query("raw_key", text("1: treat a trailing /meta as part of the key", choices=("0", "1"))), _CONSISTENCY,
+            query("watch", text("1: watch this key for changes, as `GET /kv/{ns}` does for a prefix", choices=("0", "1"))),
+            query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
+            query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)),
+            header("If-None-Match", text("A version in quotes. The response is 304 if the key still has this version")),
         ),
         errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
     ),
-    ("DELETE", "/kv/{ns}/{key*}"): Described(reply="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
-    ("GET", "/kv"): Described(reply="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
-    ("GET", "/kv/{ns}"): Described(
+    ("DELETE", "/kv/{ns}/{key*}"): OperationSpec(reply="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
+    ("GET", "/kv"): OperationSpec(reply="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
+    ("GET", "/kv/{ns}"): OperationSpec(
         reply="KeyList", other_replies=("text/event-stream",),
         parameters=(
-            query("prefix", text("Keys that begin with this")), query("after", text("Keys behind this one")),
-            query("after_b64", text("The same in base64")), query("limit", integer("", least=1, most=1000)),
-            query("values", text("1: with values", choices=("0", "1"))), _CONSISTENCY,
-            query("watch", text("1: changes instead of keys", choices=("0", "1"))),
-            query("since", integer("Changes after this revision; without it from now on", least=0)),
-            query("wait_ms", integer("Wait so long for the first change", least=0)),
-            header("Last-Event-ID", text("Event streams: go on behind this revision")),
+            query("prefix", text("List only keys with this prefix")), query("after", text("List keys after this one")),
+            query("after_b64", text("Same as `after`, base64-encoded")), query("limit", integer("", minimum=1, maximum=1000)),
+            query("values", text("1: include values", choices=("0", "1"))), _CONSISTENCY,
+            query("watch", text("1: watch for changes instead of listing keys", choices=("0", "1"))),
+            query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
+            query("wait_ms", integer("Maximum time to wait for the first change", minimum=0)),
+            header("Last-Event-ID", text("Event streams only: resume after this revision")),
         ),
         errors=(_E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED),
     ),
-    ("PUT", "/schemas/{name}"): Described(
+    ("PUT", "/schemas/{name}"): OperationSpec(
         reply="SchemaRegistered", body=registry.SchemaBody,
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE,
             _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED,
         ),
     ),
-    ("GET", "/schemas"): Described(reply="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
+    ("GET", "/schemas"): OperationSpec(reply="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
     ("GET", "/schemas/{name}"): _SCHEMA,
-    ("GET", "/schemas/{name}/versions"): Described(
+    ("GET", "/schemas/{name}/versions"): OperationSpec(
         reply="SchemaVersions", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS
     ),
     ("GET", "/schemas/{name}/versions/{version}"): _SCHEMA,
     ("GET", "/schemas/ids/{id}"): _SCHEMA,
-    ("POST", "/schemas/{name}/check"): Described(
+    ("POST", "/schemas/{name}/check"): OperationSpec(
         reply="SchemaChecked", body=registry.SchemaBody,
         errors=(*_JSON_ERRORS, _E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
-    ("DELETE", "/schemas/{name}"): Described(
+    ("DELETE", "/schemas/{name}"): OperationSpec(
         reply="SchemaDeleted", errors=(*_WRITE_ERRORS, _E.SCHEMA_NOT_FOUND, _E.SCHEMA_IN_USE, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
     ),
-    ("GET", "/health"): Described(reply="Health"),
-    ("GET", "/ready"): Described(reply="Readiness"),
-    ("GET", "/metrics"): Described(other_replies=("text/plain",)),
-    ("GET", "/metrics_ha"): Described(other_replies=("text/plain",)),
-    ("GET", "/metrics/history"): Described(reply="TrafficHistory"),
-    ("GET", "/admin/sealed/status"): Described(reply="SealedStatus"),
-    ("GET", "/admin/checkup"): Described(reply="Checkup"),
-    ("POST", "/admin/sealed/gc"): Described(
+    ("GET", "/health"): OperationSpec(reply="Health"),
+    ("GET", "/ready"): OperationSpec(reply="Readiness"),
+    ("GET", "/metrics"): OperationSpec(other_replies=("text/plain",)),
+    ("GET", "/metrics_ha"): OperationSpec(other_replies=("text/plain",)),
+    ("GET", "/metrics/history"): OperationSpec(reply="TrafficHistory"),
+    ("GET", "/admin/sealed/status"): OperationSpec(reply="SealedStatus"),
+    ("GET", "/admin/checkup"): OperationSpec(reply="Checkup"),
+    ("POST", "/admin/sealed/gc"): OperationSpec(
         reply="Collected", body=operations.CollectBody, body_required=False, errors=_JSON_ERRORS
     ),
-    ("POST", "/admin/sealed/release"): Described(reply="Released"),
-    ("POST", "/admin/compact"): Described(reply="Compacted"),
-    ("POST", "/admin/clock/confirm"): Described(
+    ("POST", "/admin/sealed/release"): OperationSpec(reply="Released"),
+    ("POST", "/admin/compact"): OperationSpec(reply="Compacted"),
+    ("POST", "/admin/clock/confirm"): OperationSpec(
         reply="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
     ),
-    ("POST", "/admin/snapshot"): Described(
+    ("POST", "/admin/snapshot"): OperationSpec(
         reply="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
-    ("GET", "/admin/backup"): Described(
+    ("GET", "/admin/backup"): OperationSpec(
         other_replies=("application/x-tar",), errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
-    ("GET", "/ha/membership"): Described(reply="Membership"),
-    ("GET", "/ha/nodes"): Described(reply="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
-    ("POST", "/ha/membership/{change}"): Described(
+    ("GET", "/ha/membership"): OperationSpec(reply="Membership"),
+    ("GET", "/ha/nodes"): OperationSpec(reply="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
+    ("POST", "/ha/membership/{change}"): OperationSpec(
         reply="MembershipChanged", body=member_changes.MemberBody,
         errors=(
             *_JSON_ERRORS, _E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NOT_LEADER,
             _E.NO_QUORUM, _E.COMMIT_TIMEOUT,
         ),
     ),
-    ("POST", "/ha/transfer"): Described(
+    ("POST", "/ha/transfer"): OperationSpec(
         reply="Transferred", body=cluster.TransferBody, body_required=False,
         errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
-    ("GET", "/openapi.json"): Described(other_replies=("application/json",)),
-    ("GET", "/console"): Described(other_replies=("text/html",), not_modified=True),
-    ("GET", "/console/{file}"): Described(
+    ("GET", "/openapi.json"): OperationSpec(other_replies=("application/json",)),
+    ("GET", "/console"): OperationSpec(other_replies=("text/html",), not_modified=True),
+    ("GET", "/console/{file}"): OperationSpec(
         other_replies=("text/javascript", "text/css", "text/html", "image/svg+xml"), errors=(_E.ROUTE_NOT_FOUND,),
         not_modified=True,
     ),
 }  # fmt: skip
-"""By method and template. A test holds it against the route table."""
+"""Operation details by method and path template. A test compares them with the route table."""
 
 
 def document(routes: Iterable[Route]) -> Schema:
-    """The OpenAPI 3.1 document of these routes. Raises ``KeyError`` for one that is not described."""
-    described = [(route, DESCRIBED[route.method, route.template]) for route in routes]
+    """Return the OpenAPI 3.1 document for ``routes``. Raises ``KeyError`` if one is missing from ``OPERATIONS``."""
+    described = [(route, OPERATIONS[route.method, route.template]) for route in routes]
     bodies = [body for _, entry in described for body in _bodies(entry)]
     schemas, components = msgspec.json.schema_components(bodies, ref_template="#/components/schemas/{name}")
     body_schemas = iter(schemas)
@@ -405,16 +405,16 @@ def document(routes: Iterable[Route]) -> Schema:
         paths.setdefault(_path(route), {})[route.method.lower()] = _operation(route, entry, body_schema)
     return {
         "openapi": "3.1.0",
-        "info": {"title": "ayder", "version": __version__, "description": "A durable event log over HTTP; curl is the client."},
+        "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
         "paths": paths,
         "components": {
-            "schemas": {**components, **REPLIES},
+            "schemas": {**components, **RESPONSES},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }
 
 
-def _bodies(entry: Described) -> tuple[Any, ...]:
+def _bodies(entry: OperationSpec) -> tuple[Any, ...]:
     return entry.body if isinstance(entry.body, tuple) else (entry.body,) if entry.body is not None else ()
 
 
@@ -422,7 +422,7 @@ def _path(route: Route) -> str:
     return route.template.replace("*}", "}")
 
 
-def _operation(route: Route, entry: Described, body_schema: Schema | None) -> Schema:
+def _operation(route: Route, entry: OperationSpec, body_schema: Schema | None) -> Schema:
     names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
     path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names]
     operation: Schema = {
@@ -442,7 +442,7 @@ def _operation(route: Route, entry: Described, body_schema: Schema | None) -> Sc
     return operation
 
 
-def _responses(route: Route, entry: Described) -> Schema:
+def _responses(route: Route, entry: OperationSpec) -> Schema:
     errors = {*_SERVER_ERRORS, *entry.errors}
     if route.method != "GET" or route.body is Body.PRODUCE:
         errors |= set(_BODY_ERRORS)
@@ -459,9 +459,9 @@ def _responses(route: Route, entry: Described) -> Schema:
         content: Schema = {kind: {} for kind in entry.other_replies}
         if entry.reply:
             content = {_JSON: {"schema": reference(entry.reply)}, **content}
-        responses["200"] = {"description": "It happened as said", "content": content}
+        responses["200"] = {"description": "Success", "content": content}
     if entry.not_modified:
-        responses["304"] = {"description": "What the client holds is what there is"}
+        responses["304"] = {"description": "Not modified"}
     for status, codes in sorted(by_status.items()):
         error = {"schema": reference("Error")}
         if route.template == "/ready" and status == STATUS[_E.OVERLOADED]:

@@ -1,10 +1,8 @@
-"""Encoders of pages of records: JSON (text or base64), NDJSON, binary frames.
+"""Encodes pages of records as JSON (text or base64), NDJSON or binary frames.
 
-Owns: the JSON of a message and the frame layout (docs/http/consume.md). Must not know: where a page comes from, routes.
-
-JSON takes one object per record, encoded in C. Where a partition has several readers, its JSON is kept beside the runs
-(``broker/run_cache.py``), for pages and event streams alike. A binary page takes no work per record: its frames are slices of
-columns of runs. These encoders run on the event loop; ``large_pages.py`` has those for pages that would block it.
+JSON needs one object per record, which is encoded in C. If a partition has several readers, its JSON is cached with the runs
+(``broker/run_cache.py``) and shared by pages and event streams. A binary page needs no work per record, because its frames
+are slices of the runs' columns. These encoders run on the event loop; ``large_pages.py`` handles pages that would block it.
 
 Frame, little-endian::
 
@@ -15,7 +13,7 @@ Frame, little-endian::
     keys if flags & 1 | headers if flags & 2 | values
 
 Record ``i``'s value is ``values[value_ends[i-1] + gap - values_start : value_ends[i] - values_start]``, with 0 for the first
-start; keys and headers likewise, without a gap.
+start. Keys and headers work the same way, without a gap.
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ NDJSON = b"application/x-ndjson"
 BINARY = b"application/octet-stream"
 
 _FRAME = struct.Struct("<IIQqIBBHIII")
-_KEPT_TOGETHER = 100
-"""Records of a run whose JSON is kept in one piece: as many as a page has by default, because other pages have to cut pieces."""
-_MAX_KEPT_EXCESS_BYTES = 256 << 10
-"""Maximum size of the records outside a page that are encoded only to complete its first or last piece."""
+_CHUNK_RECORDS = 100
+"""Number of records in a cached JSON chunk. It equals the default page size, so that default pages need not split chunks."""
+_MAX_EXCESS_BYTES = 256 << 10
+"""Maximum size of the records outside a page that are encoded only to complete its first or last chunk."""
 
 
-class _Base64Message(msgspec.Struct, omit_defaults=True, gc=False):  # a page of them must not start a garbage collection
+class _Base64Message(msgspec.Struct, omit_defaults=True, gc=False):  # a page of these must not trigger garbage collection
     offset: int
     partition: int
     value_b64: bytes
@@ -70,14 +68,17 @@ _encoder = msgspec.json.Encoder()
 
 
 def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
-    """The response body for the records of ``parts``. In JSON, ``fields`` follow ``messages``, up to the closing brace."""
+    """Return the response body for the records in ``parts``.
+
+    For JSON, ``fields`` is the text that follows the ``messages`` array, including the closing brace.
+    """
     if content_type == BINARY:
         return b"".join(binary_parts([piece for part in parts for piece in part.slices]))
     if content_type == NDJSON:
         return b"".join([render_ndjson(part, b64=b64) for part in parts])
     if len(parts) != 1:
         lines = render(parts, NDJSON, b64=b64)[:-1]
-    elif (kept := _kept_lines(parts[0], b64=b64)) is not None:
+    elif (kept := _cached_lines(parts[0], b64=b64)) is not None:
         lines = kept
     else:
         return b"".join((b'{"messages":', _encoder.encode(_messages(parts[0].slices, b64=b64)), b",", fields))
@@ -85,7 +86,7 @@ def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: byt
 
 
 def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
-    """The ``fields`` of a page of one partition. ``extra``: further fields, each beginning with a comma."""
+    """Return the ``fields`` for a single-partition page. ``extra`` holds more fields, each preceded by a comma."""
     return b'"count":%d,"next_offset":%d,"committed_offset":%b,"truncated":%b,"log_start_offset":%d,"high_watermark":%d%b}' % (
         page.count,
         page.next_offset,
@@ -98,28 +99,28 @@ def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
 
 
 def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = b"") -> bytes:
-    """A page as one JSON object: ``messages`` and ``page_fields``."""
+    """Encode a page as one JSON object, with ``messages`` and the fields from ``page_fields``."""
     return render([page], JSON, b64=b64, fields=page_fields(page, committed, extra))
 
 
 def render_ndjson(page: Page, *, b64: bool) -> bytes:
-    """A page as NDJSON: one message a line."""
-    kept = _kept_lines(page, b64=b64)
+    """Encode a page as NDJSON, with one record per line."""
+    kept = _cached_lines(page, b64=b64)
     return _encoder.encode_lines(_messages(page.slices, b64=b64)) if kept is None else kept + b"\n"
 
 
 def encode_messages(page: Page, *, b64: bool) -> list[bytes]:
-    """The JSON of each message, in offset order."""
+    """Return the JSON of each record, in offset order."""
     return render_ndjson(page, b64=b64).split(b"\n")[:-1]
 
 
 def open_messages(slices: list[Slice], *, b64: bool) -> list[bytes]:
-    """The JSON of each message without its closing brace, so that fields may follow. Nothing of it is kept for other readers."""
-    return _encoder.encode_lines(_messages(slices, b64=b64)).split(b"}\n")[:-1]  # inside of a value there is no line feed
+    """Return the JSON of each record without its closing brace, so that fields can be appended. Nothing is cached."""
+    return _encoder.encode_lines(_messages(slices, b64=b64)).split(b"}\n")[:-1]  # JSON escapes line feeds in values
 
 
 def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
-    """Like ``open_messages`` for a single record, with ``value`` in place of its own."""
+    """Encode one record as ``open_messages`` does, but with ``value`` in place of its own value."""
     run, at = record.cached.run, record.first
     offset, partition = record.cached.base_offset + at, partition_of(run.uid)
     (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), _stamps(record)
@@ -128,29 +129,29 @@ def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
     return _encoder.encode(_text_message(offset, partition, value, key, headers, stamp))[:-1]
 
 
-def _kept_lines(page: Page, *, b64: bool) -> bytes | None:
-    """The page as NDJSON without the last LF, made of what is kept for all readers; ``None`` where keeping is not worth it.
+def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
+    """Return the page as NDJSON without the last LF, using the shared cache. Return ``None`` if caching is not worthwhile.
 
-    Nor is anything kept of runs that are in no cache, as those of rocket topics: their memory is for records.
+    The JSON of uncached runs, such as those of rocket topics, is never cached, because their memory is reserved for records.
     """
     if not page.slices:
         return None
     cache, form = page.slices[0].cached.cache, "b64" if b64 else "text"
     if cache is None or not cache.note_read(page.uid, form, page.start_offset, page.next_offset):
         return None
-    if _excess_bytes(page) > _MAX_KEPT_EXCESS_BYTES:
+    if _excess_bytes(page) > _MAX_EXCESS_BYTES:
         return None
     found: list[bytes] = []
     for piece in page.slices:
         cached = piece.cached
-        for begin in range(piece.first - piece.first % _KEPT_TOGETHER, piece.last, _KEPT_TOGETHER):
-            end = min(begin + _KEPT_TOGETHER, cached.count)
+        for begin in range(piece.first - piece.first % _CHUNK_RECORDS, piece.last, _CHUNK_RECORDS):
+            end = min(begin + _CHUNK_RECORDS, cached.count)
             lines = cached.encodings.get((form, begin)) if cached.encodings is not None else None
             if lines is None:
                 lines = _encoder.encode_lines(_messages([Slice(cached, begin, end)], b64=b64))[:-1]
                 if cached.cache is not None:
                     cached.cache.keep(page.uid, cached, form, begin, lines)
-            elif piece.first <= begin and cached.encodings is not None:  # who reads on from within a piece is not new to it
+            elif piece.first <= begin and cached.encodings is not None:  # continuing within a chunk does not count as reuse
                 cached.encodings.was_reused = True
             if piece.last < end:
                 lines = lines.rsplit(b"\n", end - piece.last)[0]
@@ -161,12 +162,12 @@ def _kept_lines(page: Page, *, b64: bool) -> bytes | None:
 
 
 def _excess_bytes(page: Page) -> int:
-    """The size of the records that share a kept piece with the page but are not in it."""
+    """Return the size of the records that share a cached chunk with the page but are not part of it."""
     first, last = page.slices[0], page.slices[-1]
     excess = 0
-    if before := first.first % _KEPT_TOGETHER:
+    if before := first.first % _CHUNK_RECORDS:
         excess += Slice(first.cached, first.first - before, first.first).weight
-    if last.last < last.cached.count and (after := -last.last % _KEPT_TOGETHER):
+    if last.last < last.cached.count and (after := -last.last % _CHUNK_RECORDS):
         excess += Slice(last.cached, last.last, last.last + after).weight
     return excess
 
@@ -213,7 +214,7 @@ def _text_messages(slices: list[Slice]) -> list[_TextMessage]:
                 ]
                 continue
             except UnicodeDecodeError:
-                pass  # not all of this run is text: look at each
+                pass  # some values in this run are not UTF-8, so check each one
         for i, (value, key, headers, stamp) in enumerate(
             zip(values, run.keys(first, last), run.headers(first, last), _stamps(piece), strict=True), base + first
         ):
@@ -249,7 +250,7 @@ def _headers(blob: bytes) -> dict[str, str] | None:
 
 
 def _header_text(value: bytes) -> str:
-    """Clients send headers in UTF-8 or, as HTTP once said, in Latin-1."""
+    """Decode a header value as UTF-8, falling back to Latin-1, which older HTTP specifications prescribed."""
     try:
         return value.decode()
     except UnicodeDecodeError:
@@ -257,12 +258,12 @@ def _header_text(value: bytes) -> str:
 
 
 def render_binary(page: Page) -> bytes:
-    """A page as binary frames, one for each run."""
+    """Encode a page as binary frames, one for each run."""
     return b"".join(binary_parts(page.slices))
 
 
 def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
-    """The buffers that make up the binary frames. No record is copied."""
+    """Return the buffers that make up the binary frames, without copying any record."""
     parts: list[bytes | memoryview] = []
     for piece in slices:
         cached, first, last = piece.cached, piece.first, piece.last

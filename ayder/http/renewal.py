@@ -1,11 +1,8 @@
-"""Renews tokens and certificates while the node runs: looks at their files again when they have changed.
+"""Reloads tokens and certificates while the node runs, whenever their files change.
 
-Owns: when files are read again, what becomes of those that cannot be used, the end of the certificates. Must not know: signals,
-what tokens may do, how connections use a certificate.
-
-Every few seconds, and at once when asked, the files of each part are compared with what they were: one ``stat`` each, in a worker
-thread. A part whose files changed is read and checked as a whole, and takes effect in one step of the event loop. Until then the
-old one holds, so there is no moment without any. What cannot be used changes nothing, is reported, and is tried again each time.
+Every few seconds, and immediately on request, a worker thread calls ``stat`` on each credential's files. If any has changed,
+the credential is read and validated as a whole, then applied atomically on the event loop. The old credential stays in effect
+until then. Invalid files change nothing; they are reported, and retried at every check.
 """
 
 from __future__ import annotations
@@ -29,66 +26,67 @@ from ayder.node.metrics import Metrics
 from ayder.raft.peers.network import PeerNetwork
 from ayder.raft.system_clocks import wall_clock_ms
 
-__all__ = ["ClientCertificate", "PeerCertificate", "Renewals", "Renewed", "Tokens"]
+__all__ = ["ClientCertificate", "Credential", "CredentialReloader", "PeerCertificate", "Tokens"]
 
 logger = logging.getLogger("ayder.renewal")
 
-LOOK_S: Final = 5.0
-_SOON_S: Final = 7 * 86_400
-"""A certificate that ends within this time is worth a warning."""
+POLL_INTERVAL_S: Final = 5.0
+_EXPIRY_WARNING_S: Final = 7 * 86_400
+"""A warning is reported when a certificate expires within this number of seconds."""
 _MAX_CERTIFICATE_CHARACTERS: Final = 1 << 20
 
 
-class Renewed(ABC):
-    """One part that is renewed as a whole. ``name`` is how people call it."""
+class Credential(ABC):
+    """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings."""
 
     def __init__(self, name: str) -> None:
         self.name = name
-        self.trouble = ""
-        """Why the files cannot be used; empty: they are in force."""
+        self.error = ""
+        """The reason why the last reload failed; empty if it succeeded."""
         self._seen: object = None
 
     @property
     @abstractmethod
     def files(self) -> Sequence[str]:
-        """What it is read from; empty: it does not exist yet."""
+        """The paths of the credential's files; empty if the credential is not in use yet."""
 
     @abstractmethod
     def read(self) -> Callable[[], bool]:
-        """Read and check the files, in a worker thread. The function it returns puts them in force, in the event loop, and says
-        whether anything changed. Raises an exception that says why they cannot be used.
+        """Read and validate the files, or raise an exception that explains why they are unusable. Runs in a worker thread.
+
+        Return a function, to be called on the event loop, that applies the credential and returns whether it changed.
         """
 
     def warnings(self) -> list[str]:
-        """What an operator should look at."""
-        return [f"{self.name}: the files cannot be used, what was in force before stays: {self.trouble}"] if self.trouble else []
+        """Return the problems that need an operator's attention."""
+        return [f"{self.name}: reload failed, so the previous version stays in use: {self.error}"] if self.error else []
 
-    async def look(self) -> None:
-        """Read the files again if they have changed, or could not be used before."""
+    async def check(self) -> None:
+        """Reload the files if they have changed, or if the last reload failed."""
         if not self.files:
             return
-        present = await trio.to_thread.run_sync(_marks, self.files)
-        if present == self._seen and not self.trouble:
+        present = await trio.to_thread.run_sync(_fingerprints, self.files)
+        if present == self._seen and not self.error:
             return
         try:
-            put_in_force = await trio.to_thread.run_sync(self.read)
-        except Exception as error:  # whatever is in the files, the node goes on
+            apply = await trio.to_thread.run_sync(self.read)
+        except Exception as error:  # the node must keep running, whatever the files contain
             reason = str(error).replace("\n", "; ") or type(error).__name__
-            if reason != self.trouble:
-                self.trouble = reason
-                logger.warning("renewal failed", extra={"what": self.name, "reason": reason})
+            if reason != self.error:
+                self.error = reason
+                logger.warning("credential reload failed", extra={"what": self.name, "reason": reason})
             return
-        self._seen, self.trouble = present, ""
-        if put_in_force():
-            logger.info("renewed", extra={"what": self.name})
+        self._seen, self.error = present, ""
+        if apply():
+            logger.info("credential reloaded", extra={"what": self.name})
 
 
-def _marks(files: Sequence[str]) -> object:
-    """What differs once one of the files was written or replaced, or a link on the way to it."""
-    return [_mark(path) for path in files]
+def _fingerprints(files: Sequence[str]) -> object:
+    """Return a value that changes when one of the files, or a symlink in its path, is modified or replaced."""
+    return [_fingerprint(path) for path in files]
 
 
-def _mark(path: str) -> object:
+def _fingerprint(path: str) -> object:
     try:
         found = os.stat(path)
     except OSError as error:
@@ -96,43 +94,43 @@ def _mark(path: str) -> object:
     return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
 
 
-class Renewals:
-    """All parts of one node that are renewed."""
+class CredentialReloader:
+    """Polls and reloads all credentials of a node."""
 
     def __init__(self, metrics: Metrics) -> None:
-        self._parts: list[Renewed] = []
+        self._parts: list[Credential] = []
         self._poked = trio.Event()
-        metrics.supply("ayder_renewals_failing", lambda: sum(bool(one.trouble) for one in self._parts))
+        metrics.supply("ayder_renewals_failing", lambda: sum(bool(one.error) for one in self._parts))
 
-    def add(self, part: Renewed) -> None:
-        """Look after this part too."""
+    def add(self, part: Credential) -> None:
+        """Start monitoring a credential."""
         self._parts.append(part)
         self.poke()
 
     def warnings(self) -> list[str]:
-        """For ``/ready``."""
+        """Return the warnings of all credentials, for ``/ready``."""
         return [warning for part in self._parts for warning in part.warnings()]
 
     def poke(self) -> None:
-        """Look at the files now."""
+        """Trigger an immediate check."""
         self._poked.set()
 
-    async def look(self) -> None:
-        """Look at all files once."""
+    async def check(self) -> None:
+        """Check every credential once."""
         for part in list(self._parts):
-            await part.look()
+            await part.check()
 
     async def run(self) -> None:
-        """Look at the files at intervals, until cancelled."""
+        """Check the credentials periodically until cancelled."""
         while True:
             self._poked = trio.Event()
-            await self.look()
-            with trio.move_on_after(LOOK_S):
+            await self.check()
+            with trio.move_on_after(POLL_INTERVAL_S):
                 await self._poked.wait()
 
 
 # -- tokens -----------------------------------------------------------------------------------------------------------
-class Tokens(Renewed):
+class Tokens(Credential):
     """The configured tokens (or else the generated one) and the anonymous scopes. Other settings need a restart."""
 
     def __init__(self, config: Config, started_with: StartedWith, authenticator: Authenticator) -> None:
@@ -141,19 +139,17 @@ class Tokens(Renewed):
 
     @property
     def files(self) -> Sequence[str]:
-        """See ``Renewed``."""
         return [*filter(None, [self._started_with.file]), launch.token_path(self._config)]
 
     def read(self) -> Callable[[], bool]:
-        """See ``Renewed``."""
         found = launch.reload_config(self._started_with)
         return lambda: self._use(found)
 
     def _use(self, found: Config) -> bool:
         waiting = [path for path in _changed(self._config, found) if path not in ("auth.tokens", "auth.anonymous_scopes")]
         if waiting:
-            logger.warning("these settings take effect at the next start", extra={"settings": ", ".join(waiting)})
-        return self._authenticator.renew(found.auth, local_only=found.dev_is_local)
+            logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(waiting)})
+        return self._authenticator.reload(found.auth, local_only=found.dev_is_local)
 
 
 def _changed(before: Config, now: Config) -> list[str]:
@@ -165,44 +161,46 @@ def _changed(before: Config, now: Config) -> list[str]:
 
 
 # -- certificates -----------------------------------------------------------------------------------------------------
-class _Certificate(Renewed):
-    """A certificate, whose end is known in the gauge ``ends``. The first of its files has the certificate itself."""
+class _Certificate(Credential):
+    """A reloadable certificate. The first of its ``files`` holds the certificate; the gauge ``ends`` reports its expiry time."""
 
     def __init__(self, name: str, metrics: Metrics, ends: str) -> None:
         super().__init__(name)
         self._metrics, self._gauge = metrics, ends
         self._pem = ""
-        """The text of the certificate in force."""
+        """The PEM text of the certificate in use."""
         self._ends_s = 0
 
     def read(self) -> Callable[[], bool]:
-        """See ``Renewed``."""
         path = self.files[0]
         with open(path, encoding="ascii", errors="replace") as file:
             pem = file.read(_MAX_CERTIFICATE_CHARACTERS)
         validity, now_s = common_validity(pem), wall_clock_ms() // 1000
         if self._pem and not validity.begins_s <= now_s < validity.ends_s:
-            raise ValueError(f"{path} is valid from {_day(validity.begins_s)} to {_day(validity.ends_s)}")
+            raise ValueError(
+                f"{path} is not currently valid; it is valid from {_day(validity.begins_s)} to {_day(validity.ends_s)}"
+            )
         use = self.read_context()
 
-        def put_in_force() -> bool:
+        def apply() -> bool:
             use()
             is_new, self._pem = bool(self._pem) and self._pem != pem, pem
             self._ends_s = validity.ends_s
             self._metrics.supply(self._gauge, lambda: self._ends_s)
             return is_new
 
-        return put_in_force
+        return apply
 
     @abstractmethod
     def read_context(self) -> Callable[[], None]:
-        """As ``read``, for certificate and key as connections use them."""
+        """Build the TLS context in a worker thread, and return a function that installs it."""
 
     def warnings(self) -> list[str]:
-        """See ``Renewed``."""
         left_s = self._ends_s - wall_clock_ms() // 1000
-        said = [f"{self.name} ends on {_day(self._ends_s)}" if left_s > 0 else f"{self.name} ended on {_day(self._ends_s)}"]
-        return super().warnings() + (said if self._pem and left_s < _SOON_S else [])
+        expiry = [
+            f"{self.name} expires on {_day(self._ends_s)}" if left_s > 0 else f"{self.name} expired on {_day(self._ends_s)}"
+        ]
+        return super().warnings() + (expiry if self._pem and left_s < _EXPIRY_WARNING_S else [])
 
 
 def _day(seconds: int) -> str:
@@ -210,7 +208,7 @@ def _day(seconds: int) -> str:
 
 
 class ClientCertificate(_Certificate):
-    """The certificate that clients see."""
+    """The HTTPS certificate that the node presents to clients."""
 
     def __init__(self, config: HttpConfig, server: HttpServer, metrics: Metrics) -> None:
         super().__init__("the certificate for clients", metrics, "ayder_http_certificate_expires_seconds")
@@ -218,17 +216,19 @@ class ClientCertificate(_Certificate):
 
     @property
     def files(self) -> Sequence[str]:
-        """See ``Renewed``."""
         return self._config.tls_certificate, self._config.tls_key
 
     def read_context(self) -> Callable[[], None]:
-        """See ``_Certificate``. An encrypted key cannot be renewed: nobody is there to type its password."""
+        """Build the server's TLS context. An encrypted key cannot be reloaded, because its password cannot be prompted for."""
         context = tls_context(self._config, password="")
         return lambda: self._server.use_context(context)
 
 
 class PeerCertificate(_Certificate):
-    """The certificate and the authority between the nodes. ``network``: that of the node, which may become a member later."""
+    """The certificate and CA for peer connections.
+
+    ``network`` returns the node's peer network, or ``None`` while the node is standalone.
+    """
 
     def __init__(self, network: Callable[[], PeerNetwork | None], node_id: NodeId, metrics: Metrics) -> None:
         super().__init__("the certificate between nodes", metrics, "ayder_peer_certificate_expires_seconds")
@@ -236,14 +236,12 @@ class PeerCertificate(_Certificate):
 
     @property
     def files(self) -> Sequence[str]:
-        """See ``Renewed``."""
         network = self._network()
         tls = None if network is None else network.tls
         return () if tls is None else (tls.certificate, tls.key, tls.ca)
 
     def read_context(self) -> Callable[[], None]:
-        """See ``_Certificate``."""
         network = self._network()
-        assert network is not None and network.tls is not None, "it has files"
+        assert network is not None and network.tls is not None, "only called when there are files to read"
         contexts = network.tls.verified_contexts(self._node_id)
         return lambda: network.use_contexts(contexts)

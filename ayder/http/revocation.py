@@ -12,7 +12,7 @@ from contextlib import contextmanager
 
 import trio
 
-from ayder.http.auth import Standing
+from ayder.http.auth import TokenValidity
 from ayder.model.errors import AyderError, ErrorCode
 
 __all__ = ["Revoked", "until_revoked"]
@@ -26,9 +26,9 @@ class Revoked(AyderError):
 
 
 @contextmanager
-def until_revoked(rights: Standing) -> Iterator[None]:
+def until_revoked(rights: TokenValidity) -> Iterator[None]:
     """Cancel the block and raise ``Revoked`` when a principal's ``rights`` end. If they already have, the block does not run."""
-    if rights.is_over:
+    if rights.is_revoked:
         raise Revoked
     with trio.CancelScope() as scope:
         rights.listen(scope.cancel)

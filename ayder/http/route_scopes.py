@@ -24,7 +24,7 @@ __all__ = ["authorized", "require_scope", "required_scope"]
 _NAMED_IN_BODY: Final = ("consume", "transact")
 """Actions whose routes name a topic or namespace in the body if they name none in the path."""
 _OPERATIONS: Final = {"produce": "produce", "put": "kv", "delete": "kv", "commit": "consume", "ack": "consume", "nack": "consume"}
-"""The action that each operation of a transaction requires."""
+"""The action that each kind of transaction operation requires."""
 
 
 def required_scope(match: Match) -> tuple[str, str | None]:
@@ -57,7 +57,7 @@ def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
 
 
 def _refuse(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """Raises ``AyderError`` (forbidden), whatever the body holds."""
+    """Raise ``AyderError`` (forbidden), naming the resource from the body if there is one."""
     assert isinstance(request.route, Match) and request.route.route.scope is not None
     try:
         body = msgspec.json.decode(request.body)
@@ -74,7 +74,7 @@ def _refusal(principal: Principal, action: str, body: Any) -> AyderError:
 
 
 def _candidates(action: str, body: Any) -> Iterator[tuple[str, Any]]:
-    """The places where a body may name its first resource, each with the action on it."""
+    """Yield each value in a body that may name its first resource, with the action required on that resource."""
     if action == "transact":
         operation = _first(_field(body, "operations"))
         for kind, needed in _OPERATIONS.items():

@@ -1,8 +1,6 @@
-"""The route table: every call of a node with its handler, scope and body limit; and ``/openapi.json``, which describes it.
+"""The route table, which lists every endpoint with its handler, scope and body limit, and the ``/openapi.json`` endpoint.
 
-Owns: the order of the table. Must not know: how a path is matched (``router.py``), what the document says (``openapi.py``).
-
-``python -m ayder.http.routes docs/openapi.json`` writes the document to a file.
+``python -m ayder.http.routes docs/openapi.json`` writes the OpenAPI document to a file.
 """
 
 from __future__ import annotations
@@ -46,15 +44,15 @@ hand_on_old_names(__name__)
 
 
 def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /openapi.json``."""
+    """Handle ``GET /openapi.json``."""
     return Response(200, _document_bytes())
 
 
-DOCUMENT_ROUTES = (Route("GET", "/openapi.json", openapi, None, summary="This document"),)
+DOCUMENT_ROUTES = (Route("GET", "/openapi.json", openapi, None, summary="Get this OpenAPI document"),)
 
 
 def table(*, with_console: bool = True) -> tuple[Route, ...]:
-    """Every route of a node, in the order of the document."""
+    """Return all routes, in the order in which the OpenAPI document lists them."""
     return (
         *produce.ROUTES,
         *consume.ROUTES,
@@ -85,7 +83,7 @@ def _document_bytes() -> bytes:
 
 
 def formatted_document() -> str:
-    """The document, indented, as it is in ``docs/openapi.json``."""
+    """Return the OpenAPI document, indented as in ``docs/openapi.json``."""
     return msgspec.json.format(_document_bytes(), indent=1).decode() + "\n"
 
 

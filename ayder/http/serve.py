@@ -1,7 +1,6 @@
-"""The composition root of HTTP: builds the application over a node, and runs both for ``ayder serve``.
+"""Builds the HTTP application for a node, and runs both for ``ayder serve``.
 
-Owns: the application's context, the servers that answer for the node, the order of stopping as clients see it. Must not know:
-how the node is put together, what a call does. HTTP stops before the node does.
+At shutdown, the HTTP server stops before the node does.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from ayder.http.context import Context
 from ayder.http.durability import DurabilityClaims
 from ayder.http.exposure import prefix_warnings
 from ayder.http.fan_out.keys import Watchers
-from ayder.http.fan_out.places import StreamPlaces
+from ayder.http.fan_out.places import StreamLimiter
 from ayder.http.fan_out.records import FanOut
 from ayder.http.fronts.lending import Fronts
-from ayder.http.hang_up import follow_hang_ups, hang_ups, has_terminal
+from ayder.http.hang_up import handle_sighup, has_terminal, sighup_receiver
 from ayder.http.rate_limits import RateLimiter
-from ayder.http.renewal import ClientCertificate, PeerCertificate, Renewals, Tokens
+from ayder.http.renewal import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
 from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
 from ayder.node.process import tune_process
@@ -38,8 +37,8 @@ from ayder.schemas.value_check import SchemaCheck
 
 __all__ = ["ServedNode", "run_node"]
 
-_SHARE_OF_WAITING = 0.6
-"""Of the time for draining: what still waits for a leader then is refused while its client can hear it."""
+_LEADER_WAIT_FRACTION = 0.6
+"""Fraction of the drain timeout after which requests waiting for a leader are rejected, while clients are still connected."""
 logger = logging.getLogger("ayder.node")
 
 
@@ -51,11 +50,11 @@ class ServedNode:
         self._fan_out = FanOut()
         node.broker.erased.holders.append(self._fan_out.forget)
         self._servers: list[ServerState] = []
-        self.renewals = Renewals(node.metrics)
-        """Its ``run`` is a task of the launch."""
+        self.reloader = CredentialReloader(node.metrics)
+        """The caller must start ``reloader.run`` as a task."""
         self.application = self._make_application()
-        node.warning_sources.append(self.renewals.warnings)
-        self.renewals.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
+        node.warning_sources.append(self.reloader.warnings)
+        self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
         self.poller = node.driver.poller
         node.standing_listeners += [self._write_node_headers, self.application.leader_wait.moved]
         node.driver.answerable_listeners.append(self.application.leader_wait.moved)
@@ -69,7 +68,7 @@ class ServedNode:
         node, config, broker = self._node, self._node.config, self._node.broker
         authenticator = Authenticator(config.auth, local_only=config.dev_is_local, origins=config.http.cors_origins)
         if config.started_with is not None:
-            self.renewals.add(Tokens(config, config.started_with, authenticator))
+            self.reloader.add(Tokens(config, config.started_with, authenticator))
         table = routes.table(with_console=config.http.console)
         exposed = prefix_warnings(config.auth.skip_prefixes, table)
         for warning in exposed:
@@ -84,12 +83,12 @@ class ServedNode:
             authenticator=authenticator, prefix_warnings=exposed,
             rate_limiter=RateLimiter(enabled=config.auth.rate_limits),
             metrics=node.metrics, fan_out=self._fan_out,
-            stream_places=StreamPlaces(config.http.max_stream_subscribers), node=node,
+            stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node,
         )  # fmt: skip
         return HttpApplication(context, table)
 
     def add_server(self, server: ServerState) -> None:
-        """Add a server that answers for this node. Its responses carry the node's id and term."""
+        """Register a server that handles requests for this node. Its responses carry the node's id and term."""
         self._servers.append(server)
         server.bodies = self.application.bodies
         self._write_node_headers()
@@ -101,31 +100,34 @@ class ServedNode:
             server.writer.extra_headers = b"ayder-node: %b\r\nayder-term: %d\r\n" % (node_id.encode(), term)
 
     async def wait_ready(self) -> None:
-        """Wait until the node can answer, then tune the process for that."""
+        """Wait until the node can serve requests, then tune the process for serving."""
         await self._node.wait_ready()
         tune_process()
 
     async def begin_stop(self) -> None:
-        """Hand the leadership over; then refuse new requests, or say who leads, and answer ``/ready`` with 503."""
+        """Transfer leadership, then reject or redirect new requests and respond to ``/ready`` with 503."""
         await self._node.hand_over()
         self._node.begin_stop()
         drain_s = self._node.config.http.drain_timeout_ms / 1000
-        self.application.leader_wait.end_by(trio.current_time() + drain_s * _SHARE_OF_WAITING)
+        self.application.leader_wait.end_by(trio.current_time() + drain_s * _LEADER_WAIT_FRACTION)
 
 
 async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED) -> None:
-    """Run a node until SIGTERM or SIGINT. ``task_status`` reports its URLs when it serves. Raises the exception that ended it."""
+    """Run a node until SIGTERM or SIGINT, and re-raise any exception that stops it.
+
+    ``task_status`` receives the node's URLs once it is serving.
+    """
     set_up_logging(config.logging)
     had_terminal = has_terminal()
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, hang_ups() as hung_up:
+    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, sighup_receiver() as sighups:
         async with open_node(config) as node, trio.open_nursery() as nursery:
             served = ServedNode(node)
             server = HttpServer(served.application, config.http, served.poller)
             if config.http.tls_certificate:
-                served.renewals.add(ClientCertificate(config.http, server, node.metrics))
-            nursery.start_soon(served.renewals.run)
-            if hung_up is not None:
-                nursery.start_soon(partial(follow_hang_ups, hung_up, had_terminal=had_terminal, renew=served.renewals.poke))
+                served.reloader.add(ClientCertificate(config.http, server, node.metrics))
+            nursery.start_soon(served.reloader.run)
+            if sighups is not None:
+                nursery.start_soon(partial(handle_sighup, sighups, had_terminal=had_terminal, reload=served.reloader.poke))
             await nursery.start(server.serve)
             served.add_server(server.state)
             if config.http.workers and not config.http.tls_certificate:

@@ -1,4 +1,4 @@
-"""The web console: a page, its scripts and its style, served by ``calls/console.py``."""
+"""The web console's HTML, scripts and style sheet, which ``calls/console.py`` serves."""
 
 from ayder.deprecated_imports import hand_on_old_names
 

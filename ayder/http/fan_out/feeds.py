@@ -1,13 +1,13 @@
-"""Event streams: the loop that sends one subscriber what its hub has, and the interface between hubs and whoever writes for them.
+"""The send loop of a server-sent event stream, and the ``Feed`` interface that supplies its events.
 
-Owns: the order of events in a stream, its first and last ones, heartbeats, the position of a subscriber. Must not know: what is
-followed (a ``Feed`` does), sockets.
+A lagging subscriber reads one portion at a time, at its own pace. A subscriber that has caught up can be offloaded to a
+frontend process that writes the same bytes to many clients (``OffloadingSender``). When it is handed back, the loop resumes
+from the position that the frontend reached.
 
-A subscriber that falls behind reads portion by portion at its own pace. One that has caught up may be left to somebody who writes
-the same bytes to many (``LendingSender``), and goes on here from the position that this one has reached.
+Invariants: a stream holds one portion at a time, and its position advances in the same synchronous step in which the portion
+is passed on for sending.
 
-Invariants: a stream holds one portion at a time; its position moves in the same step in which the portion is handed over to be
-sent. Source: HTML Living Standard 9.2 (server-sent events).
+Reference: HTML Living Standard 9.2 (server-sent events).
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ import msgspec
 import trio
 
 from ayder.http.fan_out.pacing import HEARTBEAT_S, POLL_S, Pacer
-from ayder.http.fan_out.places import Place
+from ayder.http.fan_out.places import StreamSlot
 from ayder.http.messages import ChunkSender, Response
 from ayder.model.errors import AyderError
 
-__all__ = ["Feed", "LendingSender", "Portion", "event", "event_stream"]
+__all__ = ["Feed", "OffloadingSender", "Portion", "event", "event_stream"]
 
 _RETRY: Final = b"retry: 1000\n\n"
 _HEADERS: Final = ((b"cache-control", b"no-store"), (b"x-accel-buffering", b"no"))
@@ -34,7 +34,7 @@ S = TypeVar("S")
 
 
 class Portion(NamedTuple, Generic[S]):
-    """What is sent next: bytes, maybe none; the position behind them; how many records or changes they have."""
+    """The next bytes to send (possibly none), the position after them, and the number of records or changes in them."""
 
     data: bytes
     reached: S
@@ -42,10 +42,10 @@ class Portion(NamedTuple, Generic[S]):
 
 
 class Feed(ABC, Generic[S]):
-    """What a subscriber gets from ``position`` on."""
+    """The source of one subscriber's events, starting at ``position``."""
 
     kind: Hashable
-    """Feeds of one kind at one position give the same bytes. Set by ``join``, as is the pacer."""
+    """Feeds with equal ``kind`` and position produce the same bytes. ``join`` sets this attribute and ``pacer``."""
     pacer: Pacer[Any]
 
     def __init__(self, position: S) -> None:
@@ -54,11 +54,11 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     def join(self) -> None:
-        """The stream begins."""
+        """Subscribe to the hub when the stream starts."""
 
     @abstractmethod
     def leave(self) -> None:
-        """The stream has ended."""
+        """Unsubscribe from the hub when the stream ends."""
 
     @property
     @abstractmethod
@@ -67,25 +67,26 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     async def read(self) -> Portion[S] | None:
-        """What there is, or that there is nothing up to some position; ``None``: nothing before the next wake.
+        """Return the next portion, or ``None`` if there is nothing to read until the next wake-up.
 
-        In the second case other tasks have had a turn. Raises ``AyderError``.
+        A portion without data only advances the position; this method yields to the event loop before it returns one. Raises
+        ``AyderError``.
         """
 
     @abstractmethod
     async def wait(self) -> None:
-        """Wait for the next wake."""
+        """Wait for the next wake-up."""
 
     @abstractmethod
     def heartbeat(self, position: S) -> bytes:
-        """What a quiet stream sends."""
+        """Return the heartbeat that an idle stream sends at ``position``."""
 
     @abstractmethod
     def count(self, portion: Portion[S], streams: int) -> None:
-        """Count what so many streams are sent."""
+        """Update the metrics for a portion that is sent to ``streams`` streams."""
 
     async def next(self) -> Portion[S] | None:
-        """What there is, or a heartbeat if one is due; ``None``: nothing before the next wake. Raises ``AyderError``."""
+        """Return the result of ``read``, or a heartbeat if there is no data and one is due. Raises ``AyderError``."""
         portion = await self.read()
         if (portion is None or not portion.data) and trio.current_time() - self.sent_at >= HEARTBEAT_S - POLL_S:
             reached = self.position if portion is None else portion.reached
@@ -93,7 +94,7 @@ class Feed(ABC, Generic[S]):
         return portion
 
     def take(self, portion: Portion[S], streams: int = 1) -> bytes:
-        """Move behind a portion that is handed over now, to be sent to so many streams. Returns its bytes, maybe none."""
+        """Advance past a portion that is about to be sent to ``streams`` streams, and return its bytes (possibly empty)."""
         self.position = portion.reached
         if portion.items:
             self.count(portion, streams)
@@ -101,42 +102,43 @@ class Feed(ABC, Generic[S]):
 
 
 @runtime_checkable
-class LendingSender(Protocol):
-    """A ``ChunkSender`` that can leave a stream to somebody else for a while."""
+class OffloadingSender(Protocol):
+    """A ``ChunkSender`` that can temporarily offload its stream to a frontend process."""
 
-    async def __call__(self, piece: bytes) -> None:
-        """See ``ChunkSender``."""
+    async def __call__(self, chunk: bytes) -> None:
+        """Send one chunk of the response body."""
         ...
 
     async def lend(self, feed: Feed[Any]) -> bool:
-        """Have somebody else send what ``feed`` gives, and return when that is over: ``feed`` is then at the position reached.
+        """Let a frontend process send the events of ``feed``, and return ``True`` when it hands the stream back.
 
-        Returns false at once when nobody does.
+        ``feed`` is then at the position that the frontend reached. Return ``False`` immediately if the stream cannot be
+        offloaded.
         """
         ...
 
 
 def event(kind: str, facts: Mapping[str, object]) -> bytes:
-    """An event other than a record or a change."""
+    """Encode a control event, that is, an event other than a record or a KV change."""
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(facts))
 
 
-def event_stream(feed: Feed[Any], place: Place) -> Response:
-    """The response that streams a feed."""
-    return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, place).run)
+def event_stream(feed: Feed[Any], slot: StreamSlot) -> Response:
+    """Return a response that streams ``feed`` and releases ``slot`` when it ends."""
+    return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, slot).run)
 
 
 class _Subscriber:
-    """The loop of one stream."""
+    """The send loop of one event stream."""
 
-    def __init__(self, feed: Feed[Any], place: Place) -> None:
+    def __init__(self, feed: Feed[Any], slot: StreamSlot) -> None:
         self._feed = feed
-        self._place = place
+        self._slot = slot
 
     async def run(self, send: ChunkSender) -> None:
-        """Send until the stream must end or the client leaves."""
+        """Send events until the stream must end or the client disconnects."""
         feed = self._feed
-        lend = send.lend if isinstance(send, LendingSender) else None
+        lend = send.lend if isinstance(send, OffloadingSender) else None
         feed.join()
         try:
             await self._send(send, _RETRY)
@@ -152,7 +154,7 @@ class _Subscriber:
             await send(event("error", {"error": error.code.wire, "message": error.message, **error.facts}))
         finally:
             feed.leave()
-            self._place.leave()
+            self._slot.release()
 
     async def _send(self, send: ChunkSender, data: bytes) -> None:
         await send(data)

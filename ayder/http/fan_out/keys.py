@@ -1,12 +1,10 @@
-"""Fan-out of key changes to watchers: changes are encoded once for all watchers of a prefix.
+"""Fan-out of KV changes to watchers. Changes are encoded once for all watchers of a prefix.
 
-Owns: the JSON of a change, the cached pieces. Must not know: routes, requests, how a stream reaches its client
-(``http/calls/kv_watch.py``), topics (``records.py`` does the same for records; ``pacing.py`` has what both share).
+Watchers of the same keys share a hub, which sleeps until one of those keys changes, however busy the rest of the store is.
+The hub knows the revision of the first matching change, so watchers skip the revisions before it. Watchers at the same
+revision share one encoded batch.
 
-The watchers of the same keys have a hub, which sleeps while these are quiet, however much else changes. It knows where the first
-change of them is, so nobody searches what lies before. Watchers of one hub at the same revision share one encoding.
-
-Invariants: a cached piece stays valid until a key is erased, because changes are immutable; a hub exists exactly while it has
+Invariants: changes are immutable, so a cached batch stays valid until a key is erased. A hub exists only while it has
 watchers.
 """
 
@@ -19,19 +17,19 @@ import msgspec
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.http.fan_out.pacing import HEARTBEAT_S, Pacer, PieceCache
+from ayder.http.fan_out.pacing import HEARTBEAT_S, BatchCache, Pacer
 from ayder.kv.api import KvApi, KvChange
 from ayder.kv.watches import Watch
 
-__all__ = ["Hub", "Piece", "Watchers", "change_json", "entity_text"]
+__all__ = ["EventBatch", "Hub", "Watchers", "change_json", "entity_text"]
 
-MAX_PIECE_CHANGES: Final = 1000
-MAX_PIECE_BYTES: Final = 64 << 10
-"""A larger change is sent too, as a piece of its own."""
+MAX_BATCH_CHANGES: Final = 1000
+MAX_BATCH_BYTES: Final = 64 << 10
+"""Maximum size of a batch. A larger change is sent in a batch of its own."""
 
 
 def entity_text(name: bytes, value: bytes) -> bytes:
-    """A JSON field with a key's bytes: ``"name":"text"``, or ``"name_b64":"…"`` where they are not UTF-8."""
+    """Encode bytes as a JSON field: ``"name":"text"``, or ``"name_b64":"…"`` if they are not valid UTF-8."""
     try:
         return b'"%b":%b' % (name, msgspec.json.encode(value.decode()))
     except UnicodeDecodeError:
@@ -39,7 +37,7 @@ def entity_text(name: bytes, value: bytes) -> bytes:
 
 
 def change_json(change: KvChange, correction_ms: int) -> bytes:
-    """One change as a JSON object; ``correction_ms`` makes a time that people read of log time."""
+    """Encode a change as a JSON object. ``correction_ms`` converts log time to wall-clock time."""
     kind = change.kind.name.lower().encode()
     head = b'"revision":%d,"type":"%b",%b' % (change.revision, kind, entity_text(b"key", change.key))
     if kind != b"put":
@@ -49,8 +47,8 @@ def change_json(change: KvChange, correction_ms: int) -> bytes:
     return b'{%b,"cas":%d%b,"value":"%b"}' % (head, change.revision, expiry, b2a_base64(change.value, newline=False))
 
 
-class Piece:
-    """Consecutive changes, encoded as events. Complete for its prefix from the revision asked for up to ``reached``."""
+class EventBatch:
+    """All matching changes from the requested revision up to ``reached``, encoded as events."""
 
     __slots__ = ("count", "data", "reached")
 
@@ -61,73 +59,73 @@ class Piece:
         self.reached = reached
 
 
-_Asked = tuple[str, bytes, bool]
-"""Namespace; prefix; whether that is a whole key, and only its changes count."""
+_Target = tuple[str, bytes, bool]
+"""A watch target: the namespace, the prefix, and whether the prefix is an exact key."""
 
 
 class Watchers:
-    """The hubs of all that is watched, and the cache of encoded pieces."""
+    """The hubs of all active watches, and the cache of encoded batches."""
 
     def __init__(self, broker: Broker, kv: KvApi) -> None:
-        self.followers = 0
+        self.subscribers = 0
         self.changes_sent = 0
         self._broker = broker
         self._kv = kv
-        self._hubs: dict[_Asked, Hub] = {}
-        self._cache: PieceCache[tuple[_Asked, int], Piece] = PieceCache()
+        self._hubs: dict[_Target, Hub] = {}
+        self._cache: BatchCache[tuple[_Target, int], EventBatch] = BatchCache()
         broker.erased.histories.append(self._forget)
 
     def _forget(self) -> None:
-        self._cache = PieceCache()
+        self._cache = BatchCache()
 
     def join(self, namespace: str, prefix: bytes, *, one_key: bool) -> Hub:
-        """Add a watcher; returns the hub of what it watches."""
-        asked = (namespace, prefix, one_key)
-        hub = self._hubs.get(asked)
+        """Add a watcher, and return the hub for the keys that it watches."""
+        target = (namespace, prefix, one_key)
+        hub = self._hubs.get(target)
         if hub is None:
-            hub = self._hubs[asked] = Hub(self._broker, self._kv, asked)
-        hub.followers += 1
-        self.followers += 1
+            hub = self._hubs[target] = Hub(self._broker, self._kv, target)
+        hub.subscribers += 1
+        self.subscribers += 1
         return hub
 
     def leave(self, hub: Hub) -> None:
         """Remove a watcher."""
-        hub.followers -= 1
-        self.followers -= 1
-        if not hub.followers:
-            del self._hubs[hub.asked]
+        hub.subscribers -= 1
+        self.subscribers -= 1
+        if not hub.subscribers:
+            del self._hubs[hub.target]
             hub.close()
 
-    def piece(self, hub: Hub, since: int) -> Piece:
-        """The changes after ``since``, encoded; an empty piece if none of those searched is watched.
+    def batch(self, hub: Hub, since: int) -> EventBatch:
+        """Return the encoded changes after ``since``. The batch is empty if none of the scanned changes matches the watch.
 
-        Raises ``AyderError``: revision_compacted, invalid_request (not there yet), storage_damaged.
+        Raises ``AyderError``: revision_compacted, invalid_request (``since`` is in the future) or storage_damaged.
         """
-        found = self._cache.get((hub.asked, since))
+        found = self._cache.get((hub.target, since))
         if found is not None:
             return found
-        namespace, prefix, one_key = hub.asked
-        changes = self._kv.changes(namespace, since, prefix, limit=MAX_PIECE_CHANGES, max_bytes=MAX_PIECE_BYTES)
+        namespace, prefix, one_key = hub.target
+        changes = self._kv.changes(namespace, since, prefix, limit=MAX_BATCH_CHANGES, max_bytes=MAX_BATCH_BYTES)
         chosen = [change for change in changes.changes if not one_key or change.key == prefix]
-        piece = Piece(chosen, changes.reached, self._broker.state.timestamps.correction_ms)
-        if piece.reached > since:
-            self._cache.add((hub.asked, since), piece)
-        return piece
+        batch = EventBatch(chosen, changes.reached, self._broker.state.timestamps.correction_ms)
+        if batch.reached > since:
+            self._cache.add((hub.target, since), batch)
+        return batch
 
 
 class Hub(Pacer[int]):
-    """Wakes the watchers of the same keys together, when one of these changes; the frontier is a revision."""
+    """Wakes all watchers of the same keys when one of those keys changes. The frontier is a revision."""
 
-    def __init__(self, broker: Broker, kv: KvApi, asked: _Asked) -> None:
-        self.asked = asked
+    def __init__(self, broker: Broker, kv: KvApi, target: _Target) -> None:
+        self.target = target
         self._kv = kv
         self._watch = self._new_watch()
         self._quiet = (0, 0)
-        """None of the keys changed after the first of these revisions and up to the second."""
+        """A revision range (exclusive, inclusive) in which none of the watched keys changed."""
         super().__init__(lambda: kv.store.revision, self._next_change, lambda: broker.shutting_down, poll_s=HEARTBEAT_S)
 
     def _new_watch(self) -> Watch:
-        namespace, prefix, one_key = self.asked
+        namespace, prefix, one_key = self.target
         return self._kv.watch(namespace, prefix, one_key=one_key)
 
     def _renew_watch(self) -> None:
@@ -148,11 +146,11 @@ class Hub(Pacer[int]):
         self._quiet = (before, self._watch.quiet_until(self.frontier))
         self._renew_watch()
 
-    def pass_quiet(self, position: int) -> int:
-        """Where a watcher that has seen all changes up to ``position`` goes on."""
+    def skip_unchanged(self, position: int) -> int:
+        """Return the revision from which a watcher at ``position`` resumes, skipping revisions without a matching change."""
         begin, end = self._quiet
         return end if begin <= position < end else position
 
     def close(self) -> None:
-        """The last watcher has left."""
+        """Cancel the underlying watch after the last watcher has left."""
         self._kv.unwatch(self._watch)

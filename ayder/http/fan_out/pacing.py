@@ -1,15 +1,14 @@
-"""Wakes the followers of a growing sequence together, and caches what is encoded for them.
+"""Wakes the subscribers of a growing sequence together, and caches the batches encoded for them.
 
-Used for records (``records.py``) and key changes (``keys.py``). Must not know: what the sequence consists of.
+The sequence consists of records (``records.py``) or KV changes (``keys.py``). One subscriber waits for it to grow, pauses
+briefly, advances the *frontier* and wakes all the others. No subscriber reads past the frontier, so all that keep up are at
+the same position after each wake-up and share one encoded batch. The pause grows with the number of subscribers: a single one
+gets new items immediately, and five hundred do not saturate the CPU.
 
-One of the followers waits until the sequence grows, then for a pause, sets the *frontier* and wakes all others. No follower reads
-past the frontier, so those that keep up are at the same position after each wake and share one encoding. The pause grows with
-their number: a single follower gets new items at once, and five hundred do not use up the processor.
+The ``grown`` event must be set only for items that the subscribers are interested in.
 
-What a follower must not be woken for, ``grown`` must not tell.
-
-Invariants: when the follower that waits is cancelled another one takes over; a cache holds at most ``CACHE_BYTES``, or a
-single larger piece.
+Invariants: if the waiting subscriber is cancelled, another takes over. A cache holds at most ``CACHE_BYTES``, or a single
+larger batch.
 """
 
 from __future__ import annotations
@@ -19,22 +18,22 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import trio
 
-__all__ = ["CACHE_BYTES", "HEARTBEAT_S", "POLL_S", "Encoded", "Pacer", "PieceCache"]
+__all__ = ["CACHE_BYTES", "HEARTBEAT_S", "POLL_S", "BatchCache", "Encoded", "Pacer"]
 
 HEARTBEAT_S: Final = 10.0
 POLL_S: Final = 1.0
-"""Longest time until an idle stream notices that it must end."""
-PAUSE_PER_FOLLOWER_S: Final = 0.0001
-"""A wake costs some 25 µs per follower, so fan-out takes about a quarter of a core at any number of followers."""
+"""Maximum time, in seconds, before an idle stream notices that it must end."""
+PAUSE_PER_SUBSCRIBER_S: Final = 0.0001
+"""A wake-up costs about 25 µs per subscriber, so this pause limits fan-out to about a quarter of a core."""
 MAX_PAUSE_S: Final = 0.25
-MAX_PAUSE_OF_LENT_S: Final = 0.1
-"""Of those that front processes serve: they cost the node nothing."""
+MAX_OFFLOADED_PAUSE_S: Final = 0.1
+"""Maximum pause, in seconds, for offloaded subscribers. It is shorter because they cost the node's process nothing."""
 CACHE_BYTES: Final = 8 << 20
-_PIECE_OVERHEAD_BYTES: Final = 300
+_BATCH_OVERHEAD_BYTES: Final = 300
 
 
 class End(Protocol):
-    """The end of a sequence, or a tuple of the ends of several: the later one is the greater."""
+    """The end position of a sequence, or a tuple of such positions. Later positions compare greater."""
 
     def __le__(self, other: Any, /) -> bool: ...
 
@@ -43,10 +42,11 @@ T = TypeVar("T", bound=End)
 
 
 class Pacer(Generic[T]):
-    """Wakes all followers of one sequence together.
+    """Wakes all subscribers of one sequence together.
 
-    ``position`` returns the end of the sequence, ``grown`` the event of its next growth, ``ended`` whether the streams must end.
-    Where their end does not set ``grown``, it is noticed within ``poll_s``.
+    ``position`` returns the end of the sequence, ``grown`` returns an event that is set when it next grows, and ``ended``
+    returns whether the streams must end. ``ended`` is also polled every ``poll_s`` seconds, in case it changes without
+    setting that event.
     """
 
     def __init__(
@@ -58,10 +58,10 @@ class Pacer(Generic[T]):
         poll_s: float = POLL_S,
     ) -> None:
         self.frontier = position()
-        """Followers read up to here until the next wake."""
-        self.followers = 0
+        """Subscribers read up to this position until the next wake-up."""
+        self.subscribers = 0
         self.lent = 0
-        """Those of them that front processes serve."""
+        """The number of subscribers that are offloaded to frontend processes."""
         self._position, self._grown, self._ended = position, grown, ended
         self._poll_s = poll_s
         self._pacing = False
@@ -87,7 +87,7 @@ class Pacer(Generic[T]):
         return not self._position() <= self.frontier
 
     def _advance(self) -> None:
-        """Move the frontier to the end."""
+        """Move the frontier to the end of the sequence."""
         self.frontier = self._position()
 
     async def _pace(self) -> None:
@@ -98,13 +98,13 @@ class Pacer(Generic[T]):
                 return
             with trio.move_on_at(min(deadline, now + self._poll_s)):
                 await self._grown().wait()
-        own = min((self.followers - self.lent) * PAUSE_PER_FOLLOWER_S, MAX_PAUSE_S)
-        lent = min(self.lent * PAUSE_PER_FOLLOWER_S, MAX_PAUSE_OF_LENT_S)
+        own = min((self.subscribers - self.lent) * PAUSE_PER_SUBSCRIBER_S, MAX_PAUSE_S)
+        lent = min(self.lent * PAUSE_PER_SUBSCRIBER_S, MAX_OFFLOADED_PAUSE_S)
         await trio.sleep_until(max(trio.current_time(), self._woken_at + max(own, lent)))
 
 
 class Encoded(Protocol):
-    """Bytes for clients."""
+    """An object that holds bytes ready to be sent to clients."""
 
     data: bytes
 
@@ -113,22 +113,22 @@ K = TypeVar("K", bound=Hashable)
 P = TypeVar("P", bound=Encoded)
 
 
-class PieceCache(Generic[K, P]):
-    """Cache of encoded pieces, bounded in bytes; the oldest are dropped first."""
+class BatchCache(Generic[K, P]):
+    """A cache of encoded batches, limited by total size. The oldest entries are evicted first."""
 
     def __init__(self) -> None:
-        self._pieces: dict[K, P] = {}
+        self._batches: dict[K, P] = {}
         self._bytes = 0
 
     def get(self, key: K) -> P | None:
-        """The piece of a key, if it is cached."""
-        return self._pieces.get(key)
+        """Return the cached batch for ``key``, or ``None``."""
+        return self._batches.get(key)
 
-    def add(self, key: K, piece: P) -> None:
-        """Cache a piece, unless the key has one."""
-        if key in self._pieces:
+    def add(self, key: K, batch: P) -> None:
+        """Cache a batch, unless ``key`` is already cached."""
+        if key in self._batches:
             return
-        self._pieces[key] = piece
-        self._bytes += len(piece.data) + _PIECE_OVERHEAD_BYTES
-        while self._bytes > CACHE_BYTES and len(self._pieces) > 1:  # or each subscriber would encode a large piece again
-            self._bytes -= len(self._pieces.pop(next(iter(self._pieces))).data) + _PIECE_OVERHEAD_BYTES
+        self._batches[key] = batch
+        self._bytes += len(batch.data) + _BATCH_OVERHEAD_BYTES
+        while self._bytes > CACHE_BYTES and len(self._batches) > 1:  # keep one, or every subscriber would re-encode it
+            self._bytes -= len(self._batches.pop(next(iter(self._batches))).data) + _BATCH_OVERHEAD_BYTES

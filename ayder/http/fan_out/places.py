@@ -1,46 +1,49 @@
-"""Counts the event streams of a node, tails and watches together, and refuses those beyond the limit.
+"""Limits the number of open event streams (tails and watches together) on a node.
 
-Must not know: what a stream sends. A place is taken when the stream is promised, before its first byte, so that clients that come
-at the same moment cannot exceed the limit.
+A slot is acquired when the request is accepted, before the first byte is sent, so simultaneous requests cannot exceed the
+limit.
 
-Invariant: a place is given back once, also if the answer with the stream is dropped before it begins.
+Invariant: each slot is released exactly once, even if the response is discarded before its stream starts.
 """
 
 from __future__ import annotations
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["Place", "StreamPlaces"]
+__all__ = ["StreamLimiter", "StreamSlot"]
 
 
-class StreamPlaces:
-    """The places for event streams."""
+class StreamLimiter:
+    """Counts open event streams and rejects those over the limit."""
 
     def __init__(self, limit: int) -> None:
-        self.taken = 0
+        self.active = 0
         self._limit = limit
 
-    def take(self) -> Place:
-        """A place for one more stream. Raises ``AyderError`` (overloaded)."""
-        if self.taken >= self._limit:
-            raise AyderError(ErrorCode.OVERLOADED, f"{self._limit} event streams are open, the most there may be")
-        return Place(self)
+    def acquire(self) -> StreamSlot:
+        """Reserve a slot for one more stream. Raises ``AyderError`` (overloaded) at the limit."""
+        if self.active >= self._limit:
+            raise AyderError(
+                ErrorCode.OVERLOADED,
+                f"the limit of {self._limit} open event streams (http.max_stream_subscribers) is reached; retry later",
+            )
+        return StreamSlot(self)
 
 
-class Place:
-    """The place of one stream. It is given back by ``leave``, or when the last reference to it goes."""
+class StreamSlot:
+    """One stream's slot. It is released by ``release``, or when the last reference to it is dropped."""
 
-    __slots__ = ("_places",)
+    __slots__ = ("_limiter",)
 
-    def __init__(self, places: StreamPlaces) -> None:
-        places.taken += 1
-        self._places: StreamPlaces | None = places
+    def __init__(self, limiter: StreamLimiter) -> None:
+        limiter.active += 1
+        self._limiter: StreamLimiter | None = limiter
 
-    def leave(self) -> None:
-        """Give the place back. Repeatable."""
-        if self._places is not None:
-            self._places.taken -= 1
-            self._places = None
+    def release(self) -> None:
+        """Release the slot. Idempotent."""
+        if self._limiter is not None:
+            self._limiter.active -= 1
+            self._limiter = None
 
     def __del__(self) -> None:
-        self.leave()
+        self.release()

@@ -1,12 +1,9 @@
-"""Fan-out of records to tails: records are encoded once for all subscribers of a partition or a topic.
+"""Fan-out of records to tail subscribers. Records are encoded once for all subscribers of a partition or topic.
 
-Owns: the hubs that have subscribers, the encoding of a partition's records as events. Must not know: routes, requests, how a
-stream reaches its client (``http/calls/tail.py``), how a topic is read as a whole (``topics.py``).
+The subscribers of a hub are woken together (``pacing.py``) and share encoded batches, so a wake-up costs one task switch and
+one send per subscriber.
 
-Subscribers of one hub are woken together (``pacing.py``) and share encoded pieces, so that a wake costs one task switch and one
-send per subscriber.
-
-Invariants: only committed records are cached; a hub exists exactly while it has subscribers.
+Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """
 
 from __future__ import annotations
@@ -21,20 +18,20 @@ from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
-from ayder.http.fan_out.pacing import Pacer, PieceCache, T
+from ayder.http.fan_out.pacing import BatchCache, Pacer, T
 from ayder.http.large_pages import is_slow, join_messages
 from ayder.http.page_formats import encode_messages
 
-__all__ = ["MAX_PIECE_RECORDS", "FanOut", "Hub", "PartitionHub", "Piece", "Skip", "Unencoded"]
+__all__ = ["MAX_BATCH_RECORDS", "EventBatch", "FanOut", "Hub", "PartitionHub", "Skip", "Unencoded"]
 
-MAX_PIECE_RECORDS: Final = 1000
+MAX_BATCH_RECORDS: Final = 1000
 
 S = TypeVar("S", bound=Hashable)
 """The position of a subscriber."""
 
 
-class Piece(Generic[S]):
-    """Records encoded as events, and the position behind them. None (``count`` 0) when retention has deleted them."""
+class EventBatch(Generic[S]):
+    """Records encoded as events, and the position after them. ``count`` is 0 if retention has deleted the records."""
 
     __slots__ = ("count", "data", "reached")
 
@@ -45,7 +42,7 @@ class Piece(Generic[S]):
 
 
 class Skip(NamedTuple, Generic[S]):
-    """Retention deleted records before they were sent: the position behind them, its event id, the facts for the client."""
+    """A gap where retention deleted unsent records: the position after it, its event id, and the event's fields."""
 
     reached: S
     event_id: bytes
@@ -53,14 +50,14 @@ class Skip(NamedTuple, Generic[S]):
 
 
 class Unencoded(NamedTuple, Generic[S]):
-    """The records of a piece, the event id of each, and the position after them."""
+    """The records of a batch, the event id of each, and the position after them."""
 
     parts: list[Page]
     ids: list[bytes]
     reached: S
 
 
-async def _encode(found: Unencoded[S], *, b64: bool) -> Piece[S]:
+async def _encode(found: Unencoded[S], *, b64: bool) -> EventBatch[S]:
     """Encode records as server-sent events. Waits only if they are large."""
     slices, ids = [piece for part in found.parts for piece in part.slices], found.ids
     if is_slow(slices, b64=b64):
@@ -69,14 +66,14 @@ async def _encode(found: Unencoded[S], *, b64: bool) -> Piece[S]:
     else:
         messages = [message for part in found.parts for message in encode_messages(part, b64=b64)]
         data = b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, messages, strict=True)])
-    return Piece(data, len(ids), found.reached)
+    return EventBatch(data, len(ids), found.reached)
 
 
 class Hub(Pacer[T], ABC, Generic[T, S]):
-    """Wakes the subscribers of a partition or a topic together, and reads for them."""
+    """Wakes the subscribers of a partition or topic together, and reads records for them."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition, uid: int, position: Callable[[], T]) -> None:
-        """``partition`` ends the streams with it; ``uid`` is the number under which ``Broker.grown`` knows what is followed."""
+        """The streams end when ``partition`` is no longer live. ``uid`` identifies the partition or topic to ``Broker.grown``."""
         self.partition = partition
         self.uid = uid
         self.epoch = partition.epoch if isinstance(partition, RocketPartition) else ""
@@ -97,108 +94,105 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
 
     @abstractmethod
     def has_more(self, position: S) -> bool:
-        """Whether there are records behind ``position`` up to the frontier."""
+        """Return whether there are records between ``position`` and the frontier."""
 
     @abstractmethod
     def skip(self, position: S) -> Skip[S] | None:
-        """What retention deleted behind ``position``; ``None``: nothing."""
+        """Return the gap that retention has left at ``position``, or ``None`` if there is none."""
 
     @abstractmethod
     def from_memory(self, start: S, limit_bytes: int) -> Unencoded[S] | None:
-        """The records from ``start`` up to the frontier; ``None`` if they are not all in memory."""
+        """Return the records from ``start`` up to the frontier, or ``None`` if they are not all in memory."""
 
     @abstractmethod
     async def fetch(self, start: S, limit_bytes: int) -> Unencoded[S]:
-        """The same, from memory or from disk. Raises ``AyderError`` (storage_damaged)."""
+        """Read the records from ``start`` up to the frontier, from memory or disk. Raises ``AyderError`` (storage_damaged)."""
 
 
 H = TypeVar("H", bound=Hub[Any, Any])
 
-_PieceKey = tuple[int, str, Hashable, int, bool]
-"""What is followed, its epoch, the first position, byte limit, base64."""
+_BatchKey = tuple[int, str, Hashable, int, bool]
+"""A cache key: the hub's uid, its epoch, the start position, the byte limit, and whether base64 is used."""
 
 
 class FanOut:
-    """The hubs with subscribers, and the cache of encoded pieces."""
+    """The hubs that have subscribers, and the cache of encoded batches."""
 
     def __init__(self) -> None:
         self.subscribers = 0
         self._hubs: dict[int, Hub[Any, Any]] = {}
-        self._cache: PieceCache[_PieceKey, Piece[Any]] = PieceCache()
-        self._reading: dict[_PieceKey, trio.Event] = {}
+        self._cache: BatchCache[_BatchKey, EventBatch[Any]] = BatchCache()
+        self._reading: dict[_BatchKey, trio.Event] = {}
 
     def join(self, hub: H) -> H:
-        """Add a subscriber; returns the hub that others have of the same partition or topic, else ``hub``."""
+        """Add a subscriber. Return the existing hub for the same partition or topic, or ``hub`` if there is none."""
         known: Any = self._hubs.get(hub.uid)
-        if known is None or known.partition is not hub.partition:  # the subscribers of an ended epoch still have the old hub
+        if known is None or known.partition is not hub.partition:  # subscribers of a previous epoch keep the old hub
             known = self._hubs[hub.uid] = hub
-        known.followers += 1
+        known.subscribers += 1
         self.subscribers += 1
         joined: H = known
         return joined
 
     def leave(self, hub: Hub[Any, Any]) -> None:
         """Remove a subscriber."""
-        hub.followers -= 1
+        hub.subscribers -= 1
         self.subscribers -= 1
-        if not hub.followers and self._hubs.get(hub.uid) is hub:
+        if not hub.subscribers and self._hubs.get(hub.uid) is hub:
             del self._hubs[hub.uid]
 
     def forget(self, _uids: Collection[int]) -> None:
-        """Records of these partitions were erased. Drops all pieces, for those of topics hold records of any partition."""
-        self._cache = PieceCache()
+        """Clear the cache after an erasure. All batches are dropped, because a topic's batch can hold any of its partitions."""
+        self._cache = BatchCache()
 
-    async def piece(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> Piece[S]:
-        """The records from ``start`` up to the frontier, encoded.
+    async def batch(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> EventBatch[S]:
+        """Return the encoded records from ``start`` up to the frontier.
 
-        Does not wait when the records are small and in memory. Raises ``AyderError`` (storage_damaged).
+        Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
         key, cache = (hub.uid, hub.epoch, start, limit_bytes, b64), self._cache
         while (found := self._cache.get(key)) is None and key in self._reading:
             await self._reading[key].wait()
         if found is not None:
             return found
-        self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same piece
+        self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same batch
         try:
-            piece = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
+            batch = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
         finally:
             self._reading.pop(key).set()
-        if piece.count:
-            cache.add(key, piece)  # which is no longer used if records were erased meanwhile
-        return piece
+        if batch.count:
+            cache.add(key, batch)  # if records were erased in the meantime, this cache has been discarded
+        return batch
 
 
 class PartitionHub(Hub[int, int]):
-    """The subscribers of one partition; positions are offsets."""
+    """The hub of one partition. Positions are offsets."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition) -> None:
         super().__init__(broker, fetcher, partition, partition.uid, lambda: partition.next_offset)
         self._id_prefix = b"%b:" % self.epoch.encode() if self.epoch else b""
-        """Part of an event's id before the offset: the epoch of a rocket topic, so that resuming in another one is refused."""
+        """The prefix of event ids. For a rocket topic it holds the epoch, so that resuming in another epoch is rejected."""
 
     def has_more(self, position: int) -> bool:
-        """See ``Hub``."""
         return position < self.frontier
 
     def skip(self, position: int) -> Skip[int] | None:
-        """See ``Hub``. The id lets a resumed stream begin at the log start."""
+        """Return the gap at ``position``, if any. Its event id makes a resumed stream begin at the log start."""
         start = self.partition.log_start_offset
         if position >= start:
             return None
         return Skip(start, b"%b%d" % (self._id_prefix, start - 1), {"from": position, "log_start_offset": start})
 
     def from_memory(self, start: int, limit_bytes: int) -> Unencoded[int] | None:
-        """See ``Hub``."""
         page = self.fetcher.from_memory(self.partition, start, self._records(start), limit_bytes)
         return None if page is None else self._with_ids(page, start)
 
     async def fetch(self, start: int, limit_bytes: int) -> Unencoded[int]:
-        """See ``Hub``."""
         page = await self.fetcher.fetch(self.partition, start, self._records(start), limit_bytes)
         return self._with_ids(page, start)
 
     def _records(self, start: int) -> int:
-        return min(self.frontier - start, MAX_PIECE_RECORDS)
+        return min(self.frontier - start, MAX_BATCH_RECORDS)
 
     def _with_ids(self, page: Page, start: int) -> Unencoded[int]:
         if page.start_offset > start:
