@@ -81,7 +81,7 @@ class AccessCache:
         if tables is None:
             return -1
         token = tables.tokens.get(request.captures[memo.token_group])
-        if token is None or token.principal.standing.is_over:
+        if token is None or token.principal.validity.is_revoked:
             return -1
         route = tables.paths.get(request.path)
         if route is not None:

@@ -339,11 +339,11 @@ async def test_what_was_encoded_for_subscribers_is_dropped(tmp_path: Path) -> No
         partition = context.broker.topic("t").partitions[0]
         hub = context.fan_out.join(PartitionHub(context.broker, context.fetcher, partition))
         watched = context.watchers.join("app", b"", one_key=False)
-        assert VALUE in (await context.fan_out.piece(hub, 0, 1 << 16, b64=False)).data
-        assert KEY in context.watchers.piece(watched, 0).data
+        assert VALUE in (await context.fan_out.batch(hub, 0, 1 << 16, b64=False)).data
+        assert KEY in context.watchers.batch(watched, 0).data
         body = {"keys": [KEY.decode()], "topics": "*", "stored": [{"namespace": "app", "key": KEY.decode()}]}
         await client.post("/broker/erase", body)
-        piece = await context.fan_out.piece(hub, 0, 1 << 16, b64=False)
+        piece = await context.fan_out.batch(hub, 0, 1 << 16, b64=False)
         assert piece.count == 4 and VALUE not in piece.data and KEY not in piece.data
         with pytest.raises(AyderError, match="changes before revision"):
-            context.watchers.piece(watched, 0)
+            context.watchers.batch(watched, 0)

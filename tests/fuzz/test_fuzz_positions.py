@@ -56,7 +56,7 @@ def test_a_damaged_cursor_is_refused_or_is_a_valid_position(text):
 
 def test_base_and_difference_cannot_add_up_to_more_than_63_bits():
     largest = content_of(TopicPosition((INT64,) * 4, 0))
-    with pytest.raises(AyderError, match="is no cursor"):
+    with pytest.raises(AyderError, match="is not a valid cursor"):
         CURSORS.position(with_checksum(largest[:-1] + b"\1"))
 
 

@@ -66,7 +66,7 @@ def grant(client: Client, *, anonymous: tuple[str, ...] = (), **tokens: tuple[st
     entries = [
         TokenConfig(name=name, sha256=token_hash(name), scopes=scopes) for name, scopes in {"dev": ("*",), **tokens}.items()
     ]
-    client.application._context.authenticator.renew(
+    client.application._context.authenticator.reload(
         AuthConfig(tokens=tuple(entries), anonymous_scopes=anonymous), local_only=False
     )
 

@@ -106,7 +106,7 @@ def test_a_hypercorn_that_changed_is_left_alone(monkeypatch: pytest.MonkeyPatch)
         pass
 
     monkeypatch.setattr(hypercorn.trio.run, "TCPServer", Changed)
-    with pytest.warns(RuntimeWarning, match="cannot be guarded"):
+    with pytest.warns(RuntimeWarning, match="cannot be patched"):
         assert not asgi.install()
     assert hypercorn.trio.run.TCPServer is Changed  # type: ignore[attr-defined]
 

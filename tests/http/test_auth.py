@@ -29,7 +29,7 @@ def test_everything_else_is_refused_in_the_same_words(header: bytes | None) -> N
     with pytest.raises(AyderError) as caught:
         authenticator("one", "two").authenticate(header)
     assert (caught.value.code, caught.value.message, caught.value.facts) == (
-        ErrorCode.UNAUTHORIZED, "a valid token is needed, in the header 'Authorization: Bearer TOKEN'", {},
+        ErrorCode.UNAUTHORIZED, "a valid token is required in the header 'Authorization: Bearer TOKEN'", {},
     )  # fmt: skip
 
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from ayder.http.reply_schemas import REPLIES
+from ayder.http.reply_schemas import RESPONSES
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import MembersReply
 from ayder.raft.peers.frames import ProtocolError
@@ -27,7 +27,7 @@ async def members(client: Client) -> Any:
 
 async def change(cluster: Cluster, what: str, name: str) -> Any:
     reply = await cluster.leader.post(f"/ha/membership/{what}", {"node_id": name})
-    assert matches(REPLIES["MembershipChanged"], reply, REPLIES)
+    assert matches(RESPONSES["MembershipChanged"], reply, RESPONSES)
     return reply
 
 
@@ -52,7 +52,7 @@ async def test_the_leader_says_who_is_behind_and_who_is_gone() -> None:
 
         async def states() -> dict[str, str]:
             reply = await leader.get("/ha/nodes")
-            assert matches(REPLIES["Nodes"], reply, REPLIES) and reply["leader"] == name_of(leader)
+            assert matches(RESPONSES["Nodes"], reply, RESPONSES) and reply["leader"] == name_of(leader)
             return {node["node_id"]: node["state"] for node in reply["nodes"]}
 
         assert await states() == dict.fromkeys(("n1", "n2", "n3"), "ready")

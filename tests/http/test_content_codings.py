@@ -13,7 +13,7 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.http.content_codings import MAX_SMALL_BYTES, coding_of, unpack, unpack_small
+from ayder.http.content_codings import MAX_SMALL_BYTES, coding_of, decompress, decompress_small
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import Client, Reply, running
 from tests.support.three_nodes import three_nodes
@@ -38,32 +38,32 @@ PACKERS = {"gzip": gzip.compress, "deflate": zlib.compress, "deflate without hea
 @given(data=st.binary(max_size=200))
 def test_what_was_packed_comes_out(packer: str, data: bytes) -> None:
     coding, packed = packer.split(maxsplit=1)[0], PACKERS[packer](data)
-    assert unpack(coding, packed, LIMIT) == data
-    assert unpack_small(coding, packed) == data
+    assert decompress(coding, packed, LIMIT) == data
+    assert decompress_small(coding, packed) == data
 
 
 @pytest.mark.parametrize("packer", PACKERS)
 def test_a_large_body_is_left_to_a_thread(packer: str) -> None:
     coding = packer.split(maxsplit=1)[0]
     for data in (LARGE, bytes(MAX_SMALL_BYTES + 1)):
-        assert unpack_small(coding, PACKERS[packer](data)) is None
-        assert unpack(coding, PACKERS[packer](data), LIMIT) == data
+        assert decompress_small(coding, PACKERS[packer](data)) is None
+        assert decompress(coding, PACKERS[packer](data), LIMIT) == data
 
 
 def test_files_packed_one_behind_the_other_are_one_body() -> None:
     members = [b"one\n", b"", LARGE, b"two\n", b""]
     packed = b"".join(map(gzip.compress, members))
-    assert unpack("gzip", packed, LIMIT) == b"".join(members)
-    assert unpack_small("gzip", gzip.compress(b"a") * 2) is None
+    assert decompress("gzip", packed, LIMIT) == b"".join(members)
+    assert decompress_small("gzip", gzip.compress(b"a") * 2) is None
 
 
 @pytest.mark.parametrize("packer", PACKERS)
 def test_a_torn_or_lengthened_body_is_refused(packer: str) -> None:
     coding, packed = packer.split(maxsplit=1)[0], PACKERS[packer](LINES)
     for broken in (*(packed[:cut] for cut in range(len(packed))), packed + b"\0", packed + b"{}", packed + packed[:5]):
-        assert unpack_small(coding, broken) is None
+        assert decompress_small(coding, broken) is None
         with pytest.raises(AyderError) as refused:
-            unpack(coding, broken, LIMIT)
+            decompress(coding, broken, LIMIT)
         assert refused.value.code is ErrorCode.INVALID_REQUEST
 
 
@@ -72,8 +72,8 @@ def test_a_wrong_checksum_or_other_bytes_are_refused(coding: str) -> None:
     packed = bytearray(PACKERS[coding](LINES))
     packed[-6 if coding == "gzip" else -1] ^= 1
     for broken in (bytes(packed), LINES, b"\x1f\x8b", b"\xff" * 50):
-        with pytest.raises(AyderError, match=f"not a whole {coding} stream"):
-            unpack(coding, broken, LIMIT)
+        with pytest.raises(AyderError, match=f"not a valid {coding} stream"):
+            decompress(coding, broken, LIMIT)
 
 
 def test_a_bomb_is_given_up_at_the_limit() -> None:
@@ -82,22 +82,22 @@ def test_a_bomb_is_given_up_at_the_limit() -> None:
     tracemalloc.start()
     try:
         with pytest.raises(AyderError) as refused:
-            unpack("gzip", bomb, LIMIT)
+            decompress("gzip", bomb, LIMIT)
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
     assert refused.value.code is ErrorCode.PAYLOAD_TOO_LARGE
     assert peak < 4 * LIMIT, "200 MiB are in it"
-    assert len(unpack("gzip", gzip.compress(bytes(LIMIT)), LIMIT)) == LIMIT
+    assert len(decompress("gzip", gzip.compress(bytes(LIMIT)), LIMIT)) == LIMIT
     with pytest.raises(AyderError, match="larger than"):
-        unpack("gzip", gzip.compress(bytes(LIMIT + 1)), LIMIT)
+        decompress("gzip", gzip.compress(bytes(LIMIT + 1)), LIMIT)
 
 
 def test_endless_empty_members_are_refused() -> None:
     empty = gzip.compress(b"")
-    assert unpack("gzip", empty * 10_000, LIMIT) == b""
+    assert decompress("gzip", empty * 10_000, LIMIT) == b""
     with pytest.raises(AyderError, match="members"):
-        unpack("gzip", empty * 10_001, LIMIT)
+        decompress("gzip", empty * 10_001, LIMIT)
 
 
 # -- the header ---------------------------------------------------------------------------------------------------

@@ -58,7 +58,7 @@ def test_it_is_short() -> None:
 def test_the_cursor_behind_each_record(offsets: list[int], number: int, count: int) -> None:
     made = cursors(3)
     start = offsets[number]
-    behind = [made.position(text).offsets for text in made.behind_each(offsets, number, range(start, start + count))]
+    behind = [made.position(text).offsets for text in made.after_each(offsets, number, range(start, start + count))]
     assert behind == [(*offsets[:number], start + i, *offsets[number + 1 :]) for i in range(1, count + 1)]
 
 

@@ -115,13 +115,13 @@ def test_a_brace_before_many_empty_lines_is_a_line():
 
 
 def test_decompression_in_small_steps_loses_nothing(monkeypatch):
-    monkeypatch.setattr(content_codings, "_PIECE_BYTES", 7)
+    monkeypatch.setattr(content_codings, "_INPUT_CHUNK_BYTES", 7)
     monkeypatch.setattr(content_codings, "_OUTPUT_STEP_BYTES", 10)
     chance = random.Random(1)
     for _ in range(100):
         members = [chance.randbytes(chance.randrange(4)) * chance.randrange(60) for _ in range(3)]
         whole = b"".join(members)
-        assert content_codings.unpack("gzip", b"".join(map(gzip.compress, members)), len(whole)) == whole
+        assert content_codings.decompress("gzip", b"".join(map(gzip.compress, members)), len(whole)) == whole
 
 
 def test_errors_abbreviate_the_input_they_echo():

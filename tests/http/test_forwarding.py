@@ -94,14 +94,14 @@ async def say_too_much(stream: trio.SocketStream) -> None:
 
 @pytest.mark.parametrize("serve", [hang_up, say_rubbish, stop_in_the_middle, say_too_much])
 async def test_a_leader_that_answers_badly_leaves_a_write_unknown(serve: object, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forwarding, "MAX_ANSWER_BYTES", 50)
+    monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 50)
     assert (await failing("POST", serve)).code is ErrorCode.COMMIT_TIMEOUT
     assert (await failing("GET", serve)).code is ErrorCode.NO_QUORUM
 
 
 async def test_the_size_limit_does_not_apply_to_pages_and_receives(monkeypatch: pytest.MonkeyPatch) -> None:
     """JSON escapes can make a page six times as large as its ``max_bytes``."""
-    monkeypatch.setattr(forwarding, "MAX_ANSWER_BYTES", 1000)
+    monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 1000)
     async with three_nodes(cluster__forward=True) as cluster:
         follower = cluster.followers[0]
         await follower.call("POST", PRODUCE, bytes(500), ok=200)
@@ -153,7 +153,7 @@ async def test_a_leader_that_says_nothing_is_waited_for_as_long_as_the_caller_wa
 
 async def test_only_so_many_calls_at_once() -> None:
     calls = forwarder()
-    calls.calls = forwarding.MAX_CALLS
+    calls.calls = forwarding.MAX_FORWARDED_REQUESTS
     with pytest.raises(AyderError) as raised:
         await calls.call(request(), "http://127.0.0.1:1")
     assert raised.value.code is ErrorCode.OVERLOADED

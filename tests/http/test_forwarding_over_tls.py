@@ -57,4 +57,4 @@ async def test_another_one_is_named_as_the_reason() -> None:
         await ask({})
     error = raised.value.exceptions[0] if isinstance(raised.value, ExceptionGroup) else raised.value
     assert isinstance(error, AyderError) and error.code is ErrorCode.NO_QUORUM
-    assert "the leader could not be asked (this node does not trust its certificate: " in error.message
+    assert "could not forward the request to the leader (this node does not trust its certificate: " in error.message

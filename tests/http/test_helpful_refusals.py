@@ -35,9 +35,9 @@ async def test_a_topic_that_a_token_may_not_see_is_not_proposed_to_it() -> None:
     ("body", "says"),
     [
         ({"name": "t", "storage": "memory"}, "storage: must be rocket or sealed, not 'memory'"),
-        ({"name": "t", "partitions": "4"}, "partitions: must be a whole number, not a text"),
-        ({"name": "t", "partitions": 99_999}, "partitions: must be a whole number <= 1024"),
-        ({"name": 5}, "name: must be a text, not a whole number"),
+        ({"name": "t", "partitions": "4"}, "partitions: must be an integer, not a string"),
+        ({"name": "t", "partitions": 99_999}, "partitions: must be an integer <= 1024"),
+        ({"name": 5}, "name: must be a string, not an integer"),
     ],
 )
 async def test_a_wrong_field_is_explained_in_the_words_of_json(body: dict[str, Any], says: str) -> None:
@@ -49,9 +49,9 @@ async def test_a_wrong_field_is_explained_in_the_words_of_json(body: dict[str, A
 @pytest.mark.parametrize(
     ("body", "says"),
     [
-        ({"source": "t"}, "source: must be an object, not a text"),
+        ({"source": "t"}, "source: must be an object, not a string"),
         ({"source": {"topic": "my t"}}, "source.topic: must match [A-Za-z0-9_][A-Za-z0-9._:-]{0,127}"),
-        ({"source": {"topic": "t"}, "aggregate": {"group_by": "n"}}, "aggregate.group_by: must be an array, not a text"),
+        ({"source": {"topic": "t"}, "aggregate": {"group_by": "n"}}, "aggregate.group_by: must be an array, not a string"),
     ],
 )
 async def test_a_wrong_field_of_a_query_is_explained_in_the_same_words(body: dict[str, Any], says: str) -> None:
@@ -78,7 +78,7 @@ async def test_a_read_is_refused_that_would_give_other_records_than_were_asked_f
 async def test_whoever_forgets_the_token_on_a_new_node_is_told_it() -> None:
     async with running() as client:
         refused = await client.holding("").get("/broker/topics", ok=401)
-        assert refused["message"].endswith("'Authorization: Bearer TOKEN'; this node takes 'dev' from its own machine")
+        assert refused["message"].endswith("'Authorization: Bearer TOKEN'; this node accepts the token 'dev' from localhost")
     async with running(scoped_tokens()) as client:  # tokens of its own: the same words for everybody
         refused = await client.holding("").get("/broker/topics", ok=401)
         assert refused["message"].endswith("'Authorization: Bearer TOKEN'")

@@ -147,7 +147,7 @@ async def test_tails_share_a_piece_that_is_larger_than_the_cache(monkeypatch):
         hub = PartitionHub(context.broker, context.fetcher, context.broker.topic("t").partitions[0])
 
         async def subscriber():
-            pieces.append(await context.fan_out.piece(hub, 0, 1000, b64=False))
+            pieces.append(await context.fan_out.batch(hub, 0, 1000, b64=False))
 
         async with trio.open_nursery() as nursery:
             for _ in range(3):

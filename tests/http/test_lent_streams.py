@@ -11,13 +11,13 @@ import pytest
 import trio
 import trio.testing
 
-from ayder.http.auth import Standing
+from ayder.http.auth import TokenValidity
 from ayder.http.connection import streamed_body
 from ayder.http.connection.streamed_body import StreamedBody
 from ayder.http.event_streams import end_with_token
 from ayder.http.fan_out.feeds import Feed, Portion, event_stream
 from ayder.http.fan_out.pacing import Pacer
-from ayder.http.fan_out.places import StreamPlaces
+from ayder.http.fan_out.places import StreamLimiter
 from ayder.http.fronts import lent_streams, wire
 from ayder.http.fronts.lent_streams import LentStreams
 from ayder.http.fronts.wire import ToFront, ToNode
@@ -51,10 +51,10 @@ class Numbers(Feed[int]):
 
     def join(self) -> None:
         self.kind = self.pacer = self._log.hub
-        self.pacer.followers += 1
+        self.pacer.subscribers += 1
 
     def leave(self) -> None:
-        self.pacer.followers -= 1
+        self.pacer.subscribers -= 1
 
     @property
     def end_reason(self) -> str:
@@ -86,7 +86,7 @@ class Client:
         self.finishing = False
         self.writer = ""
         """Who is writing to the socket now."""
-        self.standing = Standing()
+        self.validity = TokenValidity()
         self.scope = trio.CancelScope()
 
     async def send_piece(self, piece: bytes) -> None:
@@ -202,7 +202,7 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
     if seed == 0:
         monkeypatch.setattr(lent_streams, "_MAX_PIECE_BYTES", 20)  # so that the node takes streams back for large pieces
     chance = random.Random(seed)
-    log, places = Log(), StreamPlaces(100)
+    log, places = Log(), StreamLimiter(100)
     clients = {number: Client(number) for number in range(12)}
     fronts = [SlowFront(chance, clients) for _ in range(2)]
     streams = [LentStreams(front) for front in fronts]  # type: ignore[arg-type]
@@ -211,8 +211,8 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
 
     async def serve(client: Client) -> None:
         await trio.sleep(chance.random())
-        response = event_stream(Numbers(log), places.take())
-        end_with_token(response, client.standing)
+        response = event_stream(Numbers(log), places.acquire())
+        end_with_token(response, client.validity)
         assert response.stream is not None
         with client.scope:
             await response.stream(StreamedBody(server, client, client, client, http11=True))  # type: ignore[arg-type]
@@ -227,7 +227,7 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
                 await trio.sleep(chance.choice((0, 0.01, 0.1, 0.3)))
                 log.grow(chance.randrange(1, 20))
                 if chance.random() < 0.05:
-                    chance.choice(list(clients.values())[:4]).standing.end()
+                    chance.choice(list(clients.values())[:4]).validity.revoke()
                 if chance.random() < 0.05:
                     clients[chance.randrange(4, 7)].lost()
                 if seed % 2 and log.end > ITEMS // 2 and lending.lend_stream is not streams[0].lend:
@@ -236,7 +236,7 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
             await trio.sleep(60)
             assert sum(one.count for one in streams) == log.hub.lent > 0, "those that are left are lent"
             log.is_over = True
-        assert log.hub.lent == log.hub.followers == places.taken == 0
+        assert log.hub.lent == log.hub.subscribers == places.active == 0
         nursery.cancel_scope.cancel()
     assert sum(front.lent for front in fronts) > len(clients) and any(front.behind for front in fronts), "or nothing was tested"
     for client in clients.values():
@@ -244,7 +244,7 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
         assert numbers == [b"%d" % number for number in range(len(numbers))], client.descriptor
         if client.finishing:
             continue
-        if client.standing.is_over:
+        if client.validity.is_revoked:
             assert client.received.endswith(b'{"reason":"unauthorized"}\n\n\r\n')
         else:
             assert len(numbers) == log.end and b'{"reason":"over"}' in client.received

@@ -3,7 +3,7 @@
 import pytest
 
 from ayder.config.loading import load_config
-from ayder.http.local_requests import follower_mark, foreign_trait
+from ayder.http.local_requests import non_local_reason, via_entry
 from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
 
@@ -15,7 +15,7 @@ PRODUCE = "/broker/topics/t/produce?partition=0"
     "host", [b"localhost", b"LOCALHOST:80", b"localhost.", b"127.0.0.1", b"127.0.0.1:1109", b"127.9.9.9", b"[::1]", b"[::1]:1109"]
 )
 def test_loopback_names_are_of_this_machine(host: bytes) -> None:
-    assert foreign_trait({b"host": host}, frozenset()) == ""
+    assert non_local_reason({b"host": host}, frozenset()) == ""
 
 
 @pytest.mark.parametrize(
@@ -23,32 +23,32 @@ def test_loopback_names_are_of_this_machine(host: bytes) -> None:
     [b"", b"events.example.com", b"localhost.example.com", b"0.0.0.0:1109", b"10.0.0.1", b"[::]:1109", b"127.0.0.1.nip.io"],
 )
 def test_other_names_and_none_are_not(host: bytes) -> None:
-    said = f"this one is for {host.decode()!r}" if host else "this one names no host"
-    assert foreign_trait({b"host": host}, frozenset()) == said
-    assert foreign_trait({}, frozenset())
+    said = f"this request is for host {host.decode()!r}" if host else "this request has no Host header"
+    assert non_local_reason({b"host": host}, frozenset()) == said
+    assert non_local_reason({}, frozenset())
 
 
 @pytest.mark.parametrize(
     "field", [b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-anything", b"x-real-ip", b"via"]
 )
 def test_the_header_of_a_proxy_is_named(field: bytes) -> None:
-    assert repr(field.decode()) in foreign_trait({**LOCAL, field: b"10.0.0.9"}, frozenset())
+    assert repr(field.decode()) in non_local_reason({**LOCAL, field: b"10.0.0.9"}, frozenset())
 
 
 def test_the_mark_of_a_follower_counts_only_alone() -> None:
-    mark = follower_mark("node-2")
-    assert foreign_trait({**LOCAL, b"via": mark}, frozenset()) == ""
+    mark = via_entry("node-2")
+    assert non_local_reason({**LOCAL, b"via": mark}, frozenset()) == ""
     for behind_a_proxy in (mark + b", 1.1 nginx", b"1.1 nginx, " + mark, b"1.1 node-2"):
-        assert foreign_trait({**LOCAL, b"via": behind_a_proxy}, frozenset())
+        assert non_local_reason({**LOCAL, b"via": behind_a_proxy}, frozenset())
 
 
 def test_pages_may_call_from_the_node_itself_and_from_named_origins() -> None:
     origin = {**LOCAL, b"origin": b"http://127.0.0.1:1109"}
-    assert foreign_trait(origin, frozenset()) == ""
+    assert non_local_reason(origin, frozenset()) == ""
     foreign = {**LOCAL, b"origin": b"https://evil.example"}
-    assert "https://evil.example" in foreign_trait(foreign, frozenset())
-    assert foreign_trait({**LOCAL, b"origin": b"null"}, frozenset({b"https://evil.example"}))
-    assert foreign_trait(foreign, frozenset({b"https://evil.example"})) == foreign_trait(foreign, frozenset({b"*"})) == ""
+    assert "https://evil.example" in non_local_reason(foreign, frozenset())
+    assert non_local_reason({**LOCAL, b"origin": b"null"}, frozenset({b"https://evil.example"}))
+    assert non_local_reason(foreign, frozenset({b"https://evil.example"})) == non_local_reason(foreign, frozenset({b"*"})) == ""
 
 
 async def test_dev_is_refused_behind_a_proxy_with_the_reason() -> None:

@@ -10,8 +10,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ayder.http import params
-from ayder.http.misspelt import PARAMETERS, is_slip, meant_parameters, meant_path
-from ayder.http.openapi import DESCRIBED
+from ayder.http.misspelt import PARAMETERS, is_typo, suggest_parameters, suggest_path
+from ayder.http.openapi import OPERATIONS
 from ayder.http.routes import table
 from tests.support.in_process import running
 
@@ -29,19 +29,19 @@ def test_one_slip_is_recognised_wherever_it_is(right: bytes, data: st.DataObject
         right[:at] + right[at : at + 2][::-1] + right[at + 2 :],
     }  # fmt: skip
     for wrong in slips - {right}:
-        assert is_slip(wrong, right) and (wrong in PARAMETERS or right in meant_parameters(wrong))
+        assert is_typo(wrong, right) and (wrong in PARAMETERS or right in suggest_parameters(wrong))
 
 
 @pytest.mark.parametrize(
     "name", [b"ke", b"kye", b"fro", b"acks", b"case", b"partitons", b"limit_ms", b"project", b"_", b"", b"x" * 99]
 )
 def test_other_names_are_not_taken_for_slips(name: bytes) -> None:
-    assert meant_parameters(name) == ()
+    assert suggest_parameters(name) == ()
 
 
 def test_every_parameter_of_a_call_is_known() -> None:
     """A new one that is missing in the list could be taken for another one misspelt."""
-    described = {one["name"].encode() for call in DESCRIBED.values() for one in call.parameters if one["in"] == "query"}
+    described = {one["name"].encode() for call in OPERATIONS.values() for one in call.parameters if one["in"] == "query"}
     read = r'\.(?:integer|flag|raw|text|refuse|demand_value)\(\s*"(\w+)"'
     source = "".join(path.read_text(encoding="utf-8") for path in Path(params.__file__).parent.rglob("*.py"))
     assert (described | {name.encode() for name in re.findall(read, source)}) - PARAMETERS == set()
@@ -109,7 +109,7 @@ async def test_all_other_unknown_parameters_are_ignored(method: str, target: str
 def test_a_query_that_was_seen_before_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = b"limit=7&colour=red"
     first = params.parse_query(raw)
-    monkeypatch.setattr(params, "meant_parameters", None)
+    monkeypatch.setattr(params, "suggest_parameters", None)
     assert params.parse_query(raw) is first
 
 
@@ -132,7 +132,7 @@ def test_a_query_that_was_seen_before_is_not_looked_at_again(monkeypatch: pytest
     ],
 )
 async def test_an_unknown_path_is_answered_with_the_one_that_was_meant(path: str, meant: str | None) -> None:
-    assert meant_path(TEMPLATES, path.encode()) == meant
+    assert suggest_path(TEMPLATES, path.encode()) == meant
     async with running(http__console=False) as client:
         said = (await client.get(path, ok=404))["message"]
         assert said == f"there is no such path;{f' did you mean {meant}?' if meant else ''} GET /openapi.json lists them"

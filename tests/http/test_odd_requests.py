@@ -47,7 +47,7 @@ async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> Non
     ("target", "body", "parameter", "said"),
     [
         ("/broker/topics/t/produce?key=a+b%2Bc%zz", b"v", "key", "key: a % must be followed by two hexadecimal digits"),
-        ("/broker/topics", b'{"name":"x","partitions":0}', "partitions", "partitions: must be a whole number >= 1"),
+        ("/broker/topics", b'{"name":"x","partitions":0}', "partitions", "partitions: must be an integer >= 1"),
         ("/broker/topics", b'{"name":"x","nmae":1}', "nmae", "nmae: there is no such field; did you mean name?"),
         ("/broker/topics", b'{"name":"x","colour":1}', "colour", "colour: there is no such field"),
         ("/broker/commit", b'[{"ofset":1}]', "[0].ofset", "[0].ofset: there is no such field; did you mean offset?"),
@@ -57,7 +57,7 @@ async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> Non
             "/broker/topics",
             b'{"name":"x","retention":{"ttl_ms":-1}}',
             "retention.ttl_ms",
-            "retention.ttl_ms: must be a whole number >= 0",
+            "retention.ttl_ms: must be an integer >= 0",
         ),
         ("/broker/topics", b'{"name":"x","retention":{"ttl":1}}', "retention.ttl", "retention.ttl: there is no such field"),
         ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is needed"),
@@ -79,7 +79,7 @@ async def test_a_body_that_is_not_there_is_said_to_be_empty(target: str) -> None
 @pytest.mark.parametrize(
     ("line", "said"),
     [
-        (b'{"value":1}', "line 2: value: must be a text, not a whole number"),
+        (b'{"value":1}', "line 2: value: must be a string, not an integer"),
         (b'{"valeu":"a"}', "line 2: valeu: there is no such field; did you mean value?"),
         (b"nonsense", "line 2: JSON is malformed: invalid character (byte 4)"),
     ],

@@ -7,7 +7,7 @@ from typing import Any
 import msgspec
 
 from ayder.http.errors import STATUS
-from ayder.http.openapi import DESCRIBED, document
+from ayder.http.openapi import OPERATIONS, document
 from ayder.http.routes import formatted_document, table
 from tests.http.json_schema import matches
 from tests.support.in_process import running
@@ -21,7 +21,7 @@ def operations(doc: dict[str, Any]) -> dict[tuple[str, str], dict[str, Any]]:
 
 def test_every_route_of_the_node_is_described_and_nothing_else() -> None:
     served = {(route.method, route.template) for route in table()}
-    assert {(route.method, route.template) for route in table()} == served == set(DESCRIBED)
+    assert {(route.method, route.template) for route in table()} == served == set(OPERATIONS)
 
 
 def test_the_golden_copy_is_current() -> None:

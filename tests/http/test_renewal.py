@@ -19,7 +19,7 @@ from ayder.config import launch
 from ayder.config.loading import token_hash
 from ayder.http import asgi, hang_up
 from ayder.http.connection.listener import HttpServer
-from ayder.http.renewal import ClientCertificate, PeerCertificate, Renewals
+from ayder.http.renewal import ClientCertificate, CredentialReloader, PeerCertificate
 from ayder.http.serve import ServedNode
 from ayder.node.metrics import Metrics, Sample
 from ayder.node.node import open_node
@@ -44,7 +44,7 @@ class Place:
 
     async def accept(self, *tokens: str, more: str = "", scopes: str = "*") -> None:
         self.file.write_text(settings(*tokens, scopes=scopes) + more)
-        await self.served.renewals.look()
+        await self.served.reloader.check()
 
 
 def settings(*tokens: str, scopes: str = "*") -> str:
@@ -139,7 +139,7 @@ async def test_a_file_that_cannot_be_used_changes_nothing_and_is_said(tmp_path: 
             await node.accept("new", more=mistake)
             assert (await node.client.call("GET", "/broker/topics")).status == 200
             (warning,) = (await node.client.get("/ready"))["warnings"]
-            assert warning.startswith("tokens: the files cannot be used, what was in force before stays: ")
+            assert warning.startswith("tokens: reload failed, so the previous version stays in use: ")
             assert b"\nayder_renewals_failing 1.0\n" in (await node.client.call("GET", "/metrics")).body
         await node.accept("new")
         assert (await node.client.call("GET", "/broker/topics")).status == 401
@@ -149,7 +149,7 @@ async def test_a_file_that_cannot_be_used_changes_nothing_and_is_said(tmp_path: 
 async def test_other_settings_wait_for_the_next_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with place(tmp_path) as node:
         await node.accept("old", more="[topics]\ndefault_partitions = 3\n")
-        assert [record.__dict__["settings"] for record in caplog.records if "next start" in record.message] == [
+        assert [record.__dict__["settings"] for record in caplog.records if "after a restart" in record.message] == [
             "topics.default_partitions"
         ]
         assert (await node.client.post("/broker/topics", {"name": "u"}))["partitions"] == 8
@@ -180,15 +180,15 @@ async def test_new_connections_get_the_new_certificate_and_open_ones_go_on(tmp_p
         await trio.aclose_forcefully(stream)
         return name
 
-    renewals = Renewals(metrics)
+    renewals = CredentialReloader(metrics)
     async with serving(Toy(), tls_certificate=str(certificate), tls_key=str(key)) as server:
         renewals.add(ClientCertificate(server.config, server, metrics))
-        await renewals.look()
+        await renewals.check()
         open_one, name = await dial(server)
         assert name == "first" and not renewals.warnings()
 
         write(tmp_path, authority, "second")
-        await renewals.look()
+        await renewals.check()
         assert await name_seen(server) == "second"
         await open_one.send_all(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
         assert len(await read_some(open_one, 1)) == 1
@@ -197,18 +197,18 @@ async def test_new_connections_get_the_new_certificate_and_open_ones_go_on(tmp_p
         write(tmp_path, authority, "third")
         kept, third = key.read_bytes(), certificate.read_bytes()
         key.write_bytes(before)  # of another certificate, as between two steps of a copy
-        await renewals.look()
-        assert "cannot be used" in renewals.warnings()[0]
+        await renewals.check()
+        assert "reload failed" in renewals.warnings()[0]
         assert await name_seen(server) == "second"
         past = datetime(2021, 1, 1, tzinfo=UTC)
         write(tmp_path, authority, "ended", not_before=datetime(2020, 1, 1, tzinfo=UTC), not_after=past)
-        await renewals.look()
+        await renewals.check()
         assert "valid from 2020-01-01 00:00 UTC to 2021-01-01" in renewals.warnings()[0]
         assert await name_seen(server) == "second"
 
         certificate.write_bytes(third)
         key.write_bytes(kept)
-        await renewals.look()
+        await renewals.check()
         assert await name_seen(server) == "third" and not renewals.warnings()
         await trio.aclose_forcefully(open_one)
 
@@ -227,7 +227,7 @@ def peer_files(folder: Path, name: str, authority: trustme.CA, *trusted: trustme
 async def test_the_authority_between_nodes_changes_without_losing_a_connection(tmp_path: Path, nursery: trio.Nursery) -> None:
     """As the manual says: both authorities everywhere, then the new certificates, then only the new authority."""
     old, new = trustme.CA(), trustme.CA()
-    metrics, renewals = Metrics(), Renewals(Metrics())
+    metrics, renewals = Metrics(), CredentialReloader(Metrics())
     nodes = [Peer(name, tls=peer_files(tmp_path / name, name, old)) for name in ("a", "b")]
     await start(nursery, *nodes)
     for node in nodes:
@@ -236,7 +236,7 @@ async def test_the_authority_between_nodes_changes_without_losing_a_connection(t
         for node, other in zip(nodes, reversed(nodes), strict=True):
             await until_peers(lambda: nodes[0].connected("b") and nodes[1].connected("a"))
             peer_files(tmp_path / node.node_id, node.node_id, authority, *trusted)
-            await renewals.look()
+            await renewals.check()
             assert not renewals.warnings() and node.connected(other.node_id), "open connections go on"
             node.network.set_addresses({})
             node.network.set_addresses({other.node_id: other.address})  # a new connection
@@ -247,16 +247,16 @@ async def test_the_authority_between_nodes_changes_without_losing_a_connection(t
 async def test_a_certificate_that_peers_would_refuse_is_not_used(tmp_path: Path, nursery: trio.Nursery) -> None:
     authority = trustme.CA()
     node = Peer("a", tls=peer_files(tmp_path / "a", "a", authority))
-    renewals = Renewals(Metrics())
+    renewals = CredentialReloader(Metrics())
     renewals.add(PeerCertificate(lambda: node.network, "a", Metrics()))
-    await renewals.look()
+    await renewals.check()
     contexts = node.network._contexts
     peer_files(tmp_path / "a", "b", authority)
-    await renewals.look()
+    await renewals.check()
     assert "the certificate is for b, not for a" in renewals.warnings()[0]
     peer_files(tmp_path / "a", "a", trustme.CA())
     authority.cert_pem.write_to_path(tmp_path / "a" / "ca.pem")
-    await renewals.look()
+    await renewals.check()
     assert "CERTIFICATE_VERIFY_FAILED" in renewals.warnings()[0]
     assert node.network._contexts is contexts
 
@@ -273,7 +273,7 @@ async def test_hypercorn_renews_tokens_too(tmp_path: Path, monkeypatch: pytest.M
         client = Client(served._node, served.application, "new")
         assert (await client.call("GET", "/broker/topics")).status == 401
         (tmp_path / "ayder.toml").write_text(settings("new"))
-        served.renewals.poke()
+        served.reloader.poke()
         while (await client.call("GET", "/broker/topics")).status != 200:
             await trio.sleep(0.01)
 
@@ -289,5 +289,5 @@ async def test_a_hang_up_renews_unless_the_terminal_is_gone(
     raised, renewed = list[int](), list[str]()
     monkeypatch.setattr(signal, "raise_signal", raised.append)
     monkeypatch.setattr(hang_up, "has_terminal", lambda: has)
-    await hang_up.follow_hang_ups(received(), had_terminal=had, renew=lambda: renewed.append("now"))
+    await hang_up.handle_sighup(received(), had_terminal=had, reload=lambda: renewed.append("now"))
     assert (raised, renewed) == (([signal.SIGTERM], []) if stops else ([], ["now"]))

@@ -119,7 +119,7 @@ def encode(method: str, target: str, headers: dict[str, str], body: bytes = b"")
 
 def reload(client: Client, *tokens: TokenConfig, anonymous: tuple[str, ...] = (), local_only: bool = False) -> None:
     config = AuthConfig(tokens=tokens, anonymous_scopes=anonymous)
-    client.application._context.authenticator.renew(config, local_only=local_only)
+    client.application._context.authenticator.reload(config, local_only=local_only)
 
 
 def token(name: str, scopes: tuple[str, ...] = ("*",), **limits: Any) -> TokenConfig:

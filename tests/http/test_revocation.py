@@ -131,8 +131,8 @@ async def test_restricting_dev_to_this_machine_revokes_it() -> None:
     async with running(auth__insecure_dev=True) as client:
         authenticator = client.application._context.authenticator
         remote = authenticator.identify({b"authorization": b"Bearer dev", b"host": b"example.com"})
-        authenticator.renew(client.node.config.auth, local_only=True)
-        assert remote.standing.is_over and remote.rights.is_over
+        authenticator.reload(client.node.config.auth, local_only=True)
+        assert remote.validity.is_revoked and remote.rights.is_revoked
 
 
 async def test_forwarded_polls_and_waits_for_a_leader_end() -> None:

@@ -367,7 +367,7 @@ async def test_the_memo_of_encodings_is_bounded(mock_clock: trio.testing.MockClo
             await t.produce(b"%d" % number + b"x" * 3000)
         fan_out = t.client.application._context.fan_out
         memo = fan_out._cache
-        assert 0 < memo._bytes <= 20_000 and sum(len(piece.data) for piece in memo._pieces.values()) <= 20_000
+        assert 0 < memo._bytes <= 20_000 and sum(len(piece.data) for piece in memo._batches.values()) <= 20_000
         late = await t.subscribe("/broker/consume/t/g/0?from=earliest")
         assert subscriber.offsets == late.offsets == list(range(30))
 

@@ -34,7 +34,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
-from ayder.http.context import Context, demand_ready, topic_cursors
+from ayder.http.context import Context, require_ready, topic_cursors
 from ayder.http.cursors import TopicCursors
 from ayder.http.long_work import run_first_steps, run_steps
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -85,7 +85,7 @@ _decode_commit = msgspec.json.Decoder(CommitBody | list[CommitBody]).decode
 # -- commit -------------------------------------------------------------------------------------------------------
 def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/commit``: an object, or an array of them."""
-    demand_ready(context)
+    require_ready(context)
     body: CommitBody | list[CommitBody] = decode_json(_decode_commit, request.body)
     bodies = body if isinstance(body, list) else [body]
     if not bodies:
@@ -97,7 +97,7 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
 
     async def finish() -> Response:
         await run_steps(steps)
-        demand_ready(context)
+        require_ready(context)
         _require_same_epochs(context, asked)
         return await response_of(_submit(context, body, asked))
 

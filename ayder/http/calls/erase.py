@@ -18,7 +18,7 @@ import msgspec
 import trio
 
 from ayder.broker.rocket_topics import ROCKET
-from ayder.http.context import Context, demand_ready, linearizable
+from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
@@ -58,7 +58,7 @@ _decode = msgspec.json.Decoder(EraseBody).decode
 
 def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/erase``: from the answer on nobody sees the records; then they leave the files."""
-    demand_ready(context)
+    require_ready(context)
     body: EraseBody = decode_json(_decode, request.body)
     if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
         raise invalid("keys", 'and topics go together ("*" is every topic); for keys of the key-value store name them in stored')

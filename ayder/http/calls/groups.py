@@ -26,7 +26,7 @@ from ayder.http.calls.commit import remember_start
 from ayder.http.calls.consume import position_of
 from ayder.http.calls.name_pages import NamePage, name_page
 from ayder.http.calls.name_scans import scan_names
-from ayder.http.context import Context, demand_ready, linearizable
+from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json
 from ayder.http.router import Route, Scope
@@ -197,7 +197,7 @@ def _partition_facts(context: Context, group: str, topic: Topic, number: int) ->
 # -- reset and remove ---------------------------------------------------------------------------------------------
 def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/groups/{group}/reset``: the group goes on at a position, in all partitions of a topic or in one."""
-    demand_ready(context)
+    require_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     body: ResetBody = decode_json(_decode_reset, request.body)
     request.principal.require("consume", check_name("topic", body.topic))
@@ -235,7 +235,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
 
 def remove_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``DELETE /broker/groups/{group}``: it is unknown from then on, and a group of this name begins anew."""
-    demand_ready(context)
+    require_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     topics = context.broker.state.catalogue.by_id
     committed = _committed_uids(context, group)

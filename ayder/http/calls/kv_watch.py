@@ -112,7 +112,7 @@ def _page(context: Context, found: KvChanges) -> Response:
 
 # -- stream -------------------------------------------------------------------------------------------------------
 async def _stream(context: Context, asked: _Watch) -> Response:
-    place = context.stream_places.take()
+    place = context.stream_limiter.acquire()
     await _check_known(context, asked)
     return event_stream(_Changes(context, asked), place)
 
@@ -145,7 +145,7 @@ class _Changes(Feed[int]):
         """See ``Feed``."""
         if self.position >= self.pacer.frontier:
             return None
-        piece = self._context.watchers.piece(self.pacer, self.position)
+        piece = self._context.watchers.batch(self.pacer, self.position)
         if not piece.count:
             await trio.lowlevel.checkpoint()  # there may be many changes of other keys
         return Portion(piece.data, piece.reached, piece.count)
@@ -153,7 +153,7 @@ class _Changes(Feed[int]):
     async def wait(self) -> None:
         """See ``Feed``."""
         await self.pacer.wait()
-        self.position = self.pacer.pass_quiet(self.position)
+        self.position = self.pacer.skip_unchanged(self.position)
 
     def heartbeat(self, position: int) -> bytes:
         """See ``Feed``. The id, of an event without data, lets a resumed stream begin here and not at the last change."""

@@ -21,7 +21,7 @@ import trio
 
 from ayder.broker.queues.facts import sample as sample_queues
 from ayder.broker.state.topics import Topic
-from ayder.http.context import Context, demand_ready
+from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import decode_json
 from ayder.http.router import Route, Scope
@@ -221,7 +221,7 @@ async def _sample(context: Context) -> Sample:
     sample.gauges["ayder_scrub_last_pass_seconds"] = scrubber.last_pass_ms / 1000
     sample.gauges["ayder_scrub_damaged_files"] = len(scrubber.damages)
     sample.counters |= {"ayder_scrub_bytes": scrubber.bytes_read, "ayder_scrub_damages": scrubber.damages_found}
-    sample.gauges["ayder_kv_watchers"] = context.watchers.followers
+    sample.gauges["ayder_kv_watchers"] = context.watchers.subscribers
     sample.counters["ayder_schema_mismatches"] = context.schema_check.mismatches
     sample.counters["ayder_kv_changes_sent"] = context.watchers.changes_sent
     context.metrics.forget_topics(catalogue.by_id)
@@ -324,7 +324,7 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
 
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /admin/clock/confirm``: the wall clock is right, so the time during which the machine was off did pass."""
-    demand_ready(context)
+    require_ready(context)
     return json_response({"ok": True, "counted_ms": context.node.confirm_clock()}, headers=_NO_STORE)
 
 

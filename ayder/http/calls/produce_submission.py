@@ -13,7 +13,7 @@ from ayder.broker.state.topics import Topic, partition_for_key, partitions_at_fi
 from ayder.broker.topic_growth import growth_settled
 from ayder.http.awaiting import response_of
 from ayder.http.calls.produce_options import ProduceHead
-from ayder.http.context import Context, demand_ready
+from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
@@ -152,6 +152,6 @@ class Submission(ABC):
                 await context.schema_check.check_all(checked_by, values)
             else:
                 break
-            demand_ready(context)
+            require_ready(context)
             topic = context.broker.topic(self._head.topic)
         return await response_of(self.submit(topic))

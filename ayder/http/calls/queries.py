@@ -18,7 +18,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.calls.spec_body import demand_schemas, read_spec, refusing
-from ayder.http.context import Context, read_as_asked, wants_local
+from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
 from ayder.http.params import Query
 from ayder.http.router import Route, Scope
@@ -56,7 +56,7 @@ def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
         as_of = _as_of(context, request)
         return Work(lambda: _answer_query(context.schemas, spec, source, as_of))
 
-    return read_as_asked(context, Query(request.query), read)
+    return read_with_consistency(context, Query(request.query), read)
 
 
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -72,7 +72,7 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
         as_of = _as_of(context, request)
         return Work(lambda: _answer_join(context.schemas, spec, sides, as_of))
 
-    return read_as_asked(context, Query(request.query), read)
+    return read_with_consistency(context, Query(request.query), read)
 
 
 # -- the request --------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.calls.queues import MOST_MS, existing, target
 from ayder.http.calls.spec_body import refusing
-from ayder.http.context import Context, demand_ready, linearizable
+from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
@@ -66,7 +66,7 @@ _decode_redrive = msgspec.json.Decoder(RedriveBody).decode
 # -- settings -----------------------------------------------------------------------------------------------------
 def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``PUT /broker/queue/{topic}/{group}``: have the group share the topic with these settings."""
-    demand_ready(context)
+    require_ready(context)
     topic, group = target(context, parameters)
     body: QueueBody = decode_json(_decode_queue, request.body)
     dead_letter = _dead_letter(context, request, topic, body)
@@ -145,7 +145,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
 # -- redrive and purge --------------------------------------------------------------------------------------------
 def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/queue/{topic}/{group}/redrive``: dead letters go back to the topic, for this queue."""
-    demand_ready(context)
+    require_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
@@ -190,7 +190,7 @@ def _as_object(letter: Letter) -> dict[str, Any]:
 
 def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/queue/{topic}/{group}/purge``: the group is done with everything that is in the topic now."""
-    demand_ready(context)
+    require_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
 

@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from ayder.http.calls.name_pages import name_page
-from ayder.http.context import Context, demand_ready, linearizable, wants_local
+from ayder.http.context import Context, linearizable, require_ready, wants_local
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
 from ayder.http.router import Body, Route, Scope
@@ -44,7 +44,7 @@ _decode_schema = msgspec.json.Decoder(SchemaBody).decode
 def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``PUT /schemas/{name}``."""
     name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
-    demand_ready(context)
+    require_ready(context)
 
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)

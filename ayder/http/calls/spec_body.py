@@ -14,7 +14,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.http.field_faults import plain_fault
+from ayder.http.field_faults import describe_field_error
 from ayder.http.messages import Request
 from ayder.http.params import decode_json
 from ayder.model.errors import AyderError, ErrorCode
@@ -56,7 +56,7 @@ def refusing() -> Iterator[None]:
 def _in_words_of_json(mistake: Mistake) -> Mistake:
     if not mistake.message.startswith("Expected "):
         return mistake
-    return attrs.evolve(mistake, message=plain_fault(mistake.message, None, mistake.path))
+    return attrs.evolve(mistake, message=describe_field_error(mistake.message, None, mistake.path))
 
 
 def demand_schemas(request: Request, *decodes: Decode) -> None:

@@ -20,7 +20,7 @@ import trio
 
 from ayder.broker.state.streams import Stream, StreamChanged
 from ayder.http.calls.spec_body import decoded, demand_schemas, read_spec, refusing
-from ayder.http.context import Context, demand_ready, read_as_asked
+from ayder.http.context import Context, read_with_consistency, require_ready
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.params import Query, invalid
 from ayder.http.router import Route, Scope
@@ -107,7 +107,7 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
     _authorize(request, spec)
     demand_schemas(request, *(source.decode for source in sources_of(spec)))
-    demand_ready(context)
+    require_ready(context)
     query.demand_value("dry_run", "1 only tries the query, without it the query is created")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
@@ -256,13 +256,13 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
             await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
 
-    return read_as_asked(context, Query(request.query), lambda: Work(read))
+    return read_with_consistency(context, Query(request.query), lambda: Work(read))
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``GET /streams/{name}``."""
     name = _name(parameters)
-    return read_as_asked(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
+    return read_with_consistency(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
 
 
 def _status(context: Context, stream: Stream) -> Response:
@@ -335,7 +335,7 @@ def delete_stream(context: Context, request: Request, parameters: tuple[bytes, .
 
 
 def _change(context: Context, request: Request, command: SetStreamState | DeleteStream) -> Answer:
-    demand_ready(context)
+    require_ready(context)
     _existing(context, request, command.name)
     return Work(partial(_execute, context, command))
 

@@ -46,7 +46,7 @@ def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int
     Raises ``AyderError`` (overloaded) when there are too many streams.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
-    return event_stream(feed, context.stream_places.take())
+    return event_stream(feed, context.stream_limiter.acquire())
 
 
 class _Records(Feed[S], Generic[S]):
@@ -81,7 +81,7 @@ class _Records(Feed[S], Generic[S]):
             return Portion(b"id: %b\n" % skip.event_id + event("skipped", skip.facts), skip.reached)
         if not hub.has_more(position):
             return None
-        piece = await self._fan_out.piece(hub, position, self._limit_bytes, b64=self._b64)
+        piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
         if not piece.count:
             await trio.lowlevel.checkpoint()  # the next ``skip`` tells what retention has deleted meanwhile
         return Portion(piece.data, piece.reached, piece.count)

@@ -27,7 +27,7 @@ from ayder.broker.topic_growth import more_partitions
 from ayder.http.auth import Principal
 from ayder.http.calls.name_pages import NamePage, name_page
 from ayder.http.calls.name_scans import scan_names
-from ayder.http.context import Context, demand_ready, linearizable
+from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
@@ -128,7 +128,7 @@ _decode_delete_before = msgspec.json.Decoder(DeleteBeforeBody).decode
 # -- topics -------------------------------------------------------------------------------------------------------
 def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/topics``."""
-    demand_ready(context)
+    require_ready(context)
     command = _creation(context, decode_json(_decode_create, request.body))
 
     async def run() -> Response:
@@ -212,7 +212,7 @@ def _schema_fields(schema: TopicSchema) -> dict[str, object]:
 
 def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``PUT /broker/topics/{topic}/schema``."""
-    demand_ready(context)
+    require_ready(context)
     schema = decode_json(_decode_schema, request.body).checked()
     context.schema_check.require_registered(schema)
     return _schema_change(context, _topic_name(parameters[0]), schema)
@@ -267,7 +267,7 @@ def _retention_fields(retention: Retention) -> dict[str, int | None]:
 
 def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """``PUT /broker/topics/{topic}``."""
-    demand_ready(context)
+    require_ready(context)
     partitions = decode_json(_decode_change, request.body).partitions
     topic, most = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
     if len(topic.partitions) < partitions > most:
@@ -296,7 +296,7 @@ def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 # -- retention ----------------------------------------------------------------------------------------------------
 def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/retention``."""
-    demand_ready(context)
+    require_ready(context)
     body: RetentionBody = decode_json(_decode_retention, request.body)
     Query(request.query).refuse("topic", "belongs into the body; without it there the limits would hold for every topic")
     topic = body.topic if body.topic == "*" else check_name("topic", body.topic)
@@ -325,7 +325,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
 
 def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/delete-before``."""
-    demand_ready(context)
+    require_ready(context)
     body: DeleteBeforeBody = decode_json(_decode_delete_before, request.body)
     topic = context.broker.topic(check_name("topic", body.topic))
     partition = context.broker.partition(topic, body.partition)

@@ -23,7 +23,7 @@ from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import make_room
 from ayder.http.calls.receipts import WriteReceipt, ack_options
 from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
-from ayder.http.context import Context, demand_ready
+from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
 from ayder.http.long_work import run_first_steps, run_steps
 from ayder.http.messages import Answer, Request, Response, Work
@@ -101,7 +101,7 @@ class _Receipt(WriteReceipt):
 # -- the call -----------------------------------------------------------------------------------------------------
 def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/transaction``."""
-    demand_ready(context)
+    require_ready(context)
     if len(request.body) > MAX_INLINE_BYTES:
         return Work(partial(_decode_large, context, request))
     body: TransactionBody = decode_json(_decode, request.body)
@@ -114,14 +114,14 @@ def transaction(context: Context, request: Request, _parameters: tuple[bytes, ..
 
 async def _decode_large(context: Context, request: Request) -> Response:
     body: TransactionBody = await decode_in_thread(_decode, request, context.config.topics.max_batch_records)
-    demand_ready(context)
+    require_ready(context)
     plan = begin(context, request, body)
     return await _read_rest(context, request, plan, plan.read(body.operations))
 
 
 async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iterator[int]) -> Response:
     await run_steps(steps)
-    demand_ready(context)
+    require_ready(context)
     return await response_of(_answer(context, request, plan))
 
 
@@ -155,7 +155,7 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use, roo
     if not _is_known(context, use):
         await _check_values(context, plan)
         await plan.write_dead_letters()
-    demand_ready(context)
+    require_ready(context)
     return await response_of(_submit(context, request, plan, use))
 
 

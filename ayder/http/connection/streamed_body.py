@@ -46,7 +46,7 @@ class Output(Protocol):
 
 
 class StreamedBody:
-    """The body of one response. A ``feeds.LendingSender``."""
+    """The body of one response. A ``feeds.OffloadingSender``."""
 
     __slots__ = ("_connection", "_http11", "_output", "_rest", "_server", "_stays_until", "_transport")
 
@@ -73,7 +73,7 @@ class StreamedBody:
             await self._output.send_piece(chunk(piece) if self._http11 else piece)
 
     async def lend(self, feed: Feed[Any]) -> bool:
-        """See ``feeds.LendingSender``."""
+        """See ``feeds.OffloadingSender``."""
         fronts, descriptor = self._server.fronts, self._transport.descriptor
         if fronts is None or descriptor < 0 or not self._http11 or self._server.now < self._stays_until:
             return False
