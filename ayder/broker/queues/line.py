@@ -29,7 +29,6 @@ from ayder.broker.queues.shelf import SharedPartition
 from ayder.broker.queues.workers import PartitionAssignor
 from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.run_cache import CachedRun
-from ayder.broker.state.ledger import InFlightRecords
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
@@ -371,7 +370,7 @@ class Dispatcher:
                 self.skipped += op.count
         return size
 
-    def _uniform_prefix(self, records: Ledger, first: int, count: int) -> tuple[int, int, bool]:
+    def _uniform_prefix(self, records: InFlightRecords, first: int, count: int) -> tuple[int, int, bool]:
         """Return the longest prefix of a range in which all records, or none, have used up their attempts.
 
         The result is (first offset, count, whether they must be dead-lettered).

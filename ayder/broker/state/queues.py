@@ -129,7 +129,9 @@ class QueueTable:
                         order=queue.settings.order,
                     )
                 keyed = settings.order == BY_KEY
-                queue.in_flight = {uid: InFlightRecords(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()}
+                queue.in_flight = {
+                    uid: InFlightRecords(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()
+                }
             queue.settings = settings
         return QueueChanged(queue.queue_id)
 
