@@ -19,16 +19,16 @@ from ayder.model.work_meter import WorkMeter
 __all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
 
 MAX_INLINE_BYTES: Final = 256 << 10
-"""Any JSON body up to this size can be decoded on the event loop in about 20 ms."""
+"""Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
 _MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
-"""Enough for 10,000 receipts, so that the largest ordinary acknowledgement is not decoded twice."""
+"""The same limit for queue requests. It fits 10,000 receipts, so that no ordinary acknowledgement is decoded twice."""
 
 _Decode = Callable[[bytes], Any]
 _Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
 
 
 async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
-    """Like ``decode_json``, for a large body. Also raises ``AyderError``: payload_too_large, overloaded."""
+    """Decode a large body in a thread. Raise the errors of ``decode_json``, and also payload_too_large and overloaded."""
 
     def work(meter: WorkMeter) -> Any:
         def in_steps(text: bytes) -> Any:

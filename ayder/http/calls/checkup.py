@@ -1,7 +1,6 @@
-"""Handler of ``GET /admin/checkup``: facts from which `ayder doctor` says what an operator should mend.
+"""Handler for ``GET /admin/checkup``, which returns the diagnostic data that `ayder doctor` evaluates.
 
-Owns: the reply. Must not know: how facts about the machine are found (``node/machine.py``), which of them is a problem. Of the
-other members it says what this node hears of them.
+Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /admin/checkup``."""
+    """Handle ``GET /admin/checkup``."""
 
     async def run() -> Response:
-        config = context.config  # with the tokens as they were renewed
+        config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
         facts = await trio.to_thread.run_sync(machine_info, config)
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
@@ -52,9 +51,9 @@ def _member(name: str, peer: PeerStatus) -> dict[str, object]:
 
 
 def _ahead_ms(clocks: PeerClocks) -> int:
-    """How far the wall clock of a peer was ahead of that of this node when it told it."""
+    """Return how many milliseconds a peer's wall clock is ahead of this node's, based on the peer's last report."""
     age_ms = (system_clocks.boot_clock_ns() - clocks.at_ns) // 1_000_000
     return clocks.wall_ms + age_ms - system_clocks.wall_clock_ms()
 
 
-ROUTES = (Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Facts that `ayder doctor` judges"),)
+ROUTES = (Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Get diagnostic data for `ayder doctor`"),)

@@ -1,8 +1,6 @@
-"""Handlers of the cluster: who belongs to it, how the nodes stand, transfer of leadership.
+"""Handlers for cluster membership, node status and leadership transfer (Raft thesis, section 3.10).
 
-Owns: these requests and replies. Must not know: how members are changed (``member_changes.py``), how peers are reached.
-
-Source: docs/http/cluster.md; docs/migrating.md; thesis 3.10.
+Membership changes are handled in ``member_changes.py``.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /ha/transfer``; without ``node_id`` the voter with the longest log becomes leader."""
+    """Body of ``POST /ha/transfer``. Without ``node_id``, the voter with the longest log becomes the leader."""
 
     node_id: str | msgspec.UnsetType = msgspec.UNSET
 
@@ -39,7 +37,7 @@ _decode_transfer = msgspec.json.Decoder(TransferBody).decode
 
 # -- describe -----------------------------------------------------------------------------------------------------
 def membership(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /ha/membership``: the configuration in force here, as bit masks over ``nodes`` and one by one."""
+    """Handle ``GET /ha/membership``: return this node's current membership, as a node list and as bit masks over it."""
     consensus = context.broker.driver.consensus
     names = known_nodes(context)
     members = consensus.membership
@@ -59,7 +57,7 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
 
 
 def known_nodes(context: Context) -> list[NodeId]:
-    """All nodes: those of the configuration, whose order never changes, then those added later."""
+    """Return the ids of all nodes: first the configured ones, whose order never changes, then those added later."""
     configured = [member.id for member in context.config.cluster.nodes]
     return configured + [name for name in context.broker.driver.consensus.membership.members if name not in configured]
 
@@ -109,7 +107,7 @@ def joined(host: str, port: int) -> str:
 
 
 def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /ha/nodes``: how each node stands. Only the leader knows, so a follower refers to it."""
+    """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
     demand_leader(context)
     consensus = context.broker.driver.consensus
     standing = [{**_named(context, index, name), **_standing(context, name)} for index, name in enumerate(known_nodes(context))]
@@ -127,13 +125,13 @@ def _named(context: Context, index: int, name: NodeId) -> dict[str, object]:
 
 
 def _standing(context: Context, name: NodeId) -> dict[str, object]:
-    """Whether the leader reaches a node, and how much of the log that one lacks."""
+    """Return whether the leader can reach a node, and by how many log entries the node lags."""
     consensus = context.broker.driver.consensus
     if name == consensus.node_id:
         return {"state": "ready", "lag_entries": 0, "reason": None}
     peer = context.node.peer_status().get(name)
     progress = None if consensus.leadership is None else consensus.leadership.progress.get(name)
-    lag = None  # after an election it is not known until the node has answered
+    lag = None  # after an election, the lag is unknown until the node has responded
     if progress and progress.match_index:
         lag = consensus.last_index - progress.match_index
     needs_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
@@ -147,7 +145,10 @@ def _standing(context: Context, name: NodeId) -> dict[str, object]:
 
 
 def _is_silent(context: Context, name: NodeId) -> bool:
-    """Whether a node has not answered the leader for two election timeouts: one that hangs keeps its connection."""
+    """Return whether a node has not responded to the leader for two election timeouts.
+
+    The connection state is not enough, because a hung node keeps its connection open.
+    """
     lead, raft = context.broker.driver.consensus.leadership, context.config.raft
     if lead is None or name not in lead.progress:
         return False
@@ -155,7 +156,7 @@ def _is_silent(context: Context, name: NodeId) -> bool:
 
 
 def demand_leader(context: Context) -> None:
-    """Raise ``AyderError`` (not_leader, no_quorum) unless this node leads and has applied its log."""
+    """Raise ``AyderError`` (not_leader, no_quorum) unless this node is the leader and has applied its log."""
     broker = context.broker
     if broker.driver.consensus.role is not Role.LEADER or not broker.driver.ready:
         raise broker.not_ready()
@@ -163,13 +164,13 @@ def demand_leader(context: Context) -> None:
 
 # -- leadership ---------------------------------------------------------------------------------------------------
 def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /ha/transfer``: answered when another voter leads."""
+    """Handle ``POST /ha/transfer``. The response is sent once the new leader is known."""
     body: TransferBody = decode_json(_decode_transfer, request.body or b"{}")
     consensus = context.broker.driver.consensus
     demand_leader(context)
     wanted = None if body.node_id is msgspec.UNSET else body.node_id
     if wanted is not None and wanted not in consensus.voters:
-        raise invalid("node_id", f"must be a voter: {', '.join(consensus.voters)}")
+        raise invalid("node_id", f"must be one of the voters: {', '.join(consensus.voters)}")
     return Work(partial(_transfer, context, wanted))
 
 
@@ -183,12 +184,14 @@ async def _transfer(context: Context, wanted: NodeId | None) -> Response:
             while consensus.transfer_to == target or consensus.leader_id is None:
                 await driver.wait_moved()
         if consensus.current_term == term or consensus.leader_id is None:
-            raise AyderError(ErrorCode.COMMIT_TIMEOUT, f"{target} did not take over in time; it may still")
+            raise AyderError(
+                ErrorCode.COMMIT_TIMEOUT, f"{target} did not become the leader in time; the transfer may still complete"
+            )
     return json_response({"ok": True, "node_id": consensus.leader_id, "term": consensus.current_term})
 
 
 ROUTES = (
-    Route("GET", "/ha/membership", membership, Scope("admin"), summary="The nodes of the cluster"),
-    Route("GET", "/ha/nodes", nodes, Scope("admin"), summary="Which nodes are reached, and how far each is behind"),
-    Route("POST", "/ha/transfer", transfer, Scope("admin"), summary="Let another node lead"),
+    Route("GET", "/ha/membership", membership, Scope("admin"), summary="Get the cluster membership"),
+    Route("GET", "/ha/nodes", nodes, Scope("admin"), summary="Get the reachability and replication lag of each node"),
+    Route("POST", "/ha/transfer", transfer, Scope("admin"), summary="Transfer leadership to another node"),
 )

@@ -1,18 +1,15 @@
-"""Handler of commits: stores how far a consumer group has processed.
+"""Handler for consumer group offset commits.
 
-Owns: the request and the reply of this call. Must not know: the rules of a commit (the state machine decides), where records are
-stored.
+``offset`` is the last record processed and ``next_offset`` is the first one not yet processed. A ``cursor`` holds a next
+offset for every partition of a topic. All commits in a request form one log command and are applied atomically. A commit to a
+partition that does not exist, or beyond the end of one, is rejected. As an exception, an ``offset`` equal to the high
+watermark marks all records as processed, because some clients commit the offset that they will read next.
 
-``offset`` is the last record processed, ``next_offset`` the first one not processed; a ``cursor`` has the latter for every
-partition of the topic. A request with several commits is one command: all of them are applied, or none. A commit to a partition
-that does not exist, or beyond its end, is refused. An ``offset`` that is exactly the end is that of a client which commits what
-it reads next: it means that all is processed.
+Offsets in a rocket topic are kept in memory, like its records, and are only valid within one epoch. Such a commit returns
+immediately with ``durable`` set to false. One request cannot mix rocket and sealed topics.
 
-Offsets committed in a rocket topic are kept in memory, like its records, and are lost with the epoch: an offset of one epoch is
-invalid in the next. Such a commit is answered at once with ``durable`` false. One request commits in topics of one kind only.
-
-Invariants: -1 is never stored: ``offset`` -1 (``next_offset`` 0) deletes the committed offset, and only with ``reset``; groups
-are compared by name, not by a hash. Source: docs/http/groups.md. Guarantees: G-1 to G-4 (docs/guarantees.md).
+Invariants: -1 is never stored. ``offset`` -1 (``next_offset`` 0) deletes the committed offset, and only with ``reset``.
+Groups are compared by name, not by a hash. See guarantees G-1 to G-4.
 """
 
 from __future__ import annotations
@@ -51,11 +48,11 @@ logger = logging.getLogger("ayder.groups")
 INT64_MAX: Final = (1 << 63) - 1
 _MAX_EXPANDED: Final = 10_000
 _MAX_CURSOR_CHARACTERS: Final = 16 << 10
-"""The longest cursor, with 1,024 offsets of 63 bits, has about 12,400."""
+"""Maximum length of a cursor. The longest valid one, with 1,024 offsets of 63 bits, has about 12,400 characters."""
 
 
 class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
-    """One commit; ``offset`` and ``next_offset`` exclude each other."""
+    """One offset commit. ``offset`` and ``next_offset`` are mutually exclusive."""
 
     topic: str
     group: str
@@ -65,11 +62,11 @@ class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
     reset: bool = False
     epoch: str | None = None
     cursor: str | None = None
-    """Instead of partition, offset and epoch: all that was read before this cursor of the topic is processed."""
+    """A topic cursor, given instead of partition, offset and epoch. All records before it are marked as processed."""
 
 
 class _Commit(NamedTuple):
-    """The command for one partition, and what the answer says about it."""
+    """The commit command for one partition, with the details that the response needs."""
 
     command: CommitOffset
     topic: Topic
@@ -78,18 +75,18 @@ class _Commit(NamedTuple):
 
 
 _warned: BoundedCache[str, bool] = BoundedCache(1024)
-"""Groups whose clients were warned of."""
+"""Groups for which the warning about committing the high watermark has already been logged."""
 _decode_commit = msgspec.json.Decoder(CommitBody | list[CommitBody]).decode
 
 
 # -- commit -------------------------------------------------------------------------------------------------------
 def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/commit``: an object, or an array of them."""
+    """Handle ``POST /broker/commit``. The body is one commit or an array of commits."""
     demand_ready(context)
     body: CommitBody | list[CommitBody] = decode_json(_decode_commit, request.body)
     bodies = body if isinstance(body, list) else [body]
     if not bodies:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "an empty array commits nothing")
+        raise AyderError(ErrorCode.MISSING_FIELDS, "the array is empty; send at least one commit")
     asked = list[list[_Commit]]()
     steps = _expand(context, request.principal, bodies, asked)
     if run_first_steps(steps):
@@ -105,15 +102,16 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
 
 
 def max_expanded(context: Context) -> int:
-    """The maximum number of operations in a request, where a cursor counts once for each partition.
+    """Return the maximum number of operations in a request, where a cursor counts once for each partition.
 
-    They are applied in one step. A low ``topics.max_batch_records`` does not lower this limit, or no cursor of a wide topic fits.
+    The limit exists because all operations are applied in one step. A low ``topics.max_batch_records`` does not lower it,
+    since the cursor of a topic with many partitions must still fit.
     """
     return max(_MAX_EXPANDED, context.config.topics.max_batch_records)
 
 
 def _expand(context: Context, principal: Principal, bodies: list[CommitBody], asked: list[list[_Commit]]) -> Iterator[int]:
-    """Steps that append the commits of each body to ``asked``. Raises ``AyderError``."""
+    """Validate each body and append its commits to ``asked``, yielding the cost of each step. Raise ``AyderError`` if invalid."""
     count, limit = 0, max_expanded(context)
     for body in bodies:
         asked.append(_commits(context, principal, body))
@@ -121,7 +119,8 @@ def _expand(context: Context, principal: Principal, bodies: list[CommitBody], as
         if count > limit:
             raise AyderError(
                 ErrorCode.PAYLOAD_TOO_LARGE,
-                f"a request holds at most {limit} commits, and a cursor counts as one for each partition: send several requests",
+                f"a request can contain at most {limit} commits, and a cursor counts as one for each partition; send "
+                "several requests",
                 max_operations=limit,
             )
         yield 2 * len(asked[-1])
@@ -142,7 +141,7 @@ def _submit(context: Context, body: CommitBody | list[CommitBody], asked: list[l
     removed = make_room(context, commands)
     kinds = {one.topic.storage == ROCKET for one in commits}
     if len(kinds) > 1:
-        raise invalid("topic", "one call commits either in rocket topics or in sealed ones: it could not be all or nothing")
+        raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
     if kinds == {True}:
         ignored = _ignored(commands, context.rocket.commit(_moving(commands)))
         return _answer(body, _results(asked, ignored), batch_id=0, durable=False)
@@ -166,7 +165,7 @@ def _answer(body: CommitBody | list[CommitBody], results: list[dict[str, object]
 
 
 def _results(asked: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, object]]:
-    """One result for each object of the request. A cursor was ignored if the group is further in all partitions."""
+    """Return one result for each commit in the request. A cursor counts as ignored only if no partition's offset moved."""
     flags, results = iter(ignored), []
     for commits in asked:
         result: dict[str, object] = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
@@ -179,40 +178,45 @@ def _results(asked: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, 
 
 
 def _is_end(body: CommitBody, partition: Partition) -> bool:
-    """Whether the client commits the offset that it reads next, as clients of the C program do: all before it is processed."""
+    """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
+
+    Clients of the C implementation commit the offset that they will read next, meaning that all earlier records are
+    processed.
+    """
     if body.offset != partition.next_offset:
         return False
     if _warned.get(body.group) is None:
         _warned.add(body.group, True)
         logger.warning(
-            "a client commits the end of a partition; if a record comes at that moment, the group skips it: send next_offset",
+            "a client committed the high watermark as offset, which can skip a record that arrives at the same time; "
+            "it should send next_offset instead",
             extra={"group": body.group, "topic": body.topic},
         )
     return True
 
 
 def remember_start(context: Context, commits: Sequence[CommitOffset]) -> None:
-    """Have groups that are reset to the start stay known, if every node of the cluster can."""
+    """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
     if any(one.offset == AT_START for one in commits):
         try:
             context.broker.proposals.put_first(context.node.levels.demand(GROUPS_LEVEL))
         except AyderError:
-            return  # until the last old node is upgraded, they are forgotten
+            return  # such groups are forgotten until the last old node is upgraded
 
 
 def _moving(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
-    """Those that change something: a ``next_offset`` of 0 without ``reset`` is where every group begins."""
+    """Return the commits that can have an effect. A ``next_offset`` of 0 without ``reset`` has none: every group starts there."""
     return tuple(one for one in commits if one.offset >= 0 or one.reset)
 
 
 def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
-    """One flag for each of ``commits``; ``moved`` has one for each of ``_moving(commits)``."""
+    """Return whether each of ``commits`` was ignored. ``moved`` has one flag for each of ``_moving(commits)``."""
     flags = iter(moved)
     return [(one.offset < 0 and not one.reset) or not next(flags) for one in commits]
 
 
 def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_Commit]:
-    """What one object of the request commits, one for each partition. Raises ``AyderError``."""
+    """Validate one commit from the request and return a ``_Commit`` for each partition that it covers."""
     check_name("group", body.group)
     name = check_name("topic", body.topic)
     principal.require("consume", name)
@@ -230,9 +234,9 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
 
 
 def up_to_cursor(context: Context, body: CommitBody, topic: Topic, cursor: str) -> list[_Commit]:
-    """The commits by which everything before a cursor is processed, one for each partition. Raises ``AyderError``."""
+    """Return one commit per partition, marking all records before ``cursor`` as processed. Raise ``AyderError`` if invalid."""
     if body.partition not in (None, NO_PARTITION) or (body.offset, body.next_offset, body.epoch) != (None, None, None):
-        raise invalid("cursor", "is for all partitions: partition, offset, next_offset and epoch cannot be given with it")
+        raise invalid("cursor", "covers all partitions, so it cannot be combined with partition, offset, next_offset or epoch")
     cursors = topic_cursors(context, topic)
     return [
         _Commit(_commit_offset(body, topic, partition, next_offset - 1), topic, partition)
@@ -241,26 +245,32 @@ def up_to_cursor(context: Context, body: CommitBody, topic: Topic, cursor: str) 
 
 
 def position_of(cursors: TopicCursors, cursor: str, name: str = "cursor") -> tuple[int, ...]:
-    """The offsets in a cursor from a JSON body, which unlike a query string can be megabytes long. Raises ``AyderError``."""
+    """Return the offsets in a cursor from a JSON body. Raise ``AyderError`` if the cursor is invalid.
+
+    The length is checked first, because a string in a body, unlike one in a query string, can be megabytes long.
+    """
     if len(cursor) > _MAX_CURSOR_CHARACTERS:
-        raise invalid(name, "is too long to be a cursor: send next_cursor of a page unchanged")
+        raise invalid(name, "is too long to be a cursor; send the next_cursor of a page unchanged")
     return cursors.position(cursor.encode(), name).offsets
 
 
 def _partition_number(body: CommitBody) -> int:
     if body.partition is None:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is needed, or a cursor", parameter="partition")
+        raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
     if body.partition == NO_PARTITION:
-        raise invalid("partition", "must be a number from 0 on")
+        raise invalid("partition", "must be 0 or greater")
     return body.partition
 
 
 def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset: int) -> CommitOffset:
-    """The command of one commit. Raises ``AyderError``; the state machine checks the same when it applies the command."""
+    """Return the command for one commit. Raise ``AyderError`` if the offset is not before the end of the partition.
+
+    The state machine repeats this check when it applies the command.
+    """
     number = partition_of(partition.uid)
     if offset >= partition.next_offset:
         raise AyderError(
-            ErrorCode.OFFSET_BEYOND_END, f"offset {offset} is not below the end of the partition",
+            ErrorCode.OFFSET_BEYOND_END, f"cannot commit offset {offset}: it is at or beyond the end of the partition",
             topic=topic.name, partition=number, offset=offset,
             log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
         )  # fmt: skip
@@ -268,9 +278,10 @@ def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset:
 
 
 def make_room(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
-    """Commits that remove groups which read like new ones, where there would be too many: all are in memory and in checkpoints.
+    """Return the commits that remove obsolete groups, so that the new groups in ``commits`` fit within ``topics.max_groups``.
 
-    Raises ``AyderError`` when there are none.
+    A group is obsolete if it would read the same records as a new group. The number of groups is limited because all of them
+    are kept in memory and in checkpoints. Raise ``AyderError`` if too few groups are obsolete.
     """
     sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
     new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
@@ -278,21 +289,27 @@ def make_room(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[Comm
     surplus = len(sealed) + len(rocket) + len(new) - most if new else 0
     outlived = outlived_groups(context.broker.state, surplus) if surplus > 0 else {}
     if len(outlived) < surplus:
-        raise AyderError(ErrorCode.INVALID_REQUEST, f"this node has the {most} consumer groups it may have", max_groups=most)
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            f"the limit of {most} consumer groups is reached; delete unused groups or raise topics.max_groups",
+            max_groups=most,
+        )
     return tuple(one for group, offsets in outlived.items() for one in removal(group, offsets))
 
 
 def last_processed(body: CommitBody) -> int:
-    """The offset that a commit stores: -1 for the start. Raises ``AyderError``."""
+    """Return the last processed offset that a commit stores, or -1 for the start. Raise ``AyderError`` if it is invalid."""
     if body.offset is None and body.next_offset is None:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "offset (the last one processed) or next_offset is needed", parameter="offset")
+        raise AyderError(
+            ErrorCode.MISSING_FIELDS, "offset (the last record processed) or next_offset is required", parameter="offset"
+        )
     if body.offset is not None and body.next_offset is not None:
-        raise invalid("next_offset", "cannot be given together with offset")
+        raise invalid("next_offset", "cannot be combined with offset")
     offset = body.offset if body.next_offset is None else body.next_offset - 1
     assert offset is not None
     if offset < 0 and body.next_offset is None and not body.reset:
-        raise invalid("offset", '-1 forgets what was committed; that needs "reset":true')
+        raise invalid("offset", '-1 deletes the committed offset and requires "reset":true')
     return offset
 
 
-ROUTES = (Route("POST", "/broker/commit", commit, Scope("consume"), summary="Commit offsets of a group"),)
+ROUTES = (Route("POST", "/broker/commit", commit, Scope("consume"), summary="Commit a consumer group's offsets"),)

@@ -1,12 +1,10 @@
-"""Handlers of the web console: static files of a page that uses the public API.
+"""Handlers for the web console: the static files of a page that uses the public API.
 
-Owns: the list of files, their types, caching, the content security policy. Must not know: what the page shows.
+All files are read once, at import, so a request path never reaches the file system. The files need no authentication; the
+page asks for a token and sends it with its own requests. The content security policy allows only same-origin scripts, styles
+and requests, and forbids converting text to markup (Trusted Types), so the content of a record is never executed.
 
-All files are read once, when this module is imported, so a path in a request never reaches the disk. They are public; the page
-asks for a token and sends it with its requests. The policy allows scripts, styles and requests of the same origin only, and no
-conversion of text to markup (trusted types), so the content of a record is never executed.
-
-Source: RFC 9110 sections 8.8.3, 13.1.2; Content Security Policy 3.
+References: RFC 9110 sections 8.8.3 and 13.1.2; Content Security Policy Level 3.
 """
 
 from __future__ import annotations
@@ -51,7 +49,7 @@ def _read(path: Path) -> _File:
     etag = b'"%b"' % hashlib.sha256(body).hexdigest()[:32].encode()
     headers = (
         (b"etag", etag),
-        (b"cache-control", b"no-cache"),  # cached, but revalidated at each use: an upgrade is visible at once
+        (b"cache-control", b"no-cache"),  # cache, but revalidate on each use, so that upgrades show immediately
         (b"content-security-policy", _POLICY),
         (b"x-content-type-options", b"nosniff"),
         (b"referrer-policy", b"no-referrer"),
@@ -60,18 +58,18 @@ def _read(path: Path) -> _File:
 
 
 FILES: Final = {path.name: _read(path) for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
-"""All files that are served, by name."""
+"""The console's files, by name."""
 
 
 def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /console/``. Without the slash the page's relative links would break, so that is redirected."""
+    """Handle ``GET /console/``. Redirect a path without the trailing slash, which would break the page's relative links."""
     if not request.path.endswith(b"/"):
         return Response(308, headers=((b"location", b"console/"),), content_type=b"")
     return _served(FILES[_PAGE], request)
 
 
 def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /console/{file}``."""
+    """Handle ``GET /console/{file}``."""
     file = FILES.get(parameters[0].decode("latin-1"))
     if file is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "the console has no such file")
@@ -86,13 +84,13 @@ def _served(file: _File, request: Request) -> Response:
 
 
 def greets_browser(request: Request) -> Response | None:
-    """A redirect to the console for a browser that opens ``/``; ``None`` for any other request."""
+    """Return a redirect to the console if a browser requests ``/``, or ``None`` for any other request."""
     if request.path != b"/" or request.method not in ("GET", "HEAD") or b"text/html" not in request.headers.get(b"accept", b""):
         return None
     return Response(302, headers=((b"location", b"console/"), (b"vary", b"accept")), content_type=b"")
 
 
 ROUTES = (
-    Route("GET", "/console", console_page, None, summary="The web console"),
-    Route("GET", "/console/{file}", console_file, None, summary="One of its files"),
+    Route("GET", "/console", console_page, None, summary="Open the web console"),
+    Route("GET", "/console/{file}", console_file, None, summary="Get a static file of the web console"),
 )

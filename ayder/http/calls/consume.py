@@ -1,10 +1,8 @@
-"""Handlers of consume: pages of records, long-polls and tails, for a group or without one.
+"""Handlers that read one partition as a page, a long poll or a tail, with or without a consumer group.
 
-Owns: the offset a reader starts at, the choice of the format by ``Accept``, the fields beside the records. Must not know: where
-records are stored.
-
-A small page that is in memory is answered at once; anything that waits or reads the disk is a ``Work``, cancelled when the client
-disconnects. Guarantees: C-1 to C-5 (docs/guarantees.md).
+This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
+page that is in memory is returned immediately. A read that waits or needs the disk becomes a ``Work``, which is cancelled
+when the client disconnects. See guarantees C-1 to C-5.
 """
 
 from __future__ import annotations
@@ -48,7 +46,7 @@ _PARTITION = re.compile(rb"[0-9]{1,9}")
 
 @attrs.frozen(slots=True)
 class ReadOptions:
-    """The query parameters that all reads have, of a partition or of a topic."""
+    """The query parameters shared by partition reads and topic reads."""
 
     offset: int | None
     start: str
@@ -61,11 +59,11 @@ class ReadOptions:
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
-"""By raw query."""
+"""Parsed options, by raw query string."""
 
 
 def read_options(raw: bytes) -> ReadOptions:
-    """The options in a query. Raises ``AyderError`` (invalid_request)."""
+    """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
     found = _cached_options.get(raw)
     if found is not None:
         return found
@@ -82,14 +80,14 @@ def read_options(raw: bytes) -> ReadOptions:
         epoch=query.text("epoch"),
     )
     if offset is not None and query.text("from"):
-        raise invalid("from", "cannot be given together with offset")
+        raise invalid("from", "cannot be combined with offset")
     _cached_options.add(raw, options)
     return options
 
 
 @attrs.define(slots=True, eq=False)
 class _Reader:
-    """One read of a partition: the partition, the options, the committed offset of the group."""
+    """The state of one request to read a partition."""
 
     context: Context
     topic: Topic
@@ -98,21 +96,21 @@ class _Reader:
     committed: int | None
     accept: bytes
     skips: bool
-    """Whether an offset below the log start is moved up to it, with ``skipped_to``, instead of refused."""
+    """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
 
 
 def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/consume/{topic}/{group}/{partition}``: starts after the committed offset unless the query says otherwise.
+    """Handle ``GET /broker/consume/{topic}/{group}/{partition}``. By default, start after the group's committed offset.
 
-    Consumers that keep their own offset read here too, and have no other way to get on when retention overtakes them: an offset
-    below the log start is moved up to it.
+    An offset before the log start is advanced to the log start. Consumers that track their own offset also use this endpoint,
+    and have no other way to continue when retention has deleted their next record.
     """
     group = check_name("group", parameters[1].decode("utf-8", "replace"))
     return _read(context, request, parameters[0], parameters[2], group)
 
 
 def records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/topics/{topic}/{partition}/records``: the same without a group. An offset below the log start is refused."""
+    """Handle ``GET /broker/topics/{topic}/{partition}/records``: read without a group. Reject offsets before the log start."""
     return _read(context, request, parameters[0], parameters[1], None)
 
 
@@ -142,7 +140,7 @@ def _read_here(
         context.node.group_reads(group)
     if accept and wants_stream(accept):
         if not broker.driver.ready:
-            raise broker.not_ready()  # with ``consistency=local`` too: a tail ends when its node does not lead
+            raise broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         resumed = resume_offset(request)
         if resumed is not None and (resumed[1] or topic.storage == ROCKET):
             demand_epoch(resumed[1], partition)
@@ -178,9 +176,10 @@ async def polled(
     read: Callable[[], Awaitable[P]],
     wait: Callable[[float], Awaitable[None]],
 ) -> P:
-    """The first page that has something, or an empty one when the time, the partition's life or the node ends.
+    """Long-poll: call ``read`` until it returns a non-empty page, and return that page.
 
-    ``wait`` gets the deadline and returns when another read may find more.
+    Return an empty page if ``wait_ms`` passes, the partition ceases to exist or the node shuts down. ``wait`` is called with
+    the deadline and returns when another read may find more records.
     """
     deadline = trio.current_time() + min(wait_ms, context.config.http.max_long_poll_ms) / 1000
     while True:
@@ -194,7 +193,7 @@ async def polled(
 async def _tail(reader: _Reader, resumed: int | None) -> Response:
     context, partition = reader.context, reader.partition
     start = await _start(reader) if resumed is None else resumed
-    if start > partition.next_offset:  # it is of a deleted topic with this name: waiting for it would skip records silently
+    if start > partition.next_offset:  # probably from a deleted topic of this name; waiting would silently skip records
         raise AyderError(
             ErrorCode.OFFSET_BEYOND_END, f"offset {start} is beyond the end of the partition",
             offset=start, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
@@ -205,7 +204,7 @@ async def _tail(reader: _Reader, resumed: int | None) -> Response:
 
 # -- start offset -------------------------------------------------------------------------------------------------
 def _start_in_memory(reader: _Reader) -> int | None:
-    """The start offset, if it can be told without reading the disk; ``None`` for ``from=time:…``."""
+    """Return the start offset, or ``None`` for ``from=time:…``, which may need to read the disk."""
     options, partition = reader.options, reader.partition
     if options.offset is not None:
         if not reader.skips:
@@ -234,7 +233,7 @@ async def _start(reader: _Reader) -> int:
 
 
 async def position_of(context: Context, partition: Partition, start: str) -> int:
-    """The offset that ``from=start`` stands for. Raises ``AyderError`` (invalid_request)."""
+    """Return the offset that ``from=start`` refers to. Raise ``AyderError`` (invalid_request) if ``start`` is invalid."""
     if not start:
         raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
     topic = context.broker.state.catalogue.by_id[partition.uid >> 16]
@@ -246,28 +245,30 @@ def _parse_time(text: str) -> int:
     try:
         return parse_time(text)
     except ValueError:
-        plus = "; in a URL its + is written %2B" if " " in text else ""
-        raise invalid("from", f"time: {text!r} is no RFC 3339 time with a zone, like 2026-01-31T12:00:00Z{plus}") from None
+        plus = "; in a URL, write + as %2B" if " " in text else ""
+        raise invalid(
+            "from", f"time: {text!r} is not an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z{plus}"
+        ) from None
 
 
 def _check_not_below(partition: Partition, offset: int) -> None:
     if offset < partition.log_start_offset:
         raise AyderError(
             ErrorCode.OFFSET_OUT_OF_RANGE,
-            f"offset {offset} is below the log start {partition.log_start_offset}: those records are no longer kept",
+            f"offset {offset} is before the log start offset {partition.log_start_offset}; those records have been deleted",
             offset=offset,
             log_start_offset=partition.log_start_offset,
             high_watermark=partition.next_offset,
         )
 
 
-# -- the answer ---------------------------------------------------------------------------------------------------
+# -- response -----------------------------------------------------------------------------------------------------
 def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
     options, partition = reader.options, reader.partition
     epoch = ""
     if isinstance(partition, RocketPartition):
         epoch = partition.epoch
-        demand_epoch(epoch, partition)  # it may have ended during a long-poll
+        demand_epoch(epoch, partition)  # the epoch may have ended during a long poll
     skipped = page.start_offset if page.start_offset > asked else None
     if skipped is not None and options.offset is not None and not reader.skips:
         _check_not_below(reader.partition, options.offset)  # retention moved the log start during this read
@@ -292,7 +293,11 @@ def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
 def page_answer(
     context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
 ) -> Response | Work:
-    """The response with the records of ``parts``, encoded now if the event loop has time for it. ``fields`` as in ``render``."""
+    """Return a response with the records of ``parts``. ``fields`` is passed to ``render``.
+
+    The page is encoded immediately if the event loop's time budget allows. Otherwise the result is a ``Work`` that encodes it
+    later or in a thread.
+    """
     slices, count, budget = [], 0, context.page_budget
     for part in parts:
         slices += part.slices
@@ -320,7 +325,7 @@ def page_answer(
 
 
 def page_type(accept: bytes) -> bytes:
-    """The content type of a page for an Accept header. Raises ``AyderError`` (not_acceptable)."""
+    """Return the content type of a page for an Accept header. Raise ``AyderError`` (not_acceptable) if none matches."""
     if not accept or accept == b"application/json":
         return JSON
     for kind in accepted(accept):
@@ -330,7 +335,7 @@ def page_type(accept: bytes) -> bytes:
             return JSON
     raise AyderError(
         ErrorCode.NOT_ACCEPTABLE,
-        "a page comes as application/json, application/x-ndjson, application/octet-stream or text/event-stream",
+        "the Accept header must allow application/json, application/x-ndjson, application/octet-stream or text/event-stream",
     )
 
 
@@ -350,6 +355,12 @@ def _page_headers(page: Page, committed: int | None, skipped: int | None) -> Hea
 
 
 ROUTES = (
-    Route("GET", "/broker/consume/{topic}/{group}/{partition}", consume, Scope("consume", 0), summary="Read a page for a group"),
-    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("consume", 0), summary="Read a page"),
+    Route(
+        "GET",
+        "/broker/consume/{topic}/{group}/{partition}",
+        consume,
+        Scope("consume", 0),
+        summary="Read a partition as a consumer group",
+    ),
+    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("consume", 0), summary="Read a partition"),
 )

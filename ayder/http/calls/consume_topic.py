@@ -1,10 +1,10 @@
-"""Handler of reads of a whole topic: pages, long-polls and tails of all its partitions, with one cursor.
+"""Handler that reads all partitions of a topic with one cursor, as a page, a long poll or a tail.
 
-Owns: where such a read begins, the fields beside its records. Must not know: how a cursor is written (``http/cursors.py``), how
-the partitions share a page (``broker/topic_reader.py``). What a read of one partition does too is in ``consume.py``.
+Cursors are encoded in ``http/cursors.py``, and ``broker/topic_reader.py`` divides a page among the partitions. Code shared
+with partition reads is in ``consume.py``.
 
-A client cannot move a cursor up itself, so where retention deleted records before they were read, reading goes on behind them,
-and the answer says so in ``skipped``. Source: docs/http/consume.md. Guarantees: C-1 to C-5 (docs/guarantees.md).
+Cursors are opaque, so a client cannot advance one itself. If retention has deleted unread records, the read therefore
+continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ __all__ = ["ROUTES"]
 
 _CURSOR_HEADER = "Last-Event-ID"
 _MAX_CURSOR_BYTES = 1 << 20
-"""The limits of the request line and of the head are narrower."""
+"""Upper bound on a cursor's size. In practice the lower limits on the request line and headers apply first."""
 
 
 @attrs.frozen(slots=True, eq=False)
 class _Reader:
-    """One read of a topic: its cursors, the options, the format, and where it was asked to begin."""
+    """The state of one request to read a topic."""
 
     context: Context
     topic: Topic
@@ -45,13 +45,13 @@ class _Reader:
     options: ReadOptions
     accept: bytes
     start: TopicPosition | None
-    """``None``: as ``from`` says, which may need the disk."""
+    """The start position, or ``None`` if it must be resolved from the ``from`` parameter, which may need the disk."""
 
 
 def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/topics/{topic}/records``."""
+    """Handle ``GET /broker/topics/{topic}/records``."""
     options, query = read_options(request.query), Query(request.query)
-    query.refuse_partition("belongs into the path: GET /broker/topics/{topic}/{partition}/records reads one")
+    query.refuse_partition("must be part of the path; to read one partition, use GET /broker/topics/{topic}/{partition}/records")
     name = check_name("topic", parameters[0].decode("utf-8", "replace"))
     group = query.text("group")
     if group:
@@ -59,9 +59,9 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
     resumed = request.header(_CURSOR_HEADER.lower().encode()) or b""
     cursor = resumed or query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES)
     if options.offset is not None:
-        raise invalid("offset", "is a place in one partition; all of them continue at a cursor")
+        raise invalid("offset", "applies to a single partition; to read all partitions, use cursor instead")
     if options.start and cursor and not resumed:
-        raise invalid("from", "cannot be given together with cursor")
+        raise invalid("from", "cannot be combined with cursor")
 
     def read() -> Response | Work:
         topic = context.broker.topic(name)
@@ -81,7 +81,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
 
 
 def _behind_commits(context: Context, topic: Topic, cursors: TopicCursors, group: str) -> TopicPosition:
-    """Behind what the group has committed, and at the log start where it has not, or without a group."""
+    """Return the position after the group's committed offsets. Partitions without a commit begin at the log start."""
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
     start = start_of(cursors.partitions)
     committed = [groups.get(group, partition.uid) if group else None for partition in cursors.partitions]
@@ -96,7 +96,7 @@ def _answer(reader: _Reader) -> Response | Work:
         _demand_not_beyond(reader.cursors, start)
     if reader.accept and wants_stream(reader.accept):
         if not context.broker.driver.ready:
-            raise context.broker.not_ready()  # with ``consistency=local`` too: a tail ends when its node does not lead
+            raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         return Work(lambda: _tail(reader))
     if start is not None:
         page = _read_from(reader, start).from_memory(context.fetcher)
@@ -106,12 +106,12 @@ def _answer(reader: _Reader) -> Response | Work:
 
 
 def _demand_not_beyond(cursors: TopicCursors, start: TopicPosition) -> None:
-    """Raise ``AyderError`` (offset_out_of_range) where a partition ends before: waiting there would skip records silently."""
+    """Raise ``AyderError`` if ``start`` is beyond the end of a partition. Waiting there would silently skip records."""
     for partition, offset in zip(cursors.partitions, start.offsets, strict=False):
         if offset > partition.next_offset:
             number = partition_of(partition.uid)
             raise AyderError(
-                ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}: were records lost?",
+                ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}; records may have been lost",
                 partition=number, offset=offset, high_watermark=partition.next_offset,
             )  # fmt: skip
 
@@ -148,7 +148,7 @@ async def _tail(reader: _Reader) -> Response:
 
 
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:
-    """The answer: the records in the format asked for, and the facts of the page in the JSON object, else in headers."""
+    """Return the response for a page. Its metadata goes into the body for JSON, and into headers for other formats."""
     cursors, options = reader.cursors, reader.options
     facts: dict[str, object] = {
         "count": page.count,
@@ -160,7 +160,7 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     if options.local:
         facts["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:
-        demand_epoch(cursors.epoch, cursors.partitions[0])  # it may have ended during a long-poll
+        demand_epoch(cursors.epoch, cursors.partitions[0])  # the epoch may have ended during a long poll
         facts["epoch"] = cursors.epoch
     content_type = page_type(reader.accept)
     if content_type == JSON:

@@ -1,9 +1,6 @@
-"""Handlers of erasures: erase all records with certain keys, and ask how far that is.
+"""Handlers that erase all records with given keys and report the progress of an erasure.
 
-Owns: the requests and replies of these calls. Must not know: how records are hidden (``broker/erased_records.py``) or leave the
-files (``broker/eraser.py``).
-
-Source: docs/http/erase.md.
+``broker/erased_records.py`` hides the records from readers, and ``broker/eraser.py`` removes them from disk.
 """
 
 from __future__ import annotations
@@ -35,18 +32,18 @@ __all__ = ["ROUTES", "EraseBody"]
 _MOST_KEYS: Final = 100
 _EXPIRY_LOOK_S, _EXPIRY_LOOKS = 0.05, 100
 _ARCHIVE_HOURS: Final = 24
-"""So long it may take to write a large archive anew."""
+"""Time, in hours, that rewriting a large archive may take. It is reported as ``archive_hours``."""
 
 
 class StoredKey(msgspec.Struct, forbid_unknown_fields=True):
-    """A key of the key-value store."""
+    """A key in the KV store."""
 
     namespace: str
     key: str
 
 
 class EraseBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /broker/erase``: keys of records, with their topics (``"*"``: every topic); and keys of the key-value store."""
+    """Body of ``POST /broker/erase``: record keys with their topics (``"*"`` for all topics), and KV keys in ``stored``."""
 
     keys: Annotated[list[Annotated[str, msgspec.Meta(min_length=1)]], msgspec.Meta(max_length=_MOST_KEYS)] = []
     topics: Literal["*"] | list[str] = []
@@ -57,17 +54,17 @@ _decode = msgspec.json.Decoder(EraseBody).decode
 
 
 def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/erase``: from the answer on nobody sees the records; then they leave the files."""
+    """Handle ``POST /broker/erase``. The records are hidden before the response is sent, and removed from disk later."""
     demand_ready(context)
     body: EraseBody = decode_json(_decode, request.body)
     if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
-        raise invalid("keys", 'and topics go together ("*" is every topic); for keys of the key-value store name them in stored')
+        raise invalid("keys", 'must be given together with topics ("*" means all topics); to erase KV keys, list them in stored')
     as_bytes = _from_base64 if Query(request.query).text("encoding", choices=("b64",)) == "b64" else str.encode
     keys, stored = [as_bytes(key) for key in body.keys], [(one.namespace, as_bytes(one.key)) for one in body.stored]
     topic_ids = _topics(context, body.topics)
     keys += keys_of_rows(context.broker.state, topic_ids, keys)
     for namespace, key in stored:
-        context.kv.stored_key(namespace, key)  # refuses what cannot be one
+        context.kv.stored_key(namespace, key)  # raises if the namespace or key is invalid
 
     context.node.eraser.prepare()
 
@@ -79,12 +76,12 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
 
 async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
-    """Returns the entry that did it."""
+    """Delete a KV key and return the log index of the deletion."""
     broker = context.broker
     waiter = CommandWaiter(broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000)
     context.kv.delete(namespace, key, waiter)
     result, index = await waiter.result()
-    if not result.deleted:  # a key that has expired counts as absent, and is there until the next expiry command
+    if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
         stored = context.kv.stored_key(namespace, key)
         with suppress(KvDamaged):
             for _ in range(_EXPIRY_LOOKS):
@@ -98,13 +95,13 @@ def _from_base64(key: str) -> bytes:
     try:
         return a2b_base64(key, strict_mode=True)
     except (Base64Error, ValueError) as error:
-        raise invalid("encoding", f"b64: the keys must be base64: {error}") from error
+        raise invalid("encoding", f"the keys must be valid base64 with encoding=b64: {error}") from error
 
 
 def _topics(context: Context, names: str | list[str]) -> list[int]:
-    """The ids of the topics. Raises ``AyderError`` for one that does not exist or is in memory only.
+    """Return the ids of the topics to erase from. Raise ``AyderError`` for an unknown topic or a rocket topic.
 
-    Every topic: those too that were deleted, for the archive still has their records.
+    ``"*"`` includes deleted topics, because the archive still has their records.
     """
     if isinstance(names, str):
         catalogue = context.broker.state.catalogue
@@ -113,19 +110,22 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
     topics = [context.broker.topic(name) for name in names]
     for topic in topics:
         if topic.storage == ROCKET:
-            text = f"{topic.name!r} is a rocket topic: its records are in memory only, so delete the topic or its records"
+            text = (
+                f"cannot erase by key in {topic.name!r}: it is a rocket topic, held in memory only; delete the topic or "
+                "its records instead"
+            )
             raise AyderError(ErrorCode.NOT_SUPPORTED, text, topic=topic.name)
     return _with_fed_topics(context, [topic.topic_id for topic in topics])
 
 
 def _with_fed_topics(context: Context, topic_ids: list[int]) -> list[int]:
-    """The same topics, those that take their dead letters, and those that continuous queries write from them."""
+    """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
     state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
     feeds = defaultdict[int, list[str]](list)
     letters = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
     for topic_id, name in (*letters, *output_topics(state)):
         feeds[topic_id].append(name)
-    for topic_id in found:  # it grows
+    for topic_id in found:  # the list grows during the iteration
         for name in feeds[topic_id]:
             fed = state.catalogue.by_name.get(name)
             if fed is not None and fed.topic_id not in seen:
@@ -135,14 +135,16 @@ def _with_fed_topics(context: Context, topic_ids: list[int]) -> list[int]:
 
 
 def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/erase/{id}``: which members have nothing left of it."""
+    """Handle ``GET /broker/erase/{id}``: report which members have completed the erasure."""
 
     def look() -> Response:
         number = int(parameters[0]) if parameters[0].isdigit() and len(parameters[0]) < 20 else 0
         for erasure in context.broker.state.erasures.known:
             if erasure.index == number:
                 return json_response(_facts(context, erasure))
-        raise AyderError(ErrorCode.ERASURE_NOT_FOUND, "there is no such erasure, or it was done long ago")
+        raise AyderError(
+            ErrorCode.ERASURE_NOT_FOUND, "there is no such erasure, or it completed long ago and is no longer tracked"
+        )
 
     return linearizable(context, look)
 
@@ -165,5 +167,5 @@ def _facts(context: Context, erasure: Erasure) -> dict[str, object]:
 
 ROUTES = (
     Route("POST", "/broker/erase", erase, Scope("admin"), summary="Erase records by key"),
-    Route("GET", "/broker/erase/{id}", progress, Scope("admin"), summary="How far an erasure is"),
+    Route("GET", "/broker/erase/{id}", progress, Scope("admin"), summary="Get the progress of an erasure"),
 )

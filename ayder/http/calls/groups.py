@@ -1,9 +1,7 @@
-"""Handlers of consumer groups: list them, describe one with its lag, reset one to a position, remove one.
+"""Handlers that list, describe, reset and delete consumer groups. Commits are handled in ``commit.py``.
 
-Owns: the requests and replies of these calls. Must not know: the rules of a commit (``commit.py``), where records are stored.
-
-A group exists as long as it has a committed offset; one that was reset to the start stays known. In a topic where it committed,
-its lag counts the partitions without a commit too. Source: docs/http/groups.md. Guarantees: G-1 to G-4 (docs/guarantees.md).
+A group exists as long as it has a committed offset or has been reset to the start. In a topic where a group has committed,
+its lag also includes the partitions without a commit. See guarantees G-1 to G-4.
 """
 
 from __future__ import annotations
@@ -41,7 +39,10 @@ _UIDS_AT_ONCE: Final = 4096
 
 
 class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /broker/groups/{group}/reset``; without ``partition`` all of the topic. ``to`` is written as ``from`` of a read."""
+    """Body of ``POST /broker/groups/{group}/reset``.
+
+    ``to`` takes the same values as the ``from`` parameter of a read. Without ``partition``, all partitions are reset.
+    """
 
     topic: str
     to: str
@@ -52,7 +53,7 @@ _decode_reset = msgspec.json.Decoder(ResetBody).decode
 
 
 def list_groups(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/groups``: the groups with offsets in topics that the token may see, by name."""
+    """Handle ``GET /broker/groups``: list, by name, the groups with offsets in topics that the token may describe."""
     query = Query(request.query)
     page, topic = name_page(query), query.text("topic")
     if topic:
@@ -78,13 +79,13 @@ async def _group_list(context: Context, principal: Principal, page: NamePage) ->
 
 
 async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Response:
-    """The groups that committed in this topic, each with its lag there."""
+    """Return a page of the groups that have committed in ``topic``, each with its lag in that topic."""
     partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
     committed = (context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups).committed
     uids, time_slice = dict.fromkeys(partition.uid for partition in partitions).keys(), TimeSlice()
 
     def is_listed(group: str) -> bool:
-        return not committed.get(group, {}).keys().isdisjoint(uids)  # of two key views, the shorter is iterated
+        return not committed.get(group, {}).keys().isdisjoint(uids)  # iterates over the shorter of the two key views
 
     names, next_after = await scan_names(page, committed, is_listed)
     groups = []
@@ -98,7 +99,7 @@ async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Re
 
 
 def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/groups/{group}``: committed offset, high watermark and lag, by partition."""
+    """Handle ``GET /broker/groups/{group}``: return the committed offset, high watermark and lag of each partition."""
     name = check_name("group", parameters[0].decode("utf-8", "replace"))
     return linearizable(context, lambda: Work(partial(_group, context, request.principal, name)))
 
@@ -122,7 +123,7 @@ async def _group(context: Context, principal: Principal, name: str) -> Response:
 
 
 def _tables(context: Context) -> tuple[dict[str, dict[int, int]], ...]:
-    """Group name → partition uid → last processed offset, for sealed topics and for rocket topics."""
+    """Return the committed offsets (group name → partition uid → offset) of sealed topics and of rocket topics."""
     return context.broker.state.groups.committed, context.rocket.committed().committed
 
 
@@ -137,7 +138,7 @@ def _committed_uids(context: Context, group: str) -> list[int]:
 
 
 async def _commits_by_topic(context: Context, group: str, time_slice: TimeSlice) -> dict[int, int]:
-    """Topic id → number of its partitions in which the group has committed."""
+    """Return the number of partitions in which the group has committed, by topic id."""
     counts: dict[int, int] = {}
     uids = _committed_uids(context, group)
     for start in range(0, len(uids), _UIDS_AT_ONCE):
@@ -149,7 +150,7 @@ async def _commits_by_topic(context: Context, group: str, time_slice: TimeSlice)
 
 
 async def _describable(context: Context, principal: Principal, topic_ids: Iterable[int], time_slice: TimeSlice) -> set[int]:
-    """Those of the topics that the principal may describe."""
+    """Return the subset of ``topic_ids`` that the principal may describe."""
     if principal.everything:
         return set(topic_ids)
     allowed = set()
@@ -163,7 +164,7 @@ async def _describable(context: Context, principal: Principal, topic_ids: Iterab
 
 
 def _topic_facts(context: Context, group: str, topic: Topic) -> tuple[list[dict[str, object]], int]:
-    """The group's position in each partition, and its total lag. Empty partitions without a commit are left out."""
+    """Return the group's position in each partition, and its total lag. Empty partitions without a commit are omitted."""
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
     offsets, shown, total = groups.committed.get(group, {}), [], 0
     for number in range(len(topic.partitions)):
@@ -196,7 +197,7 @@ def _partition_facts(context: Context, group: str, topic: Topic, number: int) ->
 
 # -- reset and remove ---------------------------------------------------------------------------------------------
 def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/groups/{group}/reset``: the group goes on at a position, in all partitions of a topic or in one."""
+    """Handle ``POST /broker/groups/{group}/reset``: move the group's position in one or all partitions of a topic."""
     demand_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     body: ResetBody = decode_json(_decode_reset, request.body)
@@ -224,7 +225,7 @@ def _live_partition(context: Context, topic: Topic, number: int) -> Partition:
 
 
 async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ...]) -> int:
-    """Commit, as the topic's kind wants it; returns the log index, 0 for a rocket topic."""
+    """Apply ``commits`` and return their log index, or 0 for a rocket topic, whose offsets are kept in memory."""
     if topic.storage == ROCKET:
         context.rocket.commit(commits)
         return 0
@@ -234,7 +235,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
 
 
 def remove_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /broker/groups/{group}``: it is unknown from then on, and a group of this name begins anew."""
+    """Handle ``DELETE /broker/groups/{group}``. A later group with the same name starts without committed offsets."""
     demand_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     topics = context.broker.state.catalogue.by_id
@@ -255,9 +256,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
 
 ROUTES = (
     Route("GET", "/broker/groups", list_groups, Scope("describe"), summary="List consumer groups"),
-    Route("GET", "/broker/groups/{group}", describe_group, Scope("describe"), summary="Describe a group with its lag"),
-    Route(
-        "POST", "/broker/groups/{group}/reset", reset_group, Scope("consume"), summary="Have a group go on at another position"
-    ),
-    Route("DELETE", "/broker/groups/{group}", remove_group, Scope("consume"), summary="Remove a group"),
+    Route("GET", "/broker/groups/{group}", describe_group, Scope("describe"), summary="Describe a consumer group and its lag"),
+    Route("POST", "/broker/groups/{group}/reset", reset_group, Scope("consume"), summary="Reset a consumer group's offsets"),
+    Route("DELETE", "/broker/groups/{group}", remove_group, Scope("consume"), summary="Delete a consumer group"),
 )

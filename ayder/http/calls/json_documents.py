@@ -1,10 +1,10 @@
-"""Finds the records of a body that is JSON, but not one value a line.
+"""Splits JSON text that does not have one value per line into records.
 
-Owns: how it is taken apart: objects over several lines, as formatters write them; objects without a line feed between them, which
-are what ``curl -d @FILE`` leaves of a file of lines; an array. Must not know: topics, what is sent with which intention. Pure.
+Three layouts are recognised: pretty-printed objects that span several lines; objects with no newline between them, which is
+what ``curl -d @FILE`` makes of an NDJSON file; and an array.
 
-The parser is asked for one value after the other, and names the place at which the next one begins. So nothing is built, and the
-rest of a batch that is too large is not looked at.
+The parser skips one value at a time, and its "trailing characters" error gives the position of the next value. No objects are
+built, and the rest of an oversized batch is never examined.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
 _FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')
 _OPENING_BYTES: Final = 256 << 10
-"""How far the two patterns above look. A regular expression holds the GIL until it is done."""
+"""Number of bytes that the two patterns above examine. It is limited because a match holds the GIL until it is done."""
 _VALUE_US: Final = 6
-"""Approximate CPU time needed to find the end of a small value."""
+"""Approximate CPU time, in microseconds, needed to find the end of a small value."""
 _SPACE: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 class BrokenJson(Exception):
-    """What can be nothing but JSON has a mistake at the byte ``at``, counted from 0."""
+    """Raised when text that is clearly meant to be JSON has a syntax error. ``at`` is its zero-based byte offset."""
 
     def __init__(self, reason: str, at: int) -> None:
         super().__init__(reason)
@@ -39,14 +39,17 @@ class BrokenJson(Exception):
 
 
 def _broken(text: bytes, at: int, error: msgspec.DecodeError) -> BrokenJson:
-    """The exception for a mistake that was found in the value at ``at``."""
+    """Return the exception for a syntax error in the value that starts at ``at``."""
     reason, _, place = json_fault(text[at:], error).partition(" (byte ")
     number, _, habit = place.partition(")")
     return BrokenJson(reason + habit, at + int(number or 0))
 
 
 def _end_of_value(text: memoryview, at: int) -> int | None:
-    """Where the first character behind the JSON value at ``at`` is; ``None`` for the end. Raises ``msgspec.DecodeError``."""
+    """Return the offset of the first non-blank byte after the JSON value at ``at``, or ``None`` if there is none.
+
+    Raise ``msgspec.DecodeError`` if the value is invalid.
+    """
     try:
         _skip_value(text[at:])
     except msgspec.DecodeError as error:
@@ -55,7 +58,7 @@ def _end_of_value(text: memoryview, at: int) -> int | None:
             raise
         return at + int(found[1]) - 1
     except RecursionError:
-        raise msgspec.DecodeError("it is nested too deeply") from None
+        raise msgspec.DecodeError("the value is nested too deeply") from None
     return None
 
 
@@ -67,10 +70,10 @@ def _value_between(text: bytes, at: int, end: int | None, meter: WorkMeter) -> b
 
 
 def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
-    """The JSON objects that a text consists of, at most one more than ``max_records``.
+    """Split a sequence of JSON objects into a list, stopping after ``max_records + 1`` objects.
 
-    ``None`` if it is anything else, or if every object is a line of its own, which is stored as it stands. Raises ``BrokenJson``
-    where the first object has several lines and a mistake.
+    Return ``None`` if the text is anything else, or if each object is on its own line and can be stored unchanged. Raise
+    ``InvalidJson`` if the first object spans several lines and has a syntax error.
     """
     view, found, at = memoryview(text), list[bytes](), 0
     are_lines = True
@@ -94,9 +97,9 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
 
 
 def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
-    """The elements of the JSON array that a text is, at most one more than ``max_records``; ``None`` if it is none.
+    """Split a JSON array into its elements, stopping after ``max_records + 1``. Return ``None`` if the text is not an array.
 
-    Raises ``BrokenJson`` where it begins with an object and has a mistake.
+    Raise ``InvalidJson`` if the array starts with an object and has a syntax error.
     """
     view, found, at = memoryview(text), list[bytes](), text.index(b"[") + 1
     if not text[at:].strip(_SPACE).removesuffix(b"]"):

@@ -1,14 +1,13 @@
-"""Handler of key watches: every change of a namespace, a prefix or one key, in order, as server-sent events or by long-poll.
+"""Handler for KV watches, which deliver the changes to a namespace, prefix or key as server-sent events or by long poll.
 
-Owns: the revision that a watcher begins at, the page of a poll. Must not know: how a change is encoded, when watchers are woken
-(``http/fan_out/keys.py``), the loop that sends a stream (``http/fan_out/feeds.py``), where changes are stored.
+``http/fan_out/keys.py`` encodes changes and wakes watchers, and ``http/fan_out/feeds.py`` sends streams.
 
-Any node serves a watch from its applied state, and all nodes give a change the same revision. So a client can resume on any node
-after the last revision it saw; a node that is behind waits until it has that revision. A stream survives a change of leader. The
-leader answers 400 to a revision above the newest: it is of another store.
+Any node can serve a watch from its applied state, and all nodes assign the same revision to a change. A client can therefore
+resume on any node after the last revision that it saw; a lagging node waits until it has that revision. A stream survives a
+leader change. The leader rejects a revision newer than its latest with 400, because it must come from a different store.
 
-Invariants: revisions in one stream only grow; no change of the prefix is left out between the first and the last; a watcher holds
-one piece at a time. Source: docs/http/keys.md; HTML Living Standard 9.2 (server-sent events).
+Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
+buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).
 """
 
 from __future__ import annotations
@@ -32,29 +31,29 @@ DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 MAX_POLL_BYTES: Final = 1 << 20
 KEY_WAIT_MS: Final = 30_000
-"""How long the watch of one key waits if it does not say: clients that loop over it would flood the node otherwise."""
+"""Default ``wait_ms`` when watching a single key. Without it, clients that poll in a loop would flood the node."""
 _EVENT_ID: Final = re.compile(rb"[0-9]{1,18}")
 
 
 @attrs.frozen(slots=True)
 class _Watch:
-    """The changes that one watcher asks for."""
+    """Selects the changes that a watcher receives."""
 
     namespace: str
     prefix: bytes
     since: int
     one_key: bool
-    """Whether ``prefix`` is a whole key, and only its changes count."""
+    """Whether ``prefix`` is a complete key, in which case longer keys do not match."""
 
 
 def watch(context: Context, request: Request, query: Query, namespace: str, prefix: bytes, *, one_key: bool = False) -> Work:
-    """``GET /kv/{ns}?watch=1``, and with ``one_key`` ``GET /kv/{ns}/{key}?watch=1``.
+    """Handle ``GET /kv/{ns}?watch=1`` or, with ``one_key``, ``GET /kv/{ns}/{key}?watch=1``.
 
-    Raises ``AyderError`` (invalid_request, overloaded).
+    Raise ``AyderError`` (invalid_request, overloaded) if the watch cannot be started.
     """
     resumed = request.headers.get(b"last-event-id", b"")
     if resumed and not _EVENT_ID.fullmatch(resumed):
-        raise invalid("Last-Event-ID", "must be the id of an event, a revision")
+        raise invalid("Last-Event-ID", "must be the id of an earlier event, which is a revision number")
     since = int(resumed) if resumed else query.integer("since")
     asked = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
     if wants_stream(request.headers.get(b"accept", b"")):
@@ -65,14 +64,17 @@ def watch(context: Context, request: Request, query: Query, namespace: str, pref
 
 
 async def _check_known(context: Context, asked: _Watch) -> None:
-    """Raise ``AyderError`` for a revision that was compacted, or that the leader never had. A follower may just be behind."""
+    """Raise ``AyderError`` if the start revision has been compacted, or is newer than the leader's latest revision.
+
+    A follower accepts a newer revision, because it may just be lagging.
+    """
     store = context.kv.store
     driver = context.broker.driver
     if asked.since > store.revision and driver.ready:
         if not driver.alone:
             await context.broker.read_barrier()
         if asked.since > store.revision:
-            raise invalid("since", f"the newest revision is {store.revision}")
+            raise invalid("since", f"must not be greater than the latest revision, which is {store.revision}")
     if asked.since <= store.revision:
         context.kv.changes(asked.namespace, asked.since, asked.prefix, limit=1, max_bytes=1)
 
@@ -90,7 +92,7 @@ async def _poll(context: Context, asked: _Watch, limit: int, wait_s: float) -> R
             if found.changes:
                 context.watchers.changes_sent += len(found.changes)
                 return _page(context, found)
-            await trio.lowlevel.checkpoint()  # there may be many changes of other keys
+            await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
             continue
         if trio.current_time() >= deadline or context.broker.shutting_down:
             return _page(context, KvChanges([], position, kv.store.revision))
@@ -118,7 +120,7 @@ async def _stream(context: Context, asked: _Watch) -> Response:
 
 
 class _Changes(Feed[int]):
-    """The changes that a watcher asks for; positions are revisions."""
+    """A feed of the changes that match a watch. Its positions are revisions."""
 
     pacer: Hub
 
@@ -128,37 +130,32 @@ class _Changes(Feed[int]):
         self._asked = asked
 
     def join(self) -> None:
-        """See ``Feed``."""
         asked = self._asked
         self.kind = self.pacer = self._context.watchers.join(asked.namespace, asked.prefix, one_key=asked.one_key)
 
     def leave(self) -> None:
-        """See ``Feed``."""
         self._context.watchers.leave(self.pacer)
 
     @property
     def end_reason(self) -> str:
-        """See ``Feed``. A stream survives a change of leader."""
+        """The reason to end the stream, or an empty string. A leader change does not end a watch."""
         return "shutting_down" if self._context.broker.shutting_down else ""
 
     async def read(self) -> Portion[int] | None:
-        """See ``Feed``."""
         if self.position >= self.pacer.frontier:
             return None
         piece = self._context.watchers.piece(self.pacer, self.position)
         if not piece.count:
-            await trio.lowlevel.checkpoint()  # there may be many changes of other keys
+            await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
         return Portion(piece.data, piece.reached, piece.count)
 
     async def wait(self) -> None:
-        """See ``Feed``."""
         await self.pacer.wait()
         self.position = self.pacer.pass_quiet(self.position)
 
     def heartbeat(self, position: int) -> bytes:
-        """See ``Feed``. The id, of an event without data, lets a resumed stream begin here and not at the last change."""
+        """Return a heartbeat with an event id, so that a resumed stream starts here instead of at the last change."""
         return b": heartbeat\nid: %d\n\n" % position
 
     def count(self, portion: Portion[int], streams: int) -> None:
-        """See ``Feed``."""
         self._context.watchers.changes_sent += portion.items * streams

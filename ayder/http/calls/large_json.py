@@ -21,15 +21,16 @@ from ayder.model.work_meter import WorkMeter
 __all__ = ["decode_in_steps", "too_many_operations"]
 
 _MAX_VALUES_AT_ONCE: Final = 50_000
-"""Decoding this many values takes about 10 ms. No valid list of receipts or object of headers comes close to it."""
+"""Maximum number of values decoded in one call (about 10 ms). Valid receipt lists and header objects are far smaller."""
 _AT: Final = " - at `$"
 
 
 def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
     """Return ``decode(text)``, where ``decode`` is the method of a msgspec decoder for a struct that forbids unknown fields.
 
-    Raises what ``decode`` raises, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations`` objects.
-    Only a transaction has such an array. One that is short enough to decode in one call is left to the caller to check.
+    Raise the same errors as ``decode``, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations``
+    objects. Only transactions have such an array. If it is small enough to decode in one call, the caller must check its
+    length.
     """
     if _is_narrow(text):
         return decode(text)
@@ -37,8 +38,8 @@ def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMete
 
 
 def too_many_operations(limit: int, note: str = "") -> AyderError:
-    """The error for a transaction with more than ``limit`` operations."""
-    message = f"a transaction holds at most {limit} operations, this one has more: split it{note}"
+    """Return the error for a transaction with more than ``limit`` operations."""
+    message = f"a transaction can contain at most {limit} operations; split this one into smaller transactions{note}"
     return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
 
 
@@ -47,7 +48,7 @@ def _is_narrow(text: bytes) -> bool:
 
 
 class _Steps:
-    """Decodes one document."""
+    """Decodes one document field by field and element by element, charging the work to a meter."""
 
     def __init__(self, meter: WorkMeter, max_operations: int) -> None:
         self._meter = meter
@@ -88,7 +89,10 @@ class _Steps:
 
 
 def _quotes(text: bytes) -> int:
-    """Between one and two for each string in ``text``: only a closing quote can follow an escaped backslash."""
+    """Count the quotes in ``text`` that do not follow a backslash, which gives one or two for each string.
+
+    An opening quote is always counted, because only a closing quote can follow an escaped backslash.
+    """
     return text.count(b'"') - text.count(b'\\"')
 
 
@@ -108,7 +112,7 @@ def _is_struct(kind: Any) -> bool:
 
 
 def _options(kind: Any) -> list[Any]:
-    """The members of a union, without their constraints."""
+    """Return the members of a union type, without their ``Annotated`` constraints."""
     members = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
     return [get_args(one)[0] if get_origin(one) is Annotated else one for one in members]
 
@@ -123,6 +127,6 @@ def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
 
 @cache
 def _with_raw_fields(kind: Any) -> Any:
-    """A struct with the same field names whose values are all optional and left undecoded."""
+    """Return a struct type with the same field names as ``kind``, whose values are all optional and left undecoded."""
     fields = [(field.name, msgspec.Raw, msgspec.UNSET) for field in _fields(kind)]
     return msgspec.defstruct(kind.__name__, fields, forbid_unknown_fields=True)

@@ -1,15 +1,15 @@
-"""Handlers that change who belongs to the cluster: add, promote, remove.
+"""Handlers that add, promote and remove cluster members.
 
-Owns: these requests and replies. Must not know: the rules of a change (``raft/membership.py``), how peers are reached, how a node
-alone becomes a member (``node/growth.py``).
+The rules for membership changes are in ``raft/membership.py``, and ``node/growth.py`` converts a standalone node into a
+member.
 
-The configuration names the addresses of the founding nodes. The address of an added node is in the request, and the log entry
-that makes it a member carries it to all nodes. A node whose disk was replaced needs none of this: it repairs itself
-(``raft/repair.py``).
+The configuration lists the addresses of the initial nodes. The address of a node that is added later comes from the request,
+and reaches all nodes in the log entry that makes it a member. A node whose disk was replaced needs no membership change,
+because it repairs itself (``raft/repair.py``).
 
-Invariants: one change at a time; a change is answered when it is committed, a promotion when its joint configuration is over; a
-request for a state that holds already changes nothing, and is answered when that state is committed.
-Source: docs/http/cluster.md; docs/migrating.md; thesis 4.1 - 4.4; ADR 0035.
+Invariants: only one change is in progress at a time. The response is sent when the change is committed or, for a promotion,
+when the joint configuration has ended. A request for the existing state changes nothing and returns once that state is
+committed. References: Raft thesis, sections 4.1 to 4.4; ADR 0035.
 """
 
 from __future__ import annotations
@@ -39,12 +39,15 @@ __all__ = ["ROUTES", "MemberBody", "ThisNode"]
 
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NO_TIME_MS: Final = 0
-"""An entry gets at least the log time of the entry before it, which is enough for a change of the membership."""
+"""Log time proposed for membership changes. Zero is enough, because an entry gets at least its predecessor's log time."""
 
 
 class ThisNode(msgspec.Struct, forbid_unknown_fields=True):
-    """What a node that was alone must say of itself when the first other node is added: where the others reach it, and beyond
-    this machine the paths of its certificate files, which every start reads again."""
+    """A standalone node's own settings, required when the first other node is added to it.
+
+    They give the address at which other nodes reach it and, unless that is a loopback address, the paths of its TLS files,
+    which are read at every start.
+    """
 
     advertise_addr: str
     http_addr: str | None = None
@@ -54,14 +57,14 @@ class ThisNode(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
-    """A change of the membership. To add a node that ``cluster.nodes`` does not name, ``advertise_addr`` must be there."""
+    """A membership change. ``advertise_addr`` is required to add a node that is not listed in ``cluster.nodes``."""
 
     node_id: str | None = None
     advertise_addr: str | None = None
     http_addr: str | None = None
     priority: int | None = None
     node_ids: list[str] | None = None
-    """Instead of ``node_id``: nodes that are promoted or removed in one change."""
+    """Several nodes to promote or remove in one change, given instead of ``node_id``."""
     this_node: ThisNode | None = None
 
 
@@ -70,26 +73,26 @@ _Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[dict[str
 
 
 def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /ha/membership/{change}``."""
+    """Handle ``POST /ha/membership/{change}``."""
     change = _CHANGES.get(parameters[0])
     if change is None:
-        raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "a membership change is add, promote or remove")
+        raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "unknown membership change; use add, promote or remove")
     body: MemberBody = decode_json(_decode_member, request.body)
     names = _names(body)
     if change is _add and body.node_ids is not None:
-        raise invalid("node_ids", "is for promote and remove; add one node at a time (node_id)")
+        raise invalid("node_ids", "applies only to promote and remove; add one node at a time with node_id")
     if change is not _add and body.this_node is not None:
-        raise invalid("this_node", "is for add")
+        raise invalid("this_node", "applies only to add")
     demand_leader(context)
     return Work(partial(_bounded, context, change, body, names))
 
 
 def _names(body: MemberBody) -> tuple[NodeId, ...]:
     if body.node_id is not None and body.node_ids is not None:
-        raise invalid("node_ids", "stands instead of node_id")
+        raise invalid("node_ids", "cannot be combined with node_id")
     names = body.node_ids or ([] if body.node_id is None else [body.node_id])
     if not names:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "node_id: is needed, or node_ids", parameter="node_id")
+        raise AyderError(ErrorCode.MISSING_FIELDS, "node_id: is required unless node_ids is given", parameter="node_id")
     return tuple(dict.fromkeys(names))
 
 
@@ -98,7 +101,7 @@ async def _bounded(context: Context, change: _Change, body: MemberBody, names: t
         done = await change(context, body, names)
         named = {"node_id": body.node_id} if body.node_ids is None else {"node_ids": list(names)}
         return json_response({"ok": True, **named, **done})
-    raise AyderError(ErrorCode.COMMIT_TIMEOUT, "the change was not committed in time; it may still be")
+    raise AyderError(ErrorCode.COMMIT_TIMEOUT, "the membership change was not committed in time; it may still be committed")
 
 
 # -- add ----------------------------------------------------------------------------------------------------------
@@ -125,16 +128,16 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
 
 
 def _address(context: Context, body: MemberBody, name: NodeId, place: PeerEndpoint) -> MemberAddress:
-    """The address of a new node that the configuration does not name."""
+    """Validate and return the address of a new node that is not listed in the configuration."""
     broker = context.broker
     if not _NODE_ID.fullmatch(name):
         raise invalid("node_id", "must be 1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit")
     if body.advertise_addr is None:
-        raise invalid("advertise_addr", "is needed: the configuration does not name this node")
+        raise invalid("advertise_addr", "is required, because this node_id is not listed in cluster.nodes")
     scheme = broker.client_urls.get(broker.driver.consensus.node_id, "http:").partition(":")[0]
     priority = 10 if body.priority is None else body.priority
     if not 0 <= priority <= 1_000:
-        raise invalid("priority", "must be 0 to 1000")
+        raise invalid("priority", "must be from 0 to 1000")
     try:
         address = member_address(name, body.advertise_addr, body.http_addr, priority, scheme)
         _demand_free(context, address, place)
@@ -144,33 +147,34 @@ def _address(context: Context, body: MemberBody, name: NodeId, place: PeerEndpoi
 
 
 def _demand_free(context: Context, address: MemberAddress, place: PeerEndpoint) -> None:
-    """Raise ``ValueError`` when another node has the address, or when it is not on loopback and there is no TLS."""
+    """Raise ``ValueError`` if another node uses the address, or if it is not a loopback address and TLS is off."""
     config, membership = context.config, context.broker.driver.consensus.membership
     wanted = parse_address(address.advertise_addr)
     taken = {*peer_addresses(config, membership).values(), place.bind}
     if wanted in taken or address.http_url in client_urls(config, membership).values():
-        raise ValueError(f"another node is at {address.advertise_addr} or {address.http_url}")
+        raise ValueError(f"another node already uses {address.advertise_addr} or {address.http_url}")
     if place.tls is None and not is_loopback(wanted[0]):
-        raise ValueError(f"without cluster.tls_ca every node must be on loopback; {wanted[0]} is not")
+        raise ValueError(f"{wanted[0]} is not a loopback address; without cluster.tls_ca, every node must be on loopback")
 
 
 def _demand_same_address(body: MemberBody, member: MemberConfig) -> None:
-    """Raise ``AyderError`` when the request gives a node of the configuration another address."""
+    """Raise ``AyderError`` if the request's addresses for a node differ from those in the configuration."""
     if body.advertise_addr not in (None, joined(member.host, member.raft_port)):
         raise invalid("advertise_addr", f"differs from cluster.nodes, which has {joined(member.host, member.raft_port)}")
     if body.http_addr not in (None, joined(*member.client_address), member.client_url):
         raise invalid("http_addr", f"differs from cluster.nodes, which has {joined(*member.client_address)}")
 
 
-# -- the node that was alone --------------------------------------------------------------------------------------
+# -- converting a standalone node ---------------------------------------------------------------------------------
 _NEEDS_THIS_NODE: Final = (
-    'is needed, because this node is alone: {"advertise_addr": "host:port"} says where the other nodes are to call it. Beyond '
-    "this machine add tls_ca, tls_certificate and tls_key, the paths of its certificate files"
+    'is required, because this is a standalone node. Set it to {"advertise_addr": "host:port"}, the address at which '
+    "the other nodes will reach this one. Unless that is a loopback address, also give the file paths tls_ca, "
+    "tls_certificate and tls_key"
 )
 
 
 def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, MemberAddress]:
-    """The place of this node, which is alone, and what the others are going to know of it."""
+    """Return this standalone node's peer endpoint, and the address that it will advertise to the other nodes."""
     config, given = context.config, body.this_node
     name, configured = config.raft.node_id, peer_endpoint(config)
     member = config.cluster.member(name)
@@ -195,22 +199,26 @@ def _tls(context: Context, given: ThisNode, host: str) -> TlsFiles | None:
     files = TlsFiles(given.tls_ca, given.tls_certificate, given.tls_key)
     paths = [files.ca, files.certificate, files.key]
     if any(paths) and not all(paths):
-        raise invalid("this_node", "tls_ca, tls_certificate and tls_key go together: give all or none")
+        raise invalid("this_node", "tls_ca, tls_certificate and tls_key must be given together or not at all")
     if any(path and not path.startswith("/") for path in paths):
-        raise invalid("this_node", "tls_ca, tls_certificate and tls_key must be absolute paths: every start reads them")
+        raise invalid(
+            "this_node", "tls_ca, tls_certificate and tls_key must be absolute paths, because they are read at every start"
+        )
     if not any(paths) and cluster.tls_ca:
         files = TlsFiles(cluster.tls_ca, cluster.tls_certificate, cluster.tls_key)
     if files.ca:
         return files
     if not is_loopback(host):
-        raise invalid("this_node", f"beyond this machine it needs tls_ca, tls_certificate and tls_key; {host} is not on loopback")
+        raise invalid("this_node", f"tls_ca, tls_certificate and tls_key are required, because {host} is not a loopback address")
     return None
 
 
 def _demand_same_place(given: ThisNode, place: PeerEndpoint) -> None:
-    """Raise ``AyderError`` when the request gives this node another address than it has."""
+    """Raise ``AyderError`` if the request's address for this node differs from the one that it listens on."""
     if given.advertise_addr != joined(*place.bind):
-        raise invalid("this_node", f"this node listens on {joined(*place.bind)} for the other members already")
+        raise invalid(
+            "this_node", f"this node already listens for other members on {joined(*place.bind)}; that address cannot be changed"
+        )
 
 
 # -- promote and remove -------------------------------------------------------------------------------------------
@@ -227,7 +235,7 @@ async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...
 
 
 async def _caught_up(context: Context, consensus: Consensus, names: Collection[NodeId]) -> None:
-    """Wait, for half of the timeout, until learners have caught up. Any other obstacle is an error of the change itself."""
+    """Wait up to half the request timeout for the learners to catch up. The promotion itself reports any failure."""
 
     def lacks(name: NodeId) -> bool:
         lead = consensus.leadership
@@ -243,7 +251,7 @@ async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]
     consensus = driver.consensus
     if not set(names) & set(consensus.membership.members):
         await confirm(driver)
-    # One that is no member and that no configuration names was never there: the change says so.
+    # A node that is neither a member nor configured is passed on too, so that the change reports it as unknown.
     gone = [name for name in names if name in consensus.membership.members or context.config.cluster.member(name) is None]
     if gone:
         await settle(driver, lambda: consensus.remove(gone, _NO_TIME_MS))

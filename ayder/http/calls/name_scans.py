@@ -14,7 +14,10 @@ __all__ = ["scan_names"]
 async def scan_names(
     page: NamePage, names: Iterable[str], is_listed: Callable[[str], bool | Awaitable[bool]]
 ) -> tuple[list[str], str | None]:
-    """Like ``NamePage.select``, with a filter, which may be async. Names in the result may have been deleted in the meantime."""
+    """Select a page like ``NamePage.select``, keeping only the names that pass ``is_listed``, which may be async.
+
+    Other tasks run during the scan, so a returned name may already have been deleted.
+    """
     found: list[str] = []
     after, limit, time_slice = page.after, page.limit, TimeSlice()
     for name in list(names):

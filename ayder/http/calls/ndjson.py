@@ -1,11 +1,10 @@
-"""Parser of NDJSON batches: a body becomes the columns of a run, mostly without a copy for each record.
+"""Parses NDJSON batches into the columns of a run, usually without copying each record.
 
-Owns: splitting into lines, the rule that a line which is one JSON string is stored as that string's characters, the typed record
-lines. Must not know: topics, partitions, waiters; files that are saved otherwise (``saved_records.py``). Pure.
+A line that consists of one JSON string is stored as the string's content. Other encodings and JSON layouts are handled in
+``saved_records.py``.
 
-
-The usual body (LF between lines, no line a JSON string) is stored as it is: the values of its run still have the LF between them
-(``gap`` 1). The lines are split only to find their ends.
+A typical body (LF between lines, and no line that is a JSON string) is stored unchanged, so the run's values are still
+separated by LF (``gap`` is 1). Such a body is split only to find the line ends.
 """
 
 from __future__ import annotations
@@ -34,16 +33,16 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 __all__ = ["GivenRecord", "GivenValue", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
 
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
-"""Up to here a body is split before its lines are counted: counting takes longer, and millions of lines cannot be in it."""
+"""Bodies up to this size are split without counting their lines first. That is faster, and they cannot have millions."""
 _BLOCK_BYTES = 16 << 10
-"""Lines that need more than a split are found one block at a time, so that no single call holds the GIL for long."""
+"""Size of the blocks in which irregular bodies are split into lines, so that no single call holds the GIL for long."""
 _RECORD_OVERHEAD_BYTES = 256
 """Approximate size of the Python objects that make up a parsed record."""
 _decode_string = msgspec.json.Decoder(str).decode
 
 
 class Lines(NamedTuple):
-    """The values of a run in columns, as ``runs.encode_run`` takes them."""
+    """The values of a run in the columnar form that ``runs.encode_run`` takes."""
 
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     ends: bytes
@@ -51,7 +50,7 @@ class Lines(NamedTuple):
     gap: int
 
     def each(self) -> list[bytes]:
-        """The values as a list."""
+        """Return the values as a list."""
         found, start = [], 0
         for end in array("I", self.ends):
             found.append(self.values[start:end])
@@ -60,10 +59,10 @@ class Lines(NamedTuple):
 
 
 def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter: WorkMeter = UNMETERED) -> Lines:
-    """Lines of ``body``: LF or CRLF, empty lines skipped; or the records of a JSON body that has them otherwise.
+    """Split ``body`` into records at LF or CRLF, skipping empty lines. JSON in another layout is split into its values.
 
-    Raises ``AyderError``: payload_too_large beyond ``max_records`` (a batch is never cut), invalid_request for no line at all and
-    for JSON that cannot be read.
+    Raise ``AyderError``: payload_too_large if there are more than ``max_records`` (a batch is never truncated), or
+    invalid_request if there are none or the JSON is invalid.
     """
     body = in_utf8(body, meter)
     text = body[:-1] if body.endswith(b"\n") else body
@@ -82,7 +81,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
         ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
         return Lines(len(lines), ends.tobytes(), text, 1)
     stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
-    found = list(islice(filter(None, stripped), max_records + 1))  # no need to split the rest of a batch that is refused
+    found = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
     _check_count(len(found), max_records)
     meter.spend(len(found))
     return _joined(_value(line.removeprefix(BOM_UTF8)) for line in found)
@@ -101,18 +100,16 @@ def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
 def csv_lines(
     body: bytes, max_records: int, max_bytes: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED
 ) -> Lines:
-    """The rows of a CSV file as JSON objects.
+    """Convert the rows of a CSV file to JSON objects.
 
-    Raises ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
+    Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
     try:
         lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter), max_bytes, meter))
     except ValueError as error:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
     if not lines.count:
-        message = (
-            "the body has no row behind the header of a CSV file; curl -d removes the line feeds, --data-binary @FILE keeps them"
-        )
+        message = "the CSV body has no rows after the header; with curl, use --data-binary @FILE, because -d removes newlines"
         raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="body")
     _check_count(lines.count, max_records)
     return lines
@@ -121,12 +118,13 @@ def csv_lines(
 def _within(rows: Iterable[bytes], max_bytes: int, meter: WorkMeter) -> Iterator[bytes]:
     size = 0
     for count, row in enumerate(rows, 1):
-        size += len(row) + 4  # and its end offset
+        size += len(row) + 4  # 4 bytes for the row's end offset
         if size > max_bytes:
             raise AyderError(
                 ErrorCode.PAYLOAD_TOO_LARGE,
-                f"as JSON, where every row repeats the column names, this CSV file exceeds {max_bytes} bytes in row {count}. "
-                "Send it in smaller parts, each with the header line, or use `ayder produce --csv`, which splits it",
+                f"converted to JSON, where every row repeats the column names, this CSV file exceeds {max_bytes} bytes "
+                f"in row {count}. Send it in smaller parts, each with the header line, or use `ayder produce --csv`, "
+                "which splits it",
                 max_bytes=max_bytes,
             )
         meter.allocate(len(row))
@@ -140,7 +138,7 @@ def _joined(values: Iterable[bytes]) -> Lines:
 
 
 def _is_plain(text: bytes) -> bool:
-    """Whether every line of a text without CR is stored unchanged: none empty, none that could be a JSON string."""
+    """Return whether a text without CR can be stored unchanged, because no line is empty or could be a JSON string."""
     if text[:1] in (b"", b"\n", b'"', b" ", b"\t") or text.endswith(b"\n"):
         return False
     return not any(mark in text for mark in (b"\n\n", b'\n"', b"\n ", b"\n\t", b"\n" + BOM_UTF8))
@@ -160,15 +158,15 @@ def _check_count(count: int, max_records: int) -> None:
     if count > max_records:
         raise AyderError(
             ErrorCode.PAYLOAD_TOO_LARGE,
-            f"a batch holds at most {max_records} records, this one has more: send it in parts, as split -l makes them",
+            f"a batch can contain at most {max_records} records; send this one in smaller parts, for example using split -l",
             max_records=max_records,
         )
     if count == 0:
-        raise AyderError(ErrorCode.INVALID_REQUEST, "the body holds no record", parameter="body")
+        raise AyderError(ErrorCode.INVALID_REQUEST, "the body contains no records", parameter="body")
 
 
 class GivenValue(msgspec.Struct, forbid_unknown_fields=True):
-    """A value and a key as JSON has them: the value as exactly one of its three fields, the key as one of two or none."""
+    """A value and an optional key in JSON form. Exactly one value field is required, and at most one key field is allowed."""
 
     value: str | None = None
     value_b64: bytes | None = None
@@ -177,24 +175,24 @@ class GivenValue(msgspec.Struct, forbid_unknown_fields=True):
     key_b64: bytes | None = None
 
     def value_bytes(self) -> bytes:
-        """The value. Raises ``AyderError`` unless exactly one is given, ``UnicodeError`` for JSON that is not UTF-8."""
+        """Return the value. Raise ``AyderError`` unless exactly one is given, or ``UnicodeError`` if ``json`` is not UTF-8."""
         json = None if isinstance(self.json, msgspec.UnsetType) else bytes(self.json)
         if [self.value, self.value_b64, json].count(None) != 2:
-            raise AyderError(ErrorCode.INVALID_REQUEST, "exactly one of value, value_b64 and json is needed")
+            raise AyderError(ErrorCode.INVALID_REQUEST, "exactly one of value, value_b64 and json is required")
         if json is not None:
-            json.decode()  # msgspec does not check inside ``Raw``
+            json.decode()  # msgspec does not validate UTF-8 inside ``Raw``
             return json
         return self.value.encode() if self.value is not None else self.value_b64 or b""
 
     def key_bytes(self) -> bytes:
-        """The key, empty if there is none. Raises ``AyderError`` if two are given."""
+        """Return the key, which is empty if none is given. Raise ``AyderError`` if both key fields are given."""
         if self.key is not None and self.key_b64 is not None:
-            raise AyderError(ErrorCode.INVALID_REQUEST, "key and key_b64 cannot be given together")
+            raise AyderError(ErrorCode.INVALID_REQUEST, "key cannot be combined with key_b64")
         return self.key.encode() if self.key is not None else self.key_b64 or b""
 
 
 class GivenRecord(GivenValue):
-    """A record as JSON has it."""
+    """A record in JSON form."""
 
     headers: dict[str, str] = {}
     partition: int | None = None
@@ -214,7 +212,7 @@ class TypedRecord(NamedTuple):
 def parse_records(
     body: bytes, *, max_records: int, max_key_bytes: int, max_headers: int, meter: WorkMeter = UNMETERED
 ) -> list[TypedRecord]:
-    """The records of a typed batch. Raises ``AyderError`` naming the line (from 1) of the first mistake."""
+    """Parse a batch of typed records. Raise ``AyderError`` with the line number (from 1) of the first invalid record."""
     body = in_utf8(body, meter)
     found = json_records(body, max_records, JSON, meter, are_objects=begins_objects(body, body.count(b"\n")))
     if found is None:
@@ -241,10 +239,10 @@ def parse_records(
 
 
 def typed_record(line: GivenRecord, max_key_bytes: int, max_headers: int) -> TypedRecord:
-    """The record that is given, within its limits. Raises ``AyderError``, ``UnicodeError``."""
+    """Validate a decoded line and convert it to a record. Raise ``AyderError`` or ``UnicodeError`` if it is invalid."""
     value, key = line.value_bytes(), line.key_bytes()
     if len(key) > max_key_bytes:
-        raise AyderError(ErrorCode.INVALID_REQUEST, f"a key has at most {max_key_bytes} bytes, this one {len(key)}")
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the key is {len(key)} bytes long; the maximum is {max_key_bytes}")
     if line.timestamp_ms is not None and not 0 <= line.timestamp_ms < 1 << 53:
         raise AyderError(ErrorCode.INVALID_REQUEST, "timestamp_ms must be milliseconds since 1970, below 2^53")
     headers = _encoded_headers(line.headers, max_headers) if line.headers else ()
@@ -253,7 +251,7 @@ def typed_record(line: GivenRecord, max_key_bytes: int, max_headers: int) -> Typ
 
 
 def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
-    """Headers as a run has them, encoded in one pass since there may be very many. Raises ``AyderError`` as the next function."""
+    """Encode headers for a run, in one pass because there may be many. Raise ``AyderError`` as ``checked_headers`` does."""
     values = [text.encode() for text in headers.values()]
     if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
         return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))
@@ -261,11 +259,14 @@ def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
 
 
 def checked_headers(headers: object, max_headers: int) -> tuple[tuple[str, bytes], ...]:
-    """Record headers within their limits: names of 1…255 bytes, values below 64 KiB. Raises ``AyderError``."""
+    """Return the headers as a tuple. Raise ``AyderError`` if there are too many, or a name or value has an invalid length."""
     checked: tuple[tuple[str, bytes], ...] = tuple(headers)  # type: ignore[arg-type]
     if len(checked) > max_headers:
-        raise AyderError(ErrorCode.INVALID_REQUEST, f"a record has at most {max_headers} headers, this one {len(checked)}")
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {len(checked)} headers; the maximum is {max_headers}")
     for name, value in checked:
         if not 1 <= len(name.encode()) <= 255 or len(value) > 0xFFFF:
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"header {name[:32]!r}: a name has 1 to 255 bytes, a value at most 65535")
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"header {name[:32]!r}: the name must be 1 to 255 bytes long, and the value at most 65535 bytes",
+            )
     return checked

@@ -1,15 +1,13 @@
-"""Handlers for operators: health, readiness, metrics, the log on disk, snapshot and backup.
+"""Handlers for operators: health, readiness, metrics, disk usage, snapshots and backups.
 
-Owns: these requests and replies, the source of each metric. Must not know: how metrics are rendered, how disk space is freed
-(``broker/log_cleaner.py``).
+``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` are legacy endpoints that all run the same garbage
+collection (``broker/log_cleaner.py``): sealed segments with no retained records are deleted, and those with few are
+rewritten. ``max_age_ms`` (log time since a segment's newest entry) and ``max_bytes`` (total size of all segments) are only
+targets. No retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep
+less data, lower the retention limits first.
 
-``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` are old calls that all run the same collection: sealed
-segments without retained records are deleted, those with few are rewritten. ``max_age_ms`` (log time since the newest entry of a
-segment) and ``max_bytes`` (of all segments) of a gc are targets only: no retained record is deleted for them, and ``targets_met``
-in the reply says whether the log is within them. To keep less data, set retention, then collect.
-
-Invariants: ``last_synced_batch_id`` never goes back, not even over a restart; one scrape is rendered at a time, off the event
-loop. Source: docs/http/operations.md; docs/migrating.md.
+Invariants: ``last_synced_batch_id`` never decreases, even across a restart. Metrics are rendered for one scrape at a time,
+off the event loop.
 """
 
 from __future__ import annotations
@@ -40,13 +38,13 @@ _LEARNER: Final = 3
 _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
 """Values of the gauge ``ramforge_ha_state``."""
 _ITEMS_A_SLICE: Final = 2000
-"""Topics or committed offsets that a scrape looks at between two checkpoints."""
+"""Number of topics that a scrape processes between two Trio checkpoints."""
 _HEALTHY: Final = b'{"ok":1}'
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
 class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /admin/sealed/gc``; 0 or a field left out is no target."""
+    """Body of ``POST /admin/sealed/gc``. A field that is 0 or omitted sets no target."""
 
     max_age_ms: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
     max_bytes: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
@@ -57,12 +55,15 @@ _decode_collect = msgspec.json.Decoder(CollectBody).decode
 
 # -- health -------------------------------------------------------------------------------------------------------
 def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /health``: answers as long as the event loop runs."""
+    """Handle ``GET /health``, which succeeds as long as the event loop is running."""
     return Response(200, _HEALTHY)
 
 
 def ready(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /ready``: 200 when requests are served, else 503 with the reasons. A full disk is a warning: reads go on."""
+    """Handle ``GET /ready``: return 200 if the node can serve requests, or else 503 with the reasons.
+
+    A full disk is only a warning, because reads still work.
+    """
     reasons = context.node.starting_reasons
     consensus = context.broker.driver.consensus
     body = {
@@ -86,7 +87,7 @@ _scraping = trio.CapacityLimiter(1)
 
 
 def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /metrics``."""
+    """Handle ``GET /metrics``."""
 
     async def run() -> Response:
         async with _scraping:
@@ -98,7 +99,7 @@ def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...])
 
 
 def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /metrics_ha``: metrics of the cluster, also under their old names."""
+    """Handle ``GET /metrics_ha``: return the cluster metrics, under both their current and their legacy names."""
     consensus = context.broker.driver.consensus
     lead = consensus.leadership
     gauges = {
@@ -114,7 +115,7 @@ def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ..
 
 
 def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /metrics/history``: what this node did in the last hour, in intervals of ten seconds."""
+    """Handle ``GET /metrics/history``: return this node's traffic over the last hour, in ten-second intervals."""
     now_ms = wall_clock_ms()
     figures = context.node.traffic_history.columns(trio.current_time(), now_ms)
     body = {"ok": True, "now_ms": now_ms, "interval_ms": round(INTERVAL_S * 1000), "figures": figures}
@@ -126,7 +127,10 @@ def _role(consensus: Consensus) -> int:
 
 
 def _state(context: Context) -> int:
-    """Initializing: there is no leader, or this node leads and has not applied its log yet."""
+    """Return the value of ``ramforge_ha_state``.
+
+    The node is initializing while there is no leader, or while it is the leader and has not yet applied its log.
+    """
     driver = context.broker.driver
     if not context.node.starting_reasons:
         return _DEGRADED if driver.refuse_until_ns else _READY
@@ -135,7 +139,7 @@ def _state(context: Context) -> int:
 
 
 def _peers(context: Context) -> dict[str, PeerSample]:
-    """Metrics of the connection to each other node."""
+    """Return the connection and replication metrics of each peer."""
     consensus = context.broker.driver.consensus
     progress = {} if consensus.leadership is None else consensus.leadership.progress
     sampled = {}
@@ -187,7 +191,7 @@ def _snapshot_counters(context: Context) -> dict[str, float]:
 
 
 async def _sample(context: Context) -> Sample:
-    """Collect the metrics of one scrape. Topics and groups are read in slices, so their numbers may be moments apart."""
+    """Collect the metrics for one scrape. Other tasks run between slices of topics and groups, so it is not atomic."""
     broker = context.broker
     segments = broker.store.segments()
     catalogue, groups = broker.state.catalogue, broker.state.groups
@@ -234,7 +238,7 @@ async def _sample(context: Context) -> Sample:
 
 
 async def _add_traffic(context: Context, sample: Sample) -> int:
-    """Add the traffic of each topic to ``sample``; returns the number of partitions."""
+    """Add each topic's traffic to ``sample`` and return the total number of partitions."""
     partitions, rest = 0, TopicTraffic()
     for at, topic in enumerate(list(context.broker.state.catalogue.by_id.values()), 1):
         partitions += len(topic.partitions)
@@ -256,7 +260,7 @@ def _traffic(context: Context, topic: Topic) -> TopicTraffic:
 
 
 async def _add_lag(context: Context, sample: Sample) -> None:
-    """Add the lag of each group in each topic to ``sample``; above ``MAX_LABELS`` the sum is under ``_other``."""
+    """Add each group's lag per topic to ``sample``. Series beyond ``MAX_LABELS`` are summed under ``_other``."""
     sample.group_lag, others = await context.group_lag.sample(MAX_LABELS)
     if others is not None:
         sample.group_lag[OTHER, OTHER] = others + sample.group_lag.get((OTHER, OTHER), 0)
@@ -264,7 +268,7 @@ async def _add_lag(context: Context, sample: Sample) -> None:
 
 # -- the log on disk ----------------------------------------------------------------------------------------------
 def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /admin/sealed/status``: writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
+    """Handle ``GET /admin/sealed/status``. Writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
     consensus = context.broker.driver.consensus
     segments = context.broker.store.segments()
     body = {
@@ -281,7 +285,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
 
 
 def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /admin/sealed/gc``."""
+    """Handle ``POST /admin/sealed/gc``."""
     body: CollectBody = decode_json(_decode_collect, request.body or b"{}")
 
     async def run() -> Response:
@@ -303,7 +307,7 @@ def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
 
 
 def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /admin/compact``: answered when the collection is over, hence ``async`` is false."""
+    """Handle ``POST /admin/compact``. The response is sent after the collection finishes, so ``async`` is false."""
 
     async def run() -> Response:
         freed = await context.cleaner.reclaim()
@@ -313,7 +317,7 @@ def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...])
 
 
 def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /admin/sealed/release``: releases the disk space of deleted records."""
+    """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
 
     async def run() -> Response:
         freed = await context.cleaner.reclaim()
@@ -323,13 +327,13 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
 
 
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /admin/clock/confirm``: the wall clock is right, so the time during which the machine was off did pass."""
+    """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
     demand_ready(context)
     return json_response({"ok": True, "counted_ms": context.node.confirm_clock()}, headers=_NO_STORE)
 
 
 def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /admin/snapshot``: writes the applied state to sealed segments, a checkpoint and an export of the keys."""
+    """Handle ``POST /admin/snapshot``: write the applied state to sealed segments, a checkpoint and a KV store export."""
 
     async def run() -> Response:
         taken = await context.backups.snapshot()
@@ -342,7 +346,7 @@ def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes,
 
 
 def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /admin/backup``: takes a snapshot and streams it as an archive. One that breaks off has no end marker."""
+    """Handle ``GET /admin/backup``: take a snapshot and stream it as a tar file. An interrupted one has no end marker."""
 
     async def run() -> Response:
         context.backups.require_idle()
@@ -360,18 +364,22 @@ def _size_bytes(context: Context) -> int:
 
 
 ROUTES = (
-    Route("GET", "/health", health, None, summary="Whether the process lives"),
-    Route("GET", "/ready", ready, None, summary="Whether reads and writes are served"),
-    Route("GET", "/metrics", metrics, None, summary="Prometheus metrics"),
-    Route("GET", "/metrics_ha", metrics_ha, None, summary="Prometheus metrics of the cluster"),
-    Route("GET", "/metrics/history", metrics_history, None, summary="Rates and latencies of the last hour"),
-    Route("GET", "/admin/sealed/status", sealed_status, Scope("admin"), summary="What is synced to disk"),
-    Route("POST", "/admin/sealed/gc", sealed_gc, Scope("admin"), summary="Give back disk space"),
-    Route("POST", "/admin/sealed/release", sealed_release, Scope("admin"), summary="Give back disk space (old name)"),
+    Route("GET", "/health", health, None, summary="Check that the process is alive"),
+    Route("GET", "/ready", ready, None, summary="Check that the node is ready to serve requests"),
+    Route("GET", "/metrics", metrics, None, summary="Get Prometheus metrics"),
+    Route("GET", "/metrics_ha", metrics_ha, None, summary="Get the cluster's Prometheus metrics"),
+    Route("GET", "/metrics/history", metrics_history, None, summary="Get rates and latencies for the last hour"),
+    Route("GET", "/admin/sealed/status", sealed_status, Scope("admin"), summary="Get the log's size and sync status"),
+    Route("POST", "/admin/sealed/gc", sealed_gc, Scope("admin"), summary="Reclaim disk space"),
+    Route("POST", "/admin/sealed/release", sealed_release, Scope("admin"), summary="Reclaim disk space (legacy name)"),
     Route(
-        "POST", "/admin/clock/confirm", confirm_clock, Scope("admin"), summary="Count the time during which the machine was off"
+        "POST",
+        "/admin/clock/confirm",
+        confirm_clock,
+        Scope("admin"),
+        summary="Confirm the wall clock and count downtime as elapsed",
     ),
-    Route("POST", "/admin/snapshot", take_snapshot, Scope("admin"), summary="Have all state on disk in files that do not change"),
-    Route("GET", "/admin/backup", backup, Scope("admin"), summary="A consistent archive of everything"),
-    Route("POST", "/admin/compact", compact, Scope("admin"), summary="Give back disk space (old name)"),
+    Route("POST", "/admin/snapshot", take_snapshot, Scope("admin"), summary="Write a snapshot of all state to disk"),
+    Route("GET", "/admin/backup", backup, Scope("admin"), summary="Download a consistent backup"),
+    Route("POST", "/admin/compact", compact, Scope("admin"), summary="Reclaim disk space (legacy name)"),
 )

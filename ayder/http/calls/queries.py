@@ -1,9 +1,7 @@
-"""Handlers of queries and joins over stored records.
+"""Handlers for one-off queries and joins over stored records.
 
-Owns: the offsets that a source begins at, the fields of a reply beside its rows. Must not know: the query language, how anything
-is computed.
-
-Reads are linearizable unless ``consistency=local``. Replies above 1 MiB are streamed.
+This module resolves each source's start offsets and builds the response; ``ayder.streams`` does the computation. Reads are
+linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed.
 """
 
 from __future__ import annotations
@@ -43,11 +41,11 @@ DEFAULT_QUERY_RECORDS: Final = 200
 DEFAULT_JOIN_RECORDS: Final = 500
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _CLEANUP_S: Final = 10.0
-"""Time to free the state of a run: a hundredth of it is enough unless many runs end at once."""
+"""Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/query``."""
+    """Handle ``POST /broker/query``."""
     spec: QueryRequest = read_spec(request, read_query)
     demand_schemas(request, spec.source.decode)
 
@@ -60,7 +58,7 @@ def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
 
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/join``."""
+    """Handle ``POST /broker/join``."""
     spec: JoinRequest = read_spec(request, read_join)
     demand_schemas(request, spec.left.decode, spec.right.decode)
 
@@ -83,17 +81,17 @@ def _as_of(context: Context, request: Request) -> dict[str, Any]:
 # -- sources ------------------------------------------------------------------------------------------------------
 @attrs.frozen(slots=True, eq=False)
 class _Opened:
-    """A source with the partitions it reads and the offsets it begins at."""
+    """A source, resolved to its partitions and their start offsets."""
 
     source: Source
     cursors: tuple[Cursor, ...]
     starts: dict[int, int]
     skipped: dict[int, int]
-    """Partition → log start, where retention has deleted records after the committed offset of the group."""
+    """The log start offset of each partition in which retention has deleted records that the group had not yet read."""
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _Opened:
-        """Look up a source. Raises ``AyderError``: forbidden, topic_not_found, partition_not_found, offset_out_of_range."""
+        """Resolve a source. Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range)."""
         broker = context.broker
         request.principal.require("consume", source.topic)
         topic = broker.topic(source.topic)
@@ -122,11 +120,11 @@ class _Opened:
 
     @property
     def has_more(self) -> bool:
-        """Whether there are records that were not read."""
+        """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
 
     def facts(self, offsets: Mapping[int, int]) -> dict[str, Any]:
-        """The fields of a reply that say what was read, and the offsets to continue at."""
+        """Return the response fields that identify the source and give the offsets to continue from."""
         found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
         if self.source.partition is not None:
             found |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
@@ -137,7 +135,7 @@ class _Opened:
         return found
 
     def next_offsets(self, offsets: Mapping[int, int]) -> int | dict[str, int]:
-        """A number for one partition, an object for several."""
+        """Return the next offset of a single-partition source, or else the next offsets by partition."""
         return offsets[self.source.partition] if self.source.partition is not None else _by_name(offsets)
 
 
@@ -160,7 +158,7 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
         if asked < log_start:
             raise AyderError(
                 ErrorCode.OFFSET_OUT_OF_RANGE,
-                f"offset {asked} is below the log start {log_start}: those records are no longer kept",
+                f"offset {asked} is before the log start offset {log_start}; those records have been deleted",
                 topic=source.topic, partition=number, offset=asked, log_start_offset=log_start,
                 high_watermark=partition.next_offset,
             )  # fmt: skip
@@ -173,7 +171,7 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
     return max(committed + 1, log_start)
 
 
-# -- the answers --------------------------------------------------------------------------------------------------
+# -- responses ----------------------------------------------------------------------------------------------------
 async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, as_of: dict[str, Any]) -> Response:
     with refusing():
         run = QueryMachine(spec, await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec)))
@@ -184,7 +182,7 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
             await drain(run.render_groups(), turns)
             groups = run.groups
         finally:
-            with trio.move_on_after(_CLEANUP_S, shield=True):  # also when the client has disconnected
+            with trio.move_on_after(_CLEANUP_S, shield=True):  # even if the client has disconnected
                 await drain(run.release(), turns)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
     stats = {
@@ -275,5 +273,5 @@ def _response(pieces: list[bytes]) -> Response:
 _CONSUME: Final = Scope("consume")
 ROUTES = (
     Route("POST", "/broker/query", query, _CONSUME, summary="Filter, group and aggregate records", read_only=True),
-    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a window of time", read_only=True),
+    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a time window", read_only=True),
 )

@@ -1,10 +1,8 @@
-"""The JSON of records with their receipts, for workers of queues.
+"""Encodes queue messages, which are records with their receipts, as JSON.
 
-Owns: how it is put together quickly. Must not know: the fields of a message that have nothing to do with queues, except for plain
-text; a test compares those with ``http/page_formats.py``.
-
-Each record goes to one worker, so nothing is gained by keeping its JSON for others. Most topics hold text without keys and
-headers. Their values are encoded together, as one string, and what stands between them is the same for all.
+Each record is delivered to one worker, so its JSON is not cached for other readers. Most topics hold text without keys or
+headers, and such records take a fast path: their values are encoded together as one string, and the JSON between them is
+shared. The fast path repeats the message format of ``http/page_formats.py``, and a test checks that the two agree.
 """
 
 from __future__ import annotations
@@ -24,15 +22,18 @@ __all__ = ["next_message", "with_receipts"]
 
 _AHEAD_RECORDS: Final = 100
 _AHEAD_BYTES: Final = 1024
-"""For each record on average: the JSON of larger ones is not made ahead."""
+"""Maximum average record size at which records are encoded in advance."""
 _THOUSAND: Final = [b"%03d" % number for number in range(1000)]
 _HEX: Final = [b"%03x" % number for number in range(4096)]
-"""The ends of offsets. Records that follow each other differ in nothing else."""
+"""Precomputed last three digits of offsets, in decimal and hexadecimal. Consecutive offsets rarely differ in others."""
 _encode = msgspec.json.Encoder().encode
 
 
 def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64: bool) -> bytes:
-    """Messages, separated by commas. ``attempts`` has the number of each one's attempt; ``None``: it is the first for all."""
+    """Return the page's messages as comma-separated JSON objects.
+
+    ``attempts`` has each record's delivery attempt number, or is ``None`` if all records are on their first attempt.
+    """
     held_by = b"%016x" % (partition_of(page.uid) << LEASE_BITS | lease)
     found, done = list[bytes](), 0
     for piece in page.slices:
@@ -54,7 +55,7 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
 
 
 def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None:
-    """What stands between the first offset and the last attempt; ``None`` for records that are more than text."""
+    """Return the JSON fragments from the first offset up to the last ``attempt`` field, or ``None`` unless all is plain text."""
     cached, count = piece.cached, piece.last - piece.first
     run = cached.run
     if run.flags:
@@ -66,7 +67,7 @@ def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None
     if b"\\" in text or text.count(b"\n") != count - 1:
         return None
     try:
-        values = _encode(text.decode())[1:-1].split(b"\\n")  # no other escape ends so, because no value has a backslash
+        values = _encode(text.decode())[1:-1].split(b"\\n")  # safe, because no value contains a backslash
     except UnicodeDecodeError:
         return None
     offsets, receipts = first % 1000, first % 4096
@@ -90,9 +91,9 @@ def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None
 
 
 def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> bytes:
-    """The JSON of one record of a run without its closing brace, for workers that take one record at a time.
+    """Return the JSON of one record without its closing brace, for workers that receive one record at a time.
 
-    Those that follow are made with it, and kept beside the run until the last one of them was asked for.
+    The following records are encoded at the same time, and cached on the run until the last of them has been requested.
     """
     ahead, reader = cached.ahead, (queue_id, b64)
     if ahead is None:

@@ -1,9 +1,4 @@
-"""Handlers of a queue as a whole: its settings, how it stands, redrive of dead letters, purge.
-
-Owns: the requests and replies of these calls. Must not know: what workers do (``queues.py``), how a dead letter is moved.
-
-Source: docs/http/queues.md.
-"""
+"""Handlers that configure, describe, redrive and purge a queue. The endpoints for workers are in ``queues.py``."""
 
 from __future__ import annotations
 
@@ -42,7 +37,7 @@ _MOST_RECORDS: Final = 10_000
 
 
 class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``PUT /broker/queue/{topic}/{group}``; a field that is left out has its default."""
+    """Body of ``PUT /broker/queue/{topic}/{group}``. Omitted fields take their default values."""
 
     order: Literal["none", "key", "partition"] = "none"
     max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MOST_ATTEMPTS)] | None = None
@@ -53,7 +48,7 @@ class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST …/redrive``: up to ``limit`` dead letters that pass all conditions of ``filter``."""
+    """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``."""
 
     filter: Condition | Annotated[list[Condition], msgspec.Meta(max_length=MAX_CONDITIONS)] = []
     limit: Annotated[int, msgspec.Meta(ge=1, le=_MOST_RECORDS)] = 1000
@@ -65,7 +60,7 @@ _decode_redrive = msgspec.json.Decoder(RedriveBody).decode
 
 # -- settings -----------------------------------------------------------------------------------------------------
 def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /broker/queue/{topic}/{group}``: have the group share the topic with these settings."""
+    """Handle ``PUT /broker/queue/{topic}/{group}``: create the queue or replace its settings."""
     demand_ready(context)
     topic, group = target(context, parameters)
     body: QueueBody = decode_json(_decode_queue, request.body)
@@ -83,20 +78,20 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
 
 
 def _dead_letter(context: Context, request: Request, topic: Topic, body: QueueBody) -> str:
-    """The topic for dead letters, empty for none. Raises ``AyderError`` where it cannot be that."""
+    """Validate and return the name of the dead-letter topic, or an empty string if there is none."""
     if body.dead_letter is None:
         if body.max_attempts is not None:
-            raise invalid("max_attempts", "needs dead_letter, the topic that takes a record after its last attempt")
+            raise invalid("max_attempts", "requires dead_letter, the topic that receives a record after its last attempt")
         return ""
     name = check_name("topic", body.dead_letter)
     request.principal.require("produce", name)
     if name == topic.name:
-        raise invalid("dead_letter", "must be another topic than the one that is shared")
+        raise invalid("dead_letter", "must be different from the queue's own topic")
     existing_topic = context.broker.state.catalogue.by_name.get(name)
     if existing_topic is None and not context.config.topics.auto_create:
-        context.broker.topic(name)  # raises
+        context.broker.topic(name)  # raises topic_not_found
     if existing_topic is not None and existing_topic.storage == ROCKET:
-        raise invalid("dead_letter", "must not be a rocket topic: its records do not outlive their node")
+        raise invalid("dead_letter", "must not be a rocket topic, because its records are lost when the node stops")
     return name
 
 
@@ -110,9 +105,9 @@ def _settings(queue: Queue) -> dict[str, object]:
     }
 
 
-# -- how it stands ------------------------------------------------------------------------------------------------
+# -- status -------------------------------------------------------------------------------------------------------
 def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/queue/{topic}/{group}``: settings, counts, and the records that are with workers or wait."""
+    """Handle ``GET /broker/queue/{topic}/{group}``: return the settings, the counts, and the leased and delayed records."""
     limit = Query(request.query).limit(_DEFAULT_LIMIT, _MOST_RECORDS)
 
     def read() -> Work:
@@ -144,14 +139,14 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
 
 # -- redrive and purge --------------------------------------------------------------------------------------------
 def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/queue/{topic}/{group}/redrive``: dead letters go back to the topic, for this queue."""
+    """Handle ``POST /broker/queue/{topic}/{group}/redrive``: return dead letters to the topic, for this queue only."""
     demand_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
     dead = queue.settings.dead_letter
     if not dead:
-        raise invalid("dead_letter", "this queue has no topic for dead letters")
+        raise invalid("dead_letter", "this queue has no dead-letter topic")
     request.principal.require("consume", dead)
     request.principal.require("produce", topic.name)
     with refusing():
@@ -172,7 +167,7 @@ def _chosen(conditions: list[Condition]) -> Callable[[Letter], bool]:
 
 
 def _as_object(letter: Letter) -> dict[str, Any]:
-    """What the conditions of a filter see of a dead letter."""
+    """Return the object against which a redrive filter is evaluated for a dead letter."""
     try:
         demand_few_parts(letter.value)
         value = msgspec.json.decode(letter.value)
@@ -189,7 +184,7 @@ def _as_object(letter: Letter) -> dict[str, Any]:
 
 
 def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/queue/{topic}/{group}/purge``: the group is done with everything that is in the topic now."""
+    """Handle ``POST /broker/queue/{topic}/{group}/purge``: acknowledge every record that is currently in the topic."""
     demand_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
@@ -211,8 +206,8 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
 _CONSUME: Final = Scope("consume", 0)
 _QUEUE: Final = "/broker/queue/{topic}/{group}"
 ROUTES = (
-    Route("PUT", _QUEUE, put_queue, _CONSUME, summary="Have a group share a topic with these settings"),
-    Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="How a queue stands, and what is in flight"),
-    Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Give dead letters back to the queue"),
-    Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Have the group be done with everything"),
+    Route("PUT", _QUEUE, put_queue, _CONSUME, summary="Create a queue or replace its settings"),
+    Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="Describe a queue and its in-flight records"),
+    Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Return dead letters to the queue"),
+    Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Acknowledge all records in a queue"),
 )

@@ -1,9 +1,7 @@
-"""Reads records from a body that is a file as editors, shells and spreadsheets save it: in another encoding, or not one a line.
+"""Handles produce bodies that are files saved by editors, shells or spreadsheets: in UTF-16, or not one record per line.
 
-Owns: what such a body is taken for, and what is refused. Must not know: topics, lines (``ndjson.py``), how JSON is taken apart
-(``json_documents.py``). Pure.
-
-Any bytes without a LF are a legal line. So a body is taken for something else, or refused, only where it can be nothing else.
+Any byte sequence without LF is a valid record. A body is therefore reinterpreted or rejected only when its format is
+unambiguous. ``json_documents.py`` splits the JSON, and ``ndjson.py`` handles ordinary lines.
 """
 
 from __future__ import annotations
@@ -22,13 +20,13 @@ __all__ = ["JSON", "begins_objects", "demand_utf8", "in_utf8", "json_records"]
 
 JSON: Final = b"application/json"
 _FORM: Final = b"application/x-www-form-urlencoded"
-"""What curl says unless it is told otherwise."""
+"""The content type that curl sends by default."""
 _BLANK: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
 def in_utf8(body: bytes, meter: WorkMeter) -> bytes:
-    """The body without a byte-order mark; text in UTF-16 becomes UTF-8. Raises ``AyderError``: invalid_request."""
+    """Strip a byte-order mark and convert UTF-16 text to UTF-8. Raise ``AyderError`` (invalid_request) if that fails."""
     if body.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not _is_utf16(body):
         return body
     try:
@@ -41,32 +39,31 @@ def in_utf8(body: bytes, meter: WorkMeter) -> bytes:
 
 
 def _is_utf16(body: bytes) -> bool:
-    """Whether a body that begins with the mark of UTF-16 is text: its first zero byte belongs to an ASCII character."""
+    """Return whether a body that starts with a UTF-16 byte-order mark is text: its first zero byte must be part of ASCII."""
     zero = body.find(b"\0", 2)
     if zero < 0:
-        return body[2:3] in (b"{", b"[")  # what curl -d leaves of JSON
+        return body[2:3] in (b"{", b"[")  # curl -d truncates UTF-16 JSON at the first zero byte
     is_little = body.startswith(BOM_UTF16_LE)
     character = body[zero - 1 : zero] if is_little else body[zero + 1 : zero + 2]
     if zero % 2 != is_little:
         return False
-    if zero <= 3 and character == b"\n":  # it may also end a line of two other bytes
+    if zero <= 3 and character == b"\n":  # this could also be the end of a two-byte binary line
         return body[zero + 2 : zero + 3] == b"\0"
     return character.isspace() or (character.isascii() and character > b" ")
 
 
 def begins_objects(text: bytes, line_feeds: int) -> bool:
-    """Whether every line begins with an object; ``line_feeds`` is their number in the text."""
+    """Return whether every line starts with ``{``. ``line_feeds`` is the number of line feeds in ``text``."""
     return text[:1] == b"{" and text.count(b"\n{") == line_feeds
 
 
 def json_records(
     text: bytes, max_records: int, content_type: bytes, meter: WorkMeter, *, are_objects: bool
 ) -> list[bytes] | None:
-    """The records of JSON that is not one value a line, at most one more than ``max_records``; ``None`` for lines.
+    """Split JSON that does not have one value per line, stopping after ``max_records + 1``. Return ``None`` for lines.
 
-    ``are_objects`` is what ``begins_objects`` says: callers may need it too, and each search through the text takes time.
-
-    Raises ``AyderError`` (invalid_request) for an array that is broken, or that may be meant as one record.
+    ``are_objects`` is the result of ``begins_objects``, passed in so that the text is scanned only once. Raise ``AyderError``
+    (invalid_request) for invalid JSON, or for an array that might be meant as a single record.
     """
     begin = text.lstrip(_BLANK)[:1]
     if begin != b"[" and (begin != b"{" or (are_objects and _has_one_a_line(text))):
@@ -77,23 +74,23 @@ def json_records(
         records = joined_objects(text, max_records, meter)
     except BrokenJson as error:
         line, byte = _place(text, error.at)
-        raise _refused(f"the body is JSON that is broken in line {line}, byte {byte}: {error}", line=line) from None
+        raise _refused(f"the body has invalid JSON at line {line}, byte {byte}: {error}", line=line) from None
     if records is not None and content_type not in (JSON, _FORM) and not any(b"\n" in value for value in records):
-        return None  # only curl loses line feeds: other clients mean their lines
+        return None  # only curl drops line feeds; for other clients, one line is one record
     return records
 
 
 def _has_one_a_line(text: bytes) -> bool:
-    """Whether no line of those that begin with an object has two."""
+    """Return whether no line has more than one object, given that every line starts with an object."""
     if b"}{" in text:
         return False
-    return b"\n" in text or b"}\r{" not in text  # a file with CR alone between its lines
+    return b"\n" in text or b"}\r{" not in text  # a file with CR-only line endings
 
 
 def _elements(text: bytes, max_records: int, content_type: bytes, meter: WorkMeter) -> list[bytes] | None:
     is_one_line = b"\n" not in text.strip(_BLANK)
     if is_one_line and content_type not in (JSON, _FORM):
-        return None  # a value like any other
+        return None  # store the array as a single record
     values = array_elements(text, max_records, meter)
     if values is None or not is_one_line:
         return values
@@ -101,16 +98,16 @@ def _elements(text: bytes, max_records: int, content_type: bytes, meter: WorkMet
         return None
     if content_type == _FORM:
         raise _refused(
-            "the body is a JSON array on one line. Say what it is: with Content-Type: application/json each element becomes a "
-            "record, with application/x-ndjson the array is one record"
+            "the body is a JSON array on one line, which is ambiguous. Send Content-Type: application/json to store "
+            "each element as a record, or application/x-ndjson to store the array as one record"
         )
     return values
 
 
 def demand_utf8(text: bytes, *, is_json: bool) -> None:
-    """Refuse JSON with bytes that are not UTF-8, which no query could read. ``is_json``: all of it; else single lines may be.
+    """Raise ``AyderError`` (invalid_request) for JSON that is not valid UTF-8, because no query could read it.
 
-    Raises ``AyderError``: invalid_request.
+    ``is_json`` says that the whole text is JSON. Otherwise the text is rejected only if the offending line is a JSON object.
     """
     if text.isascii() or text.lstrip(_BLANK)[:1] not in (b"{", b"["):
         return
@@ -125,12 +122,12 @@ def demand_utf8(text: bytes, *, is_json: bool) -> None:
 
 
 def _place(text: bytes, at: int) -> tuple[int, int]:
-    """Line and byte in it, counted from 1."""
+    """Return the line number and the byte position within that line, both counted from 1, of offset ``at``."""
     return text.count(b"\n", 0, at) + 1, at - text.rfind(b"\n", 0, at)
 
 
 def _is_object(line: bytes) -> bool:
-    """Whether a line is a JSON object, in whatever encoding that has ASCII."""
+    """Return whether a line is a JSON object in any ASCII-compatible encoding."""
     try:
         return line.lstrip(_BLANK).startswith(b"{") and bool(_skip_value(line))
     except (msgspec.MsgspecError, RecursionError):

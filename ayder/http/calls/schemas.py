@@ -1,10 +1,8 @@
-"""Handlers of the schema registry: register, list, get, check, delete.
+"""Handlers for the schema registry (ADR 0025): register, list, get, check and delete.
 
-Owns: these requests and their replies. Must not know: how schemas are stored or compared (``schemas/registry.py``).
-
-An invalid schema gets 422 ``invalid_schema`` with the path of the mistake, one that breaks the compatibility rule of its name 409
-``schema_incompatible`` with the reasons. Registering a schema that exists returns the version it has, so a retry after
-``commit_timeout`` is safe. Reads are linearizable unless ``consistency=local``. Source: ADR 0025.
+An invalid schema gets 422 ``invalid_schema`` with the path of the error. A schema that violates its subject's compatibility
+rule gets 409 ``schema_incompatible`` with the reasons. Registering an existing schema returns its version, so it is safe to
+retry after ``commit_timeout``. Reads are linearizable unless ``consistency=local`` is given.
 """
 
 from __future__ import annotations
@@ -30,7 +28,7 @@ MAX_ID: Final = (1 << 32) - 1
 
 
 class SchemaBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``PUT /schemas/{name}``."""
+    """Body of ``PUT /schemas/{name}`` and ``POST /schemas/{name}/check``."""
 
     type: Literal["avro", "proto"]
     schema: Annotated[str, msgspec.Meta(max_length=65536)]
@@ -42,7 +40,7 @@ _decode_schema = msgspec.json.Decoder(SchemaBody).decode
 
 
 def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /schemas/{name}``."""
+    """Handle ``PUT /schemas/{name}``."""
     name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
     demand_ready(context)
 
@@ -56,7 +54,7 @@ def register_schema(context: Context, request: Request, parameters: tuple[bytes,
 
 
 def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /schemas/{name}/check``: whether the schema could be registered; changes nothing."""
+    """Handle ``POST /schemas/{name}/check``: report whether the schema could be registered, without registering it."""
     name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
 
     async def run() -> Response:
@@ -69,7 +67,7 @@ def check_schema(context: Context, request: Request, parameters: tuple[bytes, ..
 
 
 def list_schemas(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /schemas``."""
+    """Handle ``GET /schemas``."""
     page = name_page(Query(request.query))
 
     def read() -> dict[str, Any]:
@@ -87,20 +85,20 @@ def _summary(name: str, subject: Subject) -> dict[str, Any]:
 
 
 def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /schemas/{name}``: the newest version."""
+    """Handle ``GET /schemas/{name}``: return the latest version."""
     name = _name(parameters[0])
     return _read(context, request, lambda: _schema(context, context.schemas.find(name), f"there is no schema {name!r}"))
 
 
 def schema_version(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /schemas/{name}/versions/{version}``."""
+    """Handle ``GET /schemas/{name}/versions/{version}``."""
     name, number = _name(parameters[0]), _number("version", parameters[1])
-    missing = f"there is no schema {name!r} of version {number}"
+    missing = f"there is no schema {name!r} with version {number}"
     return _read(context, request, lambda: _schema(context, context.schemas.find(name, number), missing))
 
 
 def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /schemas/ids/{id}``."""
+    """Handle ``GET /schemas/ids/{id}``."""
     number = _number("id", parameters[0])
     return _read(context, request, lambda: _schema(context, context.schemas.with_id(number), f"no schema has the id {number}"))
 
@@ -114,7 +112,7 @@ def _schema(context: Context, found: Registered | None, missing: str) -> dict[st
 
 
 def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /schemas/{name}/versions``."""
+    """Handle ``GET /schemas/{name}/versions``."""
     name = _name(parameters[0])
 
     def read() -> dict[str, Any]:
@@ -128,9 +126,9 @@ def schema_versions(context: Context, request: Request, parameters: tuple[bytes,
 
 
 def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /schemas/{name}``: all its versions. Refused while a topic or a continuous query uses the schema."""
+    """Handle ``DELETE /schemas/{name}``: delete all versions, unless a topic or a continuous query uses the schema."""
     name = _name(parameters[0])
-    Query(request.query).refuse("version", "cannot be deleted alone; the call deletes all versions of the name")
+    Query(request.query).refuse("version", "a single version cannot be deleted; this endpoint deletes all versions of the schema")
 
     async def run() -> Response:
         return json_response({"ok": True, "name": name, "deleted": True, "versions": await context.schemas.delete(name)})
@@ -140,7 +138,7 @@ def delete_schema(context: Context, request: Request, parameters: tuple[bytes, .
 
 # -- shared -------------------------------------------------------------------------------------------------------
 def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]) -> Answer:
-    """The fields that ``read`` returns, as a reply. Raises ``AyderError``."""
+    """Return a JSON response with the result of ``read``, which is linearizable unless ``consistency=local`` is given."""
     if wants_local(Query(request.query)):
         return json_response({**read(), "as_of_index": context.broker.applied_index})
     return linearizable(context, lambda: json_response(read()))
@@ -151,7 +149,7 @@ def _name(raw: bytes) -> str:
 
 
 def _number(what: str, raw: bytes) -> int:
-    """A version or an id, 1 to 2^32 - 1. Raises ``AyderError`` (invalid_request)."""
+    """Parse a version or an id. Raise ``AyderError`` (invalid_request) unless it is from 1 to 2^32 - 1."""
     if raw.isdigit() and len(raw) <= 10 and 1 <= int(raw) <= MAX_ID:
         return int(raw)
     raise invalid(what, f"must be a number from 1 to {MAX_ID}")
@@ -165,7 +163,7 @@ ROUTES = (
     Route("GET", "/schemas/{name}", latest_schema, _READ, summary="Get the latest version of a schema"),
     Route("GET", "/schemas/{name}/versions", schema_versions, _READ, summary="List the versions of a schema"),
     Route("GET", "/schemas/{name}/versions/{version}", schema_version, _READ, summary="Get one version of a schema"),
-    Route("GET", "/schemas/ids/{id}", schema_with_id, _READ, summary="Get the schema that has an id"),
-    Route("POST", "/schemas/{name}/check", check_schema, _READ, Body.KV, summary="Say what registering would do"),
+    Route("GET", "/schemas/ids/{id}", schema_with_id, _READ, summary="Get a schema by id"),
+    Route("POST", "/schemas/{name}/check", check_schema, _READ, Body.KV, summary="Check a schema without registering it"),
     Route("DELETE", "/schemas/{name}", delete_schema, _WRITE, summary="Delete a schema"),
 )

@@ -1,7 +1,6 @@
-"""Parser of request bodies with a query definition; its errors list all mistakes at once.
+"""Parses request bodies that contain a query definition, and reports all validation errors in one response.
 
-Owns: the error for an invalid definition, the right to read the schemas that it names. Must not know: the query language
-(``streams/spec.py``), what runs the query.
+The query language itself is defined in ``streams/spec.py``.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ _decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
 def decoded(request: Request) -> Any:
-    """The body as JSON with exact numbers. Raises ``AyderError`` (invalid_json)."""
+    """Decode the body as JSON, with fractions as exact decimals. Raise ``AyderError`` (invalid_json) if it is invalid."""
     try:
         return decode_json(_decode_body, request.body)
     except ArithmeticError:
@@ -35,7 +34,10 @@ def decoded(request: Request) -> Any:
 
 
 def read_spec(request: Request, read: Callable[[Any], Any]) -> Any:
-    """Parse the body with ``read``. Raises ``AyderError``: invalid_json; invalid_request or missing_fields with ``mistakes``."""
+    """Decode the body and parse it with ``read``.
+
+    Raise ``AyderError``: invalid_json, or else invalid_request or missing_fields with the problems listed in ``mistakes``.
+    """
     body = decoded(request)
     with refusing():
         return read(body)
@@ -43,7 +45,7 @@ def read_spec(request: Request, read: Callable[[Any], Any]) -> Any:
 
 @contextmanager
 def refusing() -> Iterator[None]:
-    """Turn a ``SpecRefused`` into the ``AyderError`` that lists its mistakes."""
+    """Convert a ``SpecRefused`` into an ``AyderError`` that lists each validation error in ``mistakes``."""
     try:
         yield
     except SpecRefused as faults:
@@ -60,10 +62,10 @@ def _in_words_of_json(mistake: Mistake) -> Mistake:
 
 
 def demand_schemas(request: Request, *decodes: Decode) -> None:
-    """Raise ``AyderError`` (forbidden) if a schema of the registry is named that the token may not read.
+    """Raise ``AyderError`` (forbidden) if the query names a registered schema and the token may not read schemas.
 
-    The rows and the errors of a query show its fields. Schema ids in the values need no right of their own: who may read a value
-    may decode it.
+    A query's rows and errors reveal the schema's fields. Schema ids embedded in values need no extra permission, because a
+    client that may read a value may also decode it.
     """
     if any(decode.schema is not None for decode in decodes):
         request.principal.require("schemas", "read")

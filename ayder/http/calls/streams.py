@@ -1,11 +1,8 @@
-"""Handlers of continuous queries: create, list, describe, pause, resume, delete; a dry run on stored records.
+"""Handlers that create, list, describe, pause, resume, delete and dry-run continuous queries.
 
-Owns: the requests and replies of these calls, the scopes they need. Must not know: how a query runs
-(``streams/continuous/supervisor.py``), the query language (``streams/continuous/spec.py``).
-
-Everything that can be checked is checked before a definition enters the log: topics, partitions, schemas (also whether the output
-topic could accept any row), scopes. The output topic is created if it does not exist.
-Source: docs/streams.md; docs/http/continuous-queries.md.
+A definition is validated as far as possible before it is written to the log: its topics, partitions, schemas (including
+whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
+``streams/continuous/supervisor.py`` runs the queries.
 """
 
 from __future__ import annotations
@@ -49,7 +46,7 @@ _canonical = msgspec.json.Encoder(decimal_format="number", order="sorted").encod
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _VERSION_WITH_RULES: Final = 3
-"""Of the peer protocol: release 0.1.0 speaks an older one."""
+"""The first peer protocol version that supports the ``rules`` field. Release 0.1.0 uses an older version."""
 
 
 # -- authorization ------------------------------------------------------------------------------------------------
@@ -69,7 +66,7 @@ def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
 
 
 def _authorize_stored(request: Request, stream: Stream) -> None:
-    """A definition that this release cannot read might touch anything, so it needs the scope ``*``."""
+    """Authorize access to a stored query. One that this release cannot parse might access anything, so it requires ``*``."""
     if request.principal.everything:
         return
     try:
@@ -102,23 +99,23 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
 
 # -- put ----------------------------------------------------------------------------------------------------------
 def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /streams/{name}``: create a query, or with ``dry_run=1`` return what it would put out."""
+    """Handle ``PUT /streams/{name}``: create a query or, with ``dry_run=1``, return the output that it would produce."""
     name, query = _name(parameters), Query(request.query)
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
     _authorize(request, spec)
     demand_schemas(request, *(source.decode for source in sources_of(spec)))
     demand_ready(context)
-    query.demand_value("dry_run", "1 only tries the query, without it the query is created")
+    query.demand_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
     return Work(lambda: _create(context, name, spec, decoded(request)))
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
-    """Add to the definition what it leaves open about its sources.
+    """Write the sources' implicit settings into the definition.
 
-    That is the present version of a schema, so that the meaning does not change while the query runs; and that all partitions are
-    read, which members of release 0.1.0 need to be told.
+    The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
+    made explicit, because members on release 0.1.0 require that.
     """
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):
@@ -126,22 +123,22 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
             body[name]["partitions"] = "all"
         if source.decode.schema is not None:
             found = context.schemas.find(source.decode.schema, source.decode.version)
-            if found is None:  # deleted while its codec was built
+            if found is None:  # the schema was deleted while its codec was being built
                 raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {source.decode.schema!r}")
             body[name]["decode"]["version"] = found.version
 
 
 def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
-    """Add the version of the rules to the definition: that of an existing query, so that it is the same one, else the newest.
+    """Write the rules version into the definition: an existing query's version, so that the two match, or else the newest.
 
-    Members of release 0.1.0 do not know the field. While one may come to lead, the query begins by the first rules, and what it
-    says that such a member does not know is refused.
+    Members on release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first
+    version, and features that it does not support are rejected.
     """
     older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
     if older and (words := sorted(set(gated_features(body)))):
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,
-            f"{', '.join(older)} must run this release before a continuous query can say {', '.join(words)}",
+            f"upgrade {', '.join(older)} to this release before using {', '.join(words)} in a continuous query",
             nodes=older,
         )
     rules, existing = body.pop("rules", None), context.broker.state.streams.by_name.get(name)
@@ -163,7 +160,7 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
-    _require_creatable(context, name, text)  # before the output topic is created, so that a refusal changes nothing
+    _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
         _require_creatable(context, name, text)
@@ -177,9 +174,9 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
 def _require_creatable(context: Context, name: str, text: bytes) -> None:
     queries = context.broker.state.streams.by_name
     if name not in queries and len(queries) >= MAX_STREAMS:
-        raise invalid("stream", f"there are {MAX_STREAMS} continuous queries, the most there may be")
+        raise invalid("stream", f"the limit of {MAX_STREAMS} continuous queries is reached; delete one first")
     if name in queries and queries[name].spec != text:
-        message = f"a continuous query {name!r} with another definition exists: delete it first"
+        message = f"the continuous query {name!r} already exists with a different definition; delete it first"
         raise AyderError(ErrorCode.STREAM_EXISTS, message, stream=name)
 
 
@@ -231,7 +228,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
 
 
 def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
-    """The maximum of rows and bytes of a dry run. Steps are not cut, so there may be more bytes."""
+    """Return a dry run's maximum rows and bytes. The byte limit can be exceeded, because a step is never cut short."""
     rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
     return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
 
@@ -246,7 +243,7 @@ def _shown(key: bytes, value: bytes) -> bytes:
 
 # -- read ---------------------------------------------------------------------------------------------------------
 def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /streams``: the queries whose inputs the token may read and whose outputs it may write."""
+    """Handle ``GET /streams``: list the queries whose inputs the token may read and whose outputs it may write."""
 
     async def read() -> Response:
         shown = []
@@ -260,7 +257,7 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /streams/{name}``."""
+    """Handle ``GET /streams/{name}``."""
     name = _name(parameters)
     return read_as_asked(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
 
@@ -298,7 +295,7 @@ def _status(context: Context, stream: Stream) -> Response:
 
 
 def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
-    """The inputs with their lag; none where a topic of the definition no longer exists."""
+    """Return the query's input partitions with their lag, or an empty list if an input topic no longer exists."""
     try:
         spec = decode_spec(stream.spec)
         inputs = inputs_of(context.broker, spec)
@@ -319,18 +316,18 @@ def _lag(context: Context, stream: Stream) -> int:
 
 # -- change -------------------------------------------------------------------------------------------------------
 def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /streams/{name}/pause``: after the answer no further step has an effect."""
+    """Handle ``POST /streams/{name}/pause``. No step of the query takes effect after the response."""
     return _change(context, request, SetStreamState(_name(parameters), 0, PAUSED))
 
 
 def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /streams/{name}/resume``: continue after a pause or a failure."""
+    """Handle ``POST /streams/{name}/resume``: continue after a pause or a failure."""
     reason = SKIP_LOST if Query(request.query).flag("skip_lost") else ""
     return _change(context, request, SetStreamState(_name(parameters), 0, RUNNING, reason))
 
 
 def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /streams/{name}``: its output stays."""
+    """Handle ``DELETE /streams/{name}``. The query's output is kept."""
     return _change(context, request, DeleteStream(_name(parameters)))
 
 
@@ -352,10 +349,10 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
 _SCOPE: Final = Scope("consume")
 _ONE: Final = "/streams/{name}"
 ROUTES = (
-    Route("PUT", _ONE, put_stream, _SCOPE, summary="Create a continuous query, or try it on history"),
-    Route("GET", "/streams", list_streams, _SCOPE, summary="Continuous queries"),
-    Route("GET", _ONE, stream_status, _SCOPE, summary="How far a continuous query has come"),
-    Route("POST", _ONE + "/pause", pause_stream, _SCOPE, summary="Stop a continuous query for a while"),
-    Route("POST", _ONE + "/resume", resume_stream, _SCOPE, summary="Let a continuous query go on"),
+    Route("PUT", _ONE, put_stream, _SCOPE, summary="Create or dry-run a continuous query"),
+    Route("GET", "/streams", list_streams, _SCOPE, summary="List continuous queries"),
+    Route("GET", _ONE, stream_status, _SCOPE, summary="Get the status of a continuous query"),
+    Route("POST", _ONE + "/pause", pause_stream, _SCOPE, summary="Pause a continuous query"),
+    Route("POST", _ONE + "/resume", resume_stream, _SCOPE, summary="Resume a continuous query"),
     Route("DELETE", _ONE, delete_stream, _SCOPE, summary="Delete a continuous query"),
 )

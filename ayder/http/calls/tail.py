@@ -1,12 +1,10 @@
-"""Tails: the records of a partition or a topic as server-sent events, sent when they are committed.
+"""Tails, which stream the records of a partition or topic as server-sent events as soon as they are committed.
 
-Owns: where a resumed tail begins, its events. Must not know: sockets, where records are stored, the loop that sends
-(``http/fan_out/feeds.py``).
+``http/fan_out/records.py`` wakes all subscribers of a partition or topic together, and ``http/fan_out/feeds.py`` sends the
+stream.
 
-Subscribers of one partition or topic are woken together (``http/fan_out/records.py``).
-
-Invariants: the offsets of a partition in one stream only grow, without a gap that no ``skipped`` event announces.
-Source: HTML Living Standard 9.2 (server-sent events); guarantees C-1, C-5.
+Invariant: within a stream, each partition's offsets only increase, and every gap is announced by a ``skipped`` event.
+References: HTML Living Standard 9.2 (server-sent events); guarantees C-1 and C-5.
 """
 
 from __future__ import annotations
@@ -30,27 +28,30 @@ _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18})")
 
 
 def resume_offset(request: Request) -> tuple[int, str] | None:
-    """The offset after ``Last-Event-ID``, and its epoch; ``None`` without the header. Raises ``AyderError``."""
+    """Return the offset after ``Last-Event-ID`` and its epoch, or ``None`` if the header is absent.
+
+    Raise ``AyderError`` if the header is malformed.
+    """
     raw = request.headers.get(b"last-event-id", b"")
     if not raw:
         return None
     found = _EVENT_ID.fullmatch(raw)
     if found is None:
-        raise invalid("Last-Event-ID", "must be the id of an event: an offset, in a rocket topic EPOCH:OFFSET")
+        raise invalid("Last-Event-ID", "must be the id of an earlier event: an offset, or EPOCH:OFFSET for a rocket topic")
     return int(found[2]) + 1, (found[1] or b"").decode()
 
 
 def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool) -> Response:
-    """A stream of the records from ``start`` on; ``limit_bytes`` bounds one piece of it.
+    """Return a response that streams records from ``start``, in chunks limited by ``limit_bytes``.
 
-    Raises ``AyderError`` (overloaded) when there are too many streams.
+    Raise ``AyderError`` (overloaded) if too many streams are open.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
     return event_stream(feed, context.stream_places.take())
 
 
 class _Records(Feed[S], Generic[S]):
-    """The records of a hub."""
+    """A feed of the records of one partition or topic."""
 
     def __init__(self, context: Context, hub: Hub[Any, S], position: S, limit_bytes: int, *, b64: bool) -> None:
         super().__init__(position)
@@ -61,21 +62,17 @@ class _Records(Feed[S], Generic[S]):
         self._b64 = b64
 
     def join(self) -> None:
-        """See ``Feed``."""
         self._hub = self.pacer = self._fan_out.join(self._hub)
         self.kind = (self._hub, self._limit_bytes, self._b64)
 
     def leave(self) -> None:
-        """See ``Feed``."""
         self._fan_out.leave(self._hub)
 
     @property
     def end_reason(self) -> str:
-        """See ``Feed``."""
         return self._hub.end_reason
 
     async def read(self) -> Portion[S] | None:
-        """See ``Feed``."""
         hub, position = self._hub, self.position
         if (skip := hub.skip(position)) is not None:
             return Portion(b"id: %b\n" % skip.event_id + event("skipped", skip.facts), skip.reached)
@@ -83,17 +80,14 @@ class _Records(Feed[S], Generic[S]):
             return None
         piece = await self._fan_out.piece(hub, position, self._limit_bytes, b64=self._b64)
         if not piece.count:
-            await trio.lowlevel.checkpoint()  # the next ``skip`` tells what retention has deleted meanwhile
+            await trio.lowlevel.checkpoint()  # the next ``skip`` reports the records that retention has just deleted
         return Portion(piece.data, piece.reached, piece.count)
 
     async def wait(self) -> None:
-        """See ``Feed``."""
         await self._hub.wait()
 
     def heartbeat(self, position: S) -> bytes:
-        """See ``Feed``."""
         return b": heartbeat\n\n"
 
     def count(self, portion: Portion[S], streams: int) -> None:
-        """See ``Feed``."""
         self._context.metrics.records_out(topic_of(self._hub.uid), portion.items * streams, len(portion.data) * streams)

@@ -1,14 +1,12 @@
-"""Handlers of topics: create, list, describe, grow, delete; schema, retention, delete-before.
+"""Handlers that create, list, describe, expand and delete topics, set their schema and retention, and delete old records.
 
-Owns: the requests and replies of these calls. Must not know: how retention is enforced (``broker/retention.py``), where records
-are stored.
+The command that creates a topic carries this node's idempotency settings, so that all nodes use the same values. Creating a
+topic that exists returns 200 with its partition count, or 409 if the request specifies a different count. Its retention is
+unchanged; a ``schema`` in the request replaces the topic's schema, and ``null`` removes it. Exceeding the topic limit returns
+400, because a retry cannot succeed.
 
-The command that creates a topic carries the idempotency settings of this node, so that all nodes use the same. Creating an
-existing topic answers 200 with its number of partitions, or 409 when the request names another number. Its retention stays; a
-``schema`` in the request replaces that of the topic, ``null`` removes it. Too many topics is 400, because a retry cannot succeed.
-
-Invariants: a partition that does not exist is 404, never "all"; deleting beyond the end is 409 and changes nothing; the counts in
-the reply of delete-before are those of the command that was applied. Source: docs/http/topics.md; docs/migrating.md.
+Invariants: an unknown partition returns 404 and never means "all partitions". Deleting beyond the end of a partition returns
+409 and changes nothing. The counts in a delete-before response are those of the command that was applied.
 """
 
 from __future__ import annotations
@@ -49,22 +47,22 @@ __all__ = ["ROUTES", "ChangeTopicBody", "CreateTopicBody", "DeleteBeforeBody", "
 
 INT64_MAX: Final = (1 << 63) - 1
 _KEYS_MOVE: Final = (
-    "records with a key may go to another partition than before: those sent from now on keep their order among each other, "
-    "but not with those sent before"
+    "records with a key may now go to a different partition; per-key order holds among records sent from now on, but "
+    "not between them and earlier records"
 )
 Count = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
-"""A whole number of 64 bits, not negative."""
+"""A non-negative 64-bit integer."""
 
 
 class Limits(msgspec.Struct, forbid_unknown_fields=True):
-    """Limits of retention; 0 is no limit, a field left out changes nothing."""
+    """Retention limits. 0 means no limit, and an omitted field leaves that limit unchanged."""
 
     ttl_ms: Count | None = None
     max_bytes: Count | None = None
 
 
 class TopicSchemaBody(msgspec.Struct, forbid_unknown_fields=True):
-    """The schema of a topic's values; without ``version`` always the latest of the name."""
+    """The schema for a topic's values. Without ``version``, the latest version is always used."""
 
     name: str
     version: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] | None = None
@@ -72,12 +70,12 @@ class TopicSchemaBody(msgspec.Struct, forbid_unknown_fields=True):
     framing: Literal["none", "confluent"] = "none"
 
     def checked(self) -> TopicSchema:
-        """The schema as the command has it. Raises ``AyderError`` (invalid_request)."""
+        """Validate the name and return a ``TopicSchema``. Raise ``AyderError`` (invalid_request) if the name is invalid."""
         return TopicSchema(check_name("schema", self.name), self.version or 0, self.encoding, self.framing)
 
 
 class CreateTopicBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /broker/topics``."""
+    """Body of ``POST /broker/topics``."""
 
     name: str
     partitions: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
@@ -88,22 +86,22 @@ class CreateTopicBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class ChangeTopicBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``PUT /broker/topics/{topic}``: how many partitions the topic has from now on."""
+    """Body of ``PUT /broker/topics/{topic}``: the topic's new partition count."""
 
     partitions: Annotated[int, msgspec.Meta(ge=1, le=1024)]
 
 
 class LogTargets(msgspec.Struct, forbid_unknown_fields=True):
-    """Requests one collection, with targets for the size of the log (old API)."""
+    """Requests one garbage collection, with targets for the size of the log (legacy API)."""
 
     max_age_ms: Count | None = None
     max_bytes: Count | None = None
 
 
 class RetentionBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /broker/retention``; without a topic, or with ``*``, the default of all topics."""
+    """Body of ``POST /broker/retention``. If ``topic`` is omitted or ``*``, it sets the default for all topics."""
 
-    topic: str = "*"  # null is refused: a variable that is not set must not mean every topic, nor every partition
+    topic: str = "*"  # null is rejected, so that a client's unset variable cannot mean all topics or all partitions
     partition: Count | msgspec.UnsetType = msgspec.UNSET
     ttl_ms: Count | None = None
     max_bytes: Count | None = None
@@ -111,7 +109,7 @@ class RetentionBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class DeleteBeforeBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST /broker/delete-before``: deletes the records below ``before_offset``."""
+    """Body of ``POST /broker/delete-before``, which deletes the records before ``before_offset``."""
 
     topic: str
     partition: Count
@@ -127,7 +125,7 @@ _decode_delete_before = msgspec.json.Decoder(DeleteBeforeBody).decode
 
 # -- topics -------------------------------------------------------------------------------------------------------
 def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/topics``."""
+    """Handle ``POST /broker/topics``."""
     demand_ready(context)
     command = _creation(context, decode_json(_decode_create, request.body))
 
@@ -146,7 +144,7 @@ def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
     existing = catalogue.by_name.get(name)
     storage = body.storage or (settings.default_storage if existing is None else existing.storage)
     if storage == ROCKET and body.write_mode is not None:
-        raise invalid("write_mode", "says how far a record must have come on disks; a rocket topic is in memory only")
+        raise invalid("write_mode", "does not apply to a rocket topic, which is held in memory only")
     default = settings.default_partitions if existing is None else len(existing.partitions)
     partitions = body.partitions or default
     if partitions > settings.max_partitions and existing is None:
@@ -164,7 +162,7 @@ def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
 
 
 def list_topics(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/topics``: the topics that the token may read or write, by name."""
+    """Handle ``GET /broker/topics``: list, by name, the topics that the token may read or write."""
     query = Query(request.query)
     page, sized = name_page(query), query.flag("sizes")
     return linearizable(context, lambda: Work(lambda: _topic_list(context, request.principal, page, sized=sized)))
@@ -183,7 +181,7 @@ async def _topic_list(context: Context, principal: Principal, page: NamePage, *,
 
 
 def _sizes(context: Context, topic: Topic) -> dict[str, object]:
-    """What all partitions of a topic keep together, and the limits that apply to the first."""
+    """Return a topic's total retained records and bytes, and the retention limits in effect for its first partition."""
     partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
     applied = context.broker.state.catalogue.effective_retention(topic, 0)
     return {
@@ -211,7 +209,7 @@ def _schema_fields(schema: TopicSchema) -> dict[str, object]:
 
 
 def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /broker/topics/{topic}/schema``."""
+    """Handle ``PUT /broker/topics/{topic}/schema``."""
     demand_ready(context)
     schema = decode_json(_decode_schema, request.body).checked()
     context.schema_check.require_registered(schema)
@@ -219,7 +217,7 @@ def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]
 
 
 def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /broker/topics/{topic}/schema``."""
+    """Handle ``DELETE /broker/topics/{topic}/schema``."""
     return _schema_change(context, _topic_name(parameters[0]), None)
 
 
@@ -234,7 +232,7 @@ def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> W
 
 
 def describe_topic(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/topics/{topic}``."""
+    """Handle ``GET /broker/topics/{topic}``."""
     name = _topic_name(parameters[0])
     return linearizable(context, lambda: _topic(context, name))
 
@@ -266,7 +264,7 @@ def _retention_fields(retention: Retention) -> dict[str, int | None]:
 
 
 def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /broker/topics/{topic}``."""
+    """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
     demand_ready(context)
     partitions = decode_json(_decode_change, request.body).partitions
     topic, most = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
@@ -282,9 +280,11 @@ def change_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 
 
 def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /broker/topics/{topic}``: its records and committed offsets go with it."""
+    """Handle ``DELETE /broker/topics/{topic}``: delete the topic with its records and committed offsets."""
     name = _topic_name(parameters[0])
-    Query(request.query).refuse("partition", "cannot be deleted alone; POST /broker/delete-before deletes its records")
+    Query(request.query).refuse(
+        "partition", "a single partition cannot be deleted; use POST /broker/delete-before to delete its records"
+    )
 
     async def run() -> Response:
         await context.broker.execute(DeleteTopic(name))
@@ -295,14 +295,16 @@ def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 
 # -- retention ----------------------------------------------------------------------------------------------------
 def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/retention``."""
+    """Handle ``POST /broker/retention``."""
     demand_ready(context)
     body: RetentionBody = decode_json(_decode_retention, request.body)
-    Query(request.query).refuse("topic", "belongs into the body; without it there the limits would hold for every topic")
+    Query(request.query).refuse(
+        "topic", "must be in the body, not in the query string; a body without it sets the limits for all topics"
+    )
     topic = body.topic if body.topic == "*" else check_name("topic", body.topic)
     partition = None if body.partition is msgspec.UNSET else body.partition
     if topic == "*" and partition is not None:
-        raise invalid("partition", "needs a topic")
+        raise invalid("partition", "requires a topic")
     if topic != "*" and partition is not None:
         context.broker.partition(context.broker.topic(topic), partition)
     command = SetRetention(topic, partition, Retention(body.ttl_ms, body.max_bytes))
@@ -324,7 +326,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
 
 
 def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/delete-before``."""
+    """Handle ``POST /broker/delete-before``."""
     demand_ready(context)
     body: DeleteBeforeBody = decode_json(_decode_delete_before, request.body)
     topic = context.broker.topic(check_name("topic", body.topic))
@@ -352,7 +354,7 @@ def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
 
 
 async def _trim(context: Context, partition: Partition, before_offset: int) -> tuple[int, int]:
-    """Move the log start up; returns how many records this command deleted, and their bytes."""
+    """Advance the log start offset. Return the number of records that this command deleted, and their size in bytes."""
     bytes_before = await context.cleaner.retention.bytes_before(partition, before_offset)
     if before_offset <= partition.log_start_offset:
         return 0, 0
@@ -370,10 +372,10 @@ ROUTES = (
     Route("POST", "/broker/topics", create_topic, Scope("admin"), summary="Create a topic"),
     Route("GET", "/broker/topics", list_topics, Scope("describe"), summary="List topics"),
     Route("GET", "/broker/topics/{topic}", describe_topic, Scope("describe", 0), summary="Describe a topic"),
-    Route("PUT", "/broker/topics/{topic}", change_topic, Scope("admin"), summary="Give a topic more partitions"),
+    Route("PUT", "/broker/topics/{topic}", change_topic, Scope("admin"), summary="Add partitions to a topic"),
     Route("DELETE", "/broker/topics/{topic}", delete_topic, Scope("admin"), summary="Delete a topic"),
-    Route("PUT", "/broker/topics/{topic}/schema", set_schema, Scope("admin"), summary="Have the values of a topic checked"),
-    Route("DELETE", "/broker/topics/{topic}/schema", clear_schema, Scope("admin"), summary="Take any value again"),
-    Route("POST", "/broker/retention", set_retention, Scope("admin"), summary="Set how long records are kept"),
-    Route("POST", "/broker/delete-before", delete_before, Scope("admin"), summary="Delete records below an offset"),
+    Route("PUT", "/broker/topics/{topic}/schema", set_schema, Scope("admin"), summary="Set the schema for a topic's values"),
+    Route("DELETE", "/broker/topics/{topic}/schema", clear_schema, Scope("admin"), summary="Remove a topic's schema"),
+    Route("POST", "/broker/retention", set_retention, Scope("admin"), summary="Set retention limits"),
+    Route("POST", "/broker/delete-before", delete_before, Scope("admin"), summary="Delete records before an offset"),
 )

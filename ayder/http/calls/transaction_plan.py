@@ -1,7 +1,4 @@
-"""The request of a transaction, read one operation after the other.
-
-Owns: the fields of each operation, the scope that it needs. Must not know: how a transaction gets into the log, its answer.
-"""
+"""Defines the body of a transaction request, and validates and authorizes its operations one at a time."""
 
 from __future__ import annotations
 
@@ -39,14 +36,14 @@ _OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
 
 
 class ProduceOperation(GivenRecord, kw_only=True, gc=False):
-    """Append a record; ``expected_offset`` is the one that it must get."""
+    """Append a record. If ``expected_offset`` is given, the record must be assigned that offset."""
 
     topic: str
     expected_offset: _Offset | None = None
 
 
 class PutOperation(GivenValue, kw_only=True, gc=False):
-    """Put a key; ``cas`` is the version that it must have, 0: it must be absent."""
+    """Set a KV key. If ``cas`` is given, the key must have that version; 0 means that it must not exist."""
 
     namespace: str
     cas: _Offset | None = None
@@ -54,7 +51,7 @@ class PutOperation(GivenValue, kw_only=True, gc=False):
 
 
 class DeleteOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """Delete a key; ``cas`` is the version that it must have."""
+    """Delete a KV key. If ``cas`` is given, the key must have that version."""
 
     namespace: str
     key: str | None = None
@@ -63,10 +60,10 @@ class DeleteOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 class CommitOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """Commit an offset; ``expected_offset`` is the committed one that it must replace, null or -1: there must be none.
+    """Commit an offset. If ``expected_offset`` is given, it must be the current committed offset; null or -1 means none.
 
-    With a ``cursor`` of the topic, commit in all partitions what was read before it; ``expected_cursor`` is where the group must
-    read on until then.
+    With a topic ``cursor``, commit everything before the cursor in all partitions. If ``expected_cursor`` is given, it must
+    be the group's current position.
     """
 
     topic: str
@@ -80,21 +77,21 @@ class CommitOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 class AckOperation(AckBody, kw_only=True):
-    """Acknowledge records of a queue; each receipt must hold."""
+    """Acknowledge queue records. Every receipt must still be valid."""
 
     topic: str
     group: str
 
 
 class NackOperation(AckOperation, kw_only=True):
-    """Give records back; without ``delay_ms`` they wait as the queue's ``backoff_ms`` says."""
+    """Release queue records for redelivery. Without ``delay_ms``, the queue's ``backoff_ms`` determines the delay."""
 
     delay_ms: Milliseconds | None = None
     reason: Annotated[str, msgspec.Meta(max_length=MOST_REASON)] = ""
 
 
 class OperationBody(msgspec.Struct, forbid_unknown_fields=True, gc=False):
-    """Exactly one of these."""
+    """One operation. Exactly one of the fields must be given."""
 
     produce: ProduceOperation | None = None
     put: PutOperation | None = None
@@ -105,7 +102,7 @@ class OperationBody(msgspec.Struct, forbid_unknown_fields=True, gc=False):
 
 
 class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
-    """A transaction, in the order in which it is judged and answered."""
+    """A transaction. Its operations are evaluated, and their results returned, in the order given."""
 
     operations: list[OperationBody]
     idempotency_key: str = ""
@@ -113,24 +110,24 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
 
 @attrs.define(slots=True, eq=False)
 class Plan:
-    """The operations of a request, while they are read one after the other."""
+    """Accumulates the validated operations of a transaction request."""
 
     context: Context
     principal: Principal
     idempotency_key: bytes
     operations: list[Operation] = attrs.field(factory=list)
     records: dict[int, list[Record]] = attrs.field(factory=dict)
-    """By partition uid."""
+    """The records to append, by partition uid."""
     values: dict[str, tuple[Topic, list[int], list[bytes]]] = attrs.field(factory=dict)
-    """By name of the topic: numbers of the operations and values of the records."""
+    """For each topic name: the topic, the indexes of its produce operations, and their values for schema validation."""
     ttls_ms: list[int] = attrs.field(factory=list)
-    """Of each key that is changed."""
+    """The time to live of each changed KV key, in operation order."""
     scope: str = ""
-    """What the first operation concerns: the idempotency key counts there."""
+    """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
-    """Why records are given back that were tried for the last time, by number of the operation."""
+    """The reason given by each nack that includes a record on its last attempt, by operation index."""
     key_bytes: int = 0
-    """What the puts add to the key-value store."""
+    """Number of bytes that the puts add to the KV store."""
     _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
     """The encoded run of ``records``, by partition uid."""
     _expanded: int = attrs.field(default=0, init=False)
@@ -140,11 +137,11 @@ class Plan:
 
     @property
     def commits(self) -> tuple[CommitOffset, ...]:
-        """The offsets that are committed."""
+        """The offset commits in the transaction."""
         return tuple(command for one in self.operations if isinstance(one, Commit | CommitAll) for command in one.commands)
 
     def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
-        """Steps (see ``long_work.run_steps``) that read, check and encode the operations. Raises ``AyderError``.
+        """Validate and encode the operations in steps (see ``long_work.run_steps``). Raise ``AyderError`` if one is invalid.
 
         The state may change between steps. That is safe because conditions are evaluated later, when the block is formed.
         """
@@ -157,8 +154,11 @@ class Plan:
         changed = set[Hashable]()
         for number, operation in enumerate(self.operations):
             looks_at, changes = operation.looks_at, operation.changes
-            if not changed.isdisjoint(looks_at):  # the client could not have known what to expect
-                text = f"operation {number}: an earlier one changes what this one depends on"
+            if not changed.isdisjoint(looks_at):  # conditions are evaluated against the state before the transaction
+                text = (
+                    f"operation {number}: its condition depends on something that an earlier operation in this transaction "
+                    "changes"
+                )
                 raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
             changed.update(changes)
             yield 1 + (len(looks_at) + len(changes)) // 4
@@ -171,20 +171,22 @@ class Plan:
         return self._encoded[uid]
 
     def runs(self) -> list[tuple[int, int, bytes]]:
-        """Partition uid, number of records and encoded run, for each partition that gets records."""
+        """Return the partition uid, record count and encoded run for each partition that receives records."""
         return [(uid, len(self.records[uid]), self._run(uid)) for uid in sorted(self.records)]
 
     def _check_limits(self) -> None:
-        """A transaction is evaluated and applied in one step, so the work that it expands to is limited."""
+        """Raise ``AyderError`` if the transaction expands to too much work to evaluate and apply in one step."""
         limit = max_expanded(self.context)
         if self._expanded > limit:
             raise too_many_operations(limit, "; a cursor counts as one for each partition of its topic")
         if self._receipts > 2 * limit or self._receipt_ranges > limit:
-            message = f"a transaction holds at most {2 * limit} receipts, in at most {limit} consecutive ranges: split it"
+            message = (
+                f"a transaction can contain at most {2 * limit} receipts, in at most {limit} consecutive ranges; split this one"
+            )
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_receipts=2 * limit)
 
     def _add_numbered(self, number: int, body: OperationBody) -> None:
-        """Read the operation of that number. Raises ``AyderError``."""
+        """Add an operation. If it is invalid, raise an ``AyderError`` that includes its index, ``number``."""
         self._expanded += 1
         try:
             self._add(body)
@@ -210,7 +212,7 @@ class Plan:
             case [AckOperation() as ack]:
                 self._settle(ack, StepKind.ACK, 0)
             case _:
-                text = f"exactly one of {', '.join(OperationBody.__struct_fields__)} is needed"
+                text = f"exactly one of {', '.join(OperationBody.__struct_fields__)} is required"
                 raise AyderError(ErrorCode.INVALID_REQUEST, text)
 
     def _topic(self, action: str, name: str) -> Topic:
@@ -219,7 +221,9 @@ class Plan:
         topic = self.context.broker.topic(name)
         if topic.storage == ROCKET:
             raise AyderError(
-                ErrorCode.NOT_SUPPORTED, "a rocket topic has no transactions: its records are not in the log", topic=name
+                ErrorCode.NOT_SUPPORTED,
+                "a rocket topic does not support transactions, because its records are not written to the log",
+                topic=name,
             )
         return topic
 
@@ -259,8 +263,8 @@ class Plan:
             self.operations.append(self._commit_all(body, topic))
             return
         if body.partition is None:
-            raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is needed, or a cursor", parameter="partition")
-        self.context.broker.partition(topic, body.partition)  # raises for one that does not exist
+            raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
+        self.context.broker.partition(topic, body.partition)  # raises if the partition does not exist
         commit = CommitBody(topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset)
         command = CommitOffset(topic.topic_id, body.partition, body.group, last_processed(commit))
         expected = body.expected_offset
@@ -270,9 +274,9 @@ class Plan:
 
     def _commit_all(self, body: CommitOperation, topic: Topic) -> CommitAll:
         if body.cursor is None:
-            raise AyderError(ErrorCode.MISSING_FIELDS, "cursor: is needed with expected_cursor", parameter="cursor")
+            raise AyderError(ErrorCode.MISSING_FIELDS, "cursor: is required when expected_cursor is given", parameter="cursor")
         if not isinstance(body.expected_offset, msgspec.UnsetType):
-            raise invalid("expected_offset", "is for one partition; with a cursor say expected_cursor")
+            raise invalid("expected_offset", "applies to a single partition; with a cursor, use expected_cursor instead")
         commit = CommitBody(
             topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset, cursor=body.cursor
         )
@@ -297,18 +301,18 @@ class Plan:
 
     @property
     def has_last_attempt(self) -> bool:
-        """Whether records are given back that were tried for the last time: then ``write_dead_letters`` comes first."""
+        """Whether a nacked record is on its last attempt. If so, call ``write_dead_letters`` before submitting."""
         return bool(self.reasons)
 
     async def write_dead_letters(self) -> None:
-        """Add the dead letters of such records to those that are appended. Raises ``AyderError``."""
+        """Add a dead letter to ``records`` for each nacked record that is on its last attempt. May raise ``AyderError``."""
         context, most = self.context, self.context.config.http.max_produce_body_bytes
         for number, reason in self.reasons.items():
             given_back = self.operations[number]
             assert isinstance(given_back, Settle), given_back
             topic = context.broker.state.catalogue.by_id.get(given_back.queue.topic_id)
             if topic is None:
-                continue  # the operation is refused when it is judged
+                continue  # the operation will be rejected when the transaction is evaluated
             found = await context.queues.last_letters(given_back.queue, topic, given_back.ranges, reason, most)
             into = tuple({uid: None for uid, _ in found.records})
             self.operations[number] = attrs.evolve(given_back, ranges=found.again, buried=found.last, into=into)
@@ -319,10 +323,10 @@ class Plan:
 
 
 def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
-    """A plan without operations yet. Raises ``AyderError`` where the request has none, or too many."""
+    """Return an empty plan for a request. Raise ``AyderError`` if the request has no operations or too many."""
     most = context.config.topics.max_batch_records
     if not body.operations:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "operations: a transaction without any does nothing", parameter="operations")
+        raise AyderError(ErrorCode.MISSING_FIELDS, "operations: must contain at least one operation", parameter="operations")
     if len(body.operations) > most:
         raise too_many_operations(most)
     return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))

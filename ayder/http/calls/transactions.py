@@ -1,9 +1,8 @@
-"""Handler of transactions: several operations on topics, groups and keys that all take effect, or none does.
+"""Handler for transactions, which apply operations on topics, groups, queues and KV keys atomically (ADR 0033).
 
-Owns: the request, the checks that need no look at the log's end, the answer. Must not know: when a transaction is judged, how it
-gets into the log (``broker/transactions.py``).
-
-Each operation is written as its own call takes it, and needs the scope of that call. Source: docs/http/transactions.md; ADR 0033.
+Each operation takes the same fields, and requires the same scope, as the corresponding endpoint. This module makes the checks
+that do not depend on the latest log entries; ``broker/transactions.py`` evaluates the conditions and writes the transaction
+to the log.
 """
 
 from __future__ import annotations
@@ -40,12 +39,12 @@ from ayder.model.queue_steps import StepKind
 __all__ = ["ROUTES", "TransactionBody"]
 
 _OPERATION_BYTES: Final = 64
-"""Headers and columns of one operation in the log, about."""
+"""Approximate number of bytes that one operation's headers and columns take in the log."""
 _decode = msgspec.json.Decoder(TransactionBody).decode
 _encode = msgspec.json.Encoder().encode
 
 
-# -- the answer ---------------------------------------------------------------------------------------------------
+# -- response -----------------------------------------------------------------------------------------------------
 class _Summary(NamedTuple):
     """The parts of a plan that the response needs. The plan itself is not kept, because it holds the records."""
 
@@ -55,10 +54,9 @@ class _Summary(NamedTuple):
 
 
 class _Receipt(WriteReceipt):
-    """The response to a transaction. ``detail`` is a ``_Summary``. Implements ``ResultWaiter``."""
+    """The deferred response to a transaction. It implements ``ResultWaiter``, and its ``detail`` is a ``_Summary``."""
 
     def applied(self, result: Result, log_index: int) -> None:
-        """See ``ResultWaiter``."""
         assert isinstance(result, KvDecided), result
         outcome = decode_outcome(result.outcome)
         error = outcome.error
@@ -73,7 +71,7 @@ class _Receipt(WriteReceipt):
         self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % facts, log_index)
 
     def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
-        """What each operation did, in their order."""
+        """Return the result of each operation, in request order."""
         found = list[dict[str, object]]()
         placed, changed = iter(offsets), iter(zip(result.versions, self.detail.ttls_ms, strict=True))
         now_ms = result.log_time_ms + self.context.broker.state.timestamps.correction_ms
@@ -98,9 +96,9 @@ class _Receipt(WriteReceipt):
         return found
 
 
-# -- the call -----------------------------------------------------------------------------------------------------
+# -- request ------------------------------------------------------------------------------------------------------
 def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/transaction``."""
+    """Handle ``POST /broker/transaction``."""
     demand_ready(context)
     if len(request.body) > MAX_INLINE_BYTES:
         return Work(partial(_decode_large, context, request))
@@ -135,7 +133,7 @@ def _answer(context: Context, request: Request, plan: Plan) -> Answer:
 
 
 def _use(context: Context, request: Request, plan: Plan) -> Use:
-    """The use of the idempotency key: it counts within the topic or namespace of the first operation."""
+    """Return the request's idempotency key and digest. The key is scoped to the first operation's topic or namespace."""
     if not plan.idempotency_key:
         return NO_USE
     digest = hashlib.blake2b(request.body, digest_size=DIGEST_BYTES).digest()
@@ -146,7 +144,11 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
 
 
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use, room: tuple[CommitOffset, ...]) -> Response:
-    """Do what must come before the first transaction, for a new group, or for values that a schema decides on."""
+    """Do the preparation that requires waiting, then submit the transaction.
+
+    As needed, this raises the feature level, removes obsolete groups, validates values against schemas and builds dead
+    letters.
+    """
     broker = context.broker
     for command in context.node.levels.demand(TRANSACTIONS_LEVEL):
         await broker.execute(command)
@@ -160,12 +162,12 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use, roo
 
 
 async def _check_values(context: Context, plan: Plan) -> None:
-    """Check the values for topics with a schema; again, if one changes meanwhile. Raises ``AyderError``."""
+    """Validate values against their topics' schemas, again if a schema changes meanwhile. Raise ``AyderError`` on a mismatch."""
     checked_by: dict[str, TopicSchema] = {}
     while unchecked := [one for one in plan.values.values() if one[0].schema not in (None, checked_by.get(one[0].name))]:
         for topic, numbers, values in unchecked:
             if topic.schema is None:
-                continue  # it was removed while an earlier topic was checked
+                continue  # the schema was removed while an earlier topic was being checked
             checked_by[topic.name] = topic.schema
             try:
                 await context.schema_check.check_all(topic.schema, values)
@@ -176,7 +178,7 @@ async def _check_values(context: Context, plan: Plan) -> None:
 
 
 def _is_known(context: Context, use: Use) -> bool:
-    """Whether this is a repetition: then the first use stands, whatever schema the topic has by now."""
+    """Return whether the request is a retry. A retry gets the original result, even if a topic's schema has since changed."""
     try:
         return first_outcome(context.kv.store, use, context.broker.now_ms()) is not None
     except KvDamaged:
@@ -197,6 +199,6 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
 ROUTES = (
     Route(
         "POST", "/broker/transaction", transaction, Scope("transact"), Body.ACTIONS,
-        "Append records, change keys and commit offsets, all or nothing",
+        "Append records, change KV keys and commit offsets atomically",
     ),
 )  # fmt: skip
