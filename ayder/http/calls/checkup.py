@@ -30,22 +30,22 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     async def run() -> Response:
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
-        facts = await trio.to_thread.run_sync(machine_info, config)
+        machine = await trio.to_thread.run_sync(machine_info, config)
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
         about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
         access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
-        return json_response({**about, **facts, **access, "members": members}, headers=_NO_STORE)
+        return json_response({**about, **machine, **access, "members": members}, headers=_NO_STORE)
 
     return Work(run)
 
 
 def _member(name: str, peer: PeerStatus) -> dict[str, object]:
-    spoken = peer.newest_version
+    peer_version = peer.newest_version
     return {
         "node_id": name,
         "connected": peer.connected,
         "refusal": peer.refusal or None,
-        "older_release": bool(spoken) and spoken < NEWEST_VERSION,
+        "older_release": bool(peer_version) and peer_version < NEWEST_VERSION,
         "clock_ahead_ms": None if peer.clocks is None else _ahead_ms(peer.clocks),
     }
 

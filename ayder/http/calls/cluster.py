@@ -21,7 +21,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Role
 from ayder.raft.progress import ProgressState
 
-__all__ = ["ROUTES", "TransferBody", "demand_leader", "joined", "known_nodes"]
+__all__ = ["ROUTES", "TransferBody", "format_address", "known_nodes", "require_leader"]
 
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
@@ -42,7 +42,7 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
     names = known_nodes(context)
     members = consensus.membership
     state = context.broker.state
-    facts = {
+    details = {
         "epoch": context.broker.membership_epoch,
         "joint_active": members.is_joint,
         "voters_old_mask": _mask(names, members.outgoing or members.voters),
@@ -51,9 +51,9 @@ def membership(context: Context, _request: Request, _parameters: tuple[bytes, ..
         "node_count": len(names),
         "applied_index": state.applied_index,
         "state_hash": state.state_hash.hex(),
-        "nodes": [_described(context, index, name) for index, name in enumerate(names)],
+        "nodes": [_node_details(context, index, name) for index, name in enumerate(names)],
     }
-    return json_response({"ok": True, "membership": facts}, headers=_NO_STORE)
+    return json_response({"ok": True, "membership": details}, headers=_NO_STORE)
 
 
 def known_nodes(context: Context) -> list[NodeId]:
@@ -66,7 +66,7 @@ def _mask(names: list[NodeId], chosen: tuple[NodeId, ...]) -> int:
     return sum(1 << index for index, name in enumerate(names) if name in chosen)
 
 
-def _described(context: Context, index: int, name: NodeId) -> dict[str, object]:
+def _node_details(context: Context, index: int, name: NodeId) -> dict[str, object]:
     consensus, http = context.broker.driver.consensus, context.config.http
     member = context.config.cluster.member(name)
     added = next((one for one in consensus.membership.addresses if one.node_id == name), None)
@@ -78,11 +78,11 @@ def _described(context: Context, index: int, name: NodeId) -> dict[str, object]:
             "priority": added.priority,
         }
     elif member is None:
-        own = joined(http.host, http.port)
+        own = format_address(http.host, http.port)
         scheme = "https" if http.tls_certificate else "http"
         where = {"advertise_addr": None, "http_addr": own, "http_url": f"{scheme}://{own}", "priority": 10}
     else:
-        where = _configured(member)
+        where = _configured_addresses(member)
     return {
         "index": index,
         "node_id": name,
@@ -93,38 +93,41 @@ def _described(context: Context, index: int, name: NodeId) -> dict[str, object]:
     }
 
 
-def _configured(member: MemberConfig) -> dict[str, object]:
+def _configured_addresses(member: MemberConfig) -> dict[str, object]:
     return {
-        "advertise_addr": joined(member.host, member.raft_port),
-        "http_addr": joined(*member.client_address),
+        "advertise_addr": format_address(member.host, member.raft_port),
+        "http_addr": format_address(*member.client_address),
         "http_url": member.client_url,
         "priority": member.priority,
     }
 
 
-def joined(host: str, port: int) -> str:
+def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
-    demand_leader(context)
+    require_leader(context)
     consensus = context.broker.driver.consensus
-    standing = [{**_named(context, index, name), **_standing(context, name)} for index, name in enumerate(known_nodes(context))]
-    return json_response({"ok": True, "leader": consensus.node_id, "nodes": standing}, headers=_NO_STORE)
+    statuses = [
+        {**_node_summary(context, index, name), **_replication_status(context, name)}
+        for index, name in enumerate(known_nodes(context))
+    ]
+    return json_response({"ok": True, "leader": consensus.node_id, "nodes": statuses}, headers=_NO_STORE)
 
 
-def _named(context: Context, index: int, name: NodeId) -> dict[str, object]:
-    facts = _described(context, index, name)
-    roles = {"leader": facts["is_leader"], "voter": facts["is_voter"], "learner": facts["is_learner"]}
+def _node_summary(context: Context, index: int, name: NodeId) -> dict[str, object]:
+    details = _node_details(context, index, name)
+    roles = {"leader": details["is_leader"], "voter": details["is_voter"], "learner": details["is_learner"]}
     return {
         "node_id": name,
-        "http_url": facts["http_url"],
+        "http_url": details["http_url"],
         "role": next((role for role, holds in roles.items() if holds), "none"),
     }
 
 
-def _standing(context: Context, name: NodeId) -> dict[str, object]:
+def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
     """Return whether the leader can reach a node, and by how many log entries the node lags."""
     consensus = context.broker.driver.consensus
     if name == consensus.node_id:
@@ -155,7 +158,7 @@ def _is_silent(context: Context, name: NodeId) -> bool:
     return (lead.now - lead.progress[name].last_contact) * raft.tick_ms > 2 * raft.election_timeout_ms
 
 
-def demand_leader(context: Context) -> None:
+def require_leader(context: Context) -> None:
     """Raise ``AyderError`` (not_leader, no_quorum) unless this node is the leader and has applied its log."""
     broker = context.broker
     if broker.driver.consensus.role is not Role.LEADER or not broker.driver.ready:
@@ -167,18 +170,18 @@ def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...])
     """Handle ``POST /ha/transfer``. The response is sent once the new leader is known."""
     body: TransferBody = decode_json(_decode_transfer, request.body or b"{}")
     consensus = context.broker.driver.consensus
-    demand_leader(context)
-    wanted = None if body.node_id is msgspec.UNSET else body.node_id
-    if wanted is not None and wanted not in consensus.voters:
+    require_leader(context)
+    requested = None if body.node_id is msgspec.UNSET else body.node_id
+    if requested is not None and requested not in consensus.voters:
         raise invalid("node_id", f"must be one of the voters: {', '.join(consensus.voters)}")
-    return Work(partial(_transfer, context, wanted))
+    return Work(partial(_transfer, context, requested))
 
 
-async def _transfer(context: Context, wanted: NodeId | None) -> Response:
+async def _transfer(context: Context, requested: NodeId | None) -> Response:
     driver, consensus = context.broker.driver, context.broker.driver.consensus
-    if wanted != consensus.node_id:
+    if requested != consensus.node_id:
         term = consensus.current_term
-        target = consensus.transfer_leadership(wanted)
+        target = consensus.transfer_leadership(requested)
         driver.advance()
         with trio.move_on_after(3 * context.config.raft.election_timeout_ms / 1000):
             while consensus.transfer_to == target or consensus.leader_id is None:

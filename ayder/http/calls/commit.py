@@ -41,7 +41,16 @@ from ayder.model.commands import GROUPS_LEVEL, CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, check_name, partition_of
 
-__all__ = ["ROUTES", "CommitBody", "last_processed", "make_room", "max_expanded", "position_of", "remember_start", "up_to_cursor"]
+__all__ = [
+    "ROUTES",
+    "CommitBody",
+    "cursor_commits",
+    "enable_start_commits",
+    "group_evictions",
+    "last_processed",
+    "max_expanded",
+    "position_of",
+]
 
 logger = logging.getLogger("ayder.groups")
 
@@ -87,16 +96,16 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
     bodies = body if isinstance(body, list) else [body]
     if not bodies:
         raise AyderError(ErrorCode.MISSING_FIELDS, "the array is empty; send at least one commit")
-    asked = list[list[_Commit]]()
-    steps = _expand(context, request.principal, bodies, asked)
+    requested = list[list[_Commit]]()
+    steps = _expand(context, request.principal, bodies, requested)
     if run_first_steps(steps):
-        return _submit(context, body, asked)
+        return _submit(context, body, requested)
 
     async def finish() -> Response:
         await run_steps(steps)
         demand_ready(context)
-        _require_same_epochs(context, asked)
-        return await response_of(_submit(context, body, asked))
+        _require_same_epochs(context, requested)
+        return await response_of(_submit(context, body, requested))
 
     return Work(finish)
 
@@ -110,12 +119,12 @@ def max_expanded(context: Context) -> int:
     return max(_MAX_EXPANDED, context.config.topics.max_batch_records)
 
 
-def _expand(context: Context, principal: Principal, bodies: list[CommitBody], asked: list[list[_Commit]]) -> Iterator[int]:
+def _expand(context: Context, principal: Principal, bodies: list[CommitBody], requested: list[list[_Commit]]) -> Iterator[int]:
     """Validate each body and append its commits to ``asked``, yielding the cost of each step. Raise ``AyderError`` if invalid."""
     count, limit = 0, max_expanded(context)
     for body in bodies:
-        asked.append(_commits(context, principal, body))
-        count += len(asked[-1])
+        requested.append(_commits(context, principal, body))
+        count += len(requested[-1])
         if count > limit:
             raise AyderError(
                 ErrorCode.PAYLOAD_TOO_LARGE,
@@ -123,51 +132,51 @@ def _expand(context: Context, principal: Principal, bodies: list[CommitBody], as
                 "several requests",
                 max_operations=limit,
             )
-        yield 2 * len(asked[-1])
+        yield 2 * len(requested[-1])
 
 
-def _require_same_epochs(context: Context, asked: list[list[_Commit]]) -> None:
+def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> None:
     """Raise ``AyderError`` if a rocket topic was deleted, or began a new epoch, after its commits were checked."""
-    for first, *_ in asked:
+    for first, *_ in requested:
         if isinstance(first.partition, RocketPartition):
             topic = context.broker.topic(first.topic.name)
             partitions = topic_cursors(context, topic).partitions
             demand_epoch(first.partition.epoch, partitions[0])
 
 
-def _submit(context: Context, body: CommitBody | list[CommitBody], asked: list[list[_Commit]]) -> Answer:
-    commits = [one for of_body in asked for one in of_body]
+def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
+    commits = [one for body_commits in requested for one in body_commits]
     commands = tuple([one.command for one in commits])
-    removed = make_room(context, commands)
+    removed = group_evictions(context, commands)
     kinds = {one.topic.storage == ROCKET for one in commits}
     if len(kinds) > 1:
         raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
     if kinds == {True}:
-        ignored = _ignored(commands, context.rocket.commit(_moving(commands)))
-        return _answer(body, _results(asked, ignored), batch_id=0, durable=False)
+        ignored = _ignored(commands, context.rocket.commit(_effective(commands)))
+        return _response(body, _results(requested, ignored), batch_id=0, durable=False)
 
     async def run() -> Response:
         moved, log_index = [], context.broker.applied_index
-        if moving := _moving(commands):
-            remember_start(context, moving)
+        if moving := _effective(commands):
+            enable_start_commits(context, moving)
             result, log_index = await context.broker.execute(CommitOffsets((*removed, *moving)))
             assert isinstance(result, Committed), result
             moved = list(result.moved[len(removed) :])
-        return _answer(body, _results(asked, _ignored(commands, moved)), batch_id=log_index)
+        return _response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index)
 
     return Work(run)
 
 
-def _answer(body: CommitBody | list[CommitBody], results: list[dict[str, object]], **facts: object) -> Response:
+def _response(body: CommitBody | list[CommitBody], results: list[dict[str, object]], **fields: object) -> Response:
     if isinstance(body, CommitBody):
-        return json_response({**results[0], **facts})
-    return json_response({"ok": True, "results": results, **facts})
+        return json_response({**results[0], **fields})
+    return json_response({"ok": True, "results": results, **fields})
 
 
-def _results(asked: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, object]]:
+def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, object]]:
     """Return one result for each commit in the request. A cursor counts as ignored only if no partition's offset moved."""
     flags, results = iter(ignored), []
-    for commits in asked:
+    for commits in requested:
         result: dict[str, object] = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
         if any(one.adjusted for one in commits):
             result["adjusted"] = True
@@ -177,7 +186,7 @@ def _results(asked: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, 
     return results
 
 
-def _is_end(body: CommitBody, partition: Partition) -> bool:
+def _commits_high_watermark(body: CommitBody, partition: Partition) -> bool:
     """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
 
     Clients of the C implementation commit the offset that they will read next, meaning that all earlier records are
@@ -195,7 +204,7 @@ def _is_end(body: CommitBody, partition: Partition) -> bool:
     return True
 
 
-def remember_start(context: Context, commits: Sequence[CommitOffset]) -> None:
+def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> None:
     """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
     if any(one.offset == AT_START for one in commits):
         try:
@@ -204,7 +213,7 @@ def remember_start(context: Context, commits: Sequence[CommitOffset]) -> None:
             return  # such groups are forgotten until the last old node is upgraded
 
 
-def _moving(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
+def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
     """Return the commits that can have an effect. A ``next_offset`` of 0 without ``reset`` has none: every group starts there."""
     return tuple(one for one in commits if one.offset >= 0 or one.reset)
 
@@ -221,7 +230,7 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
     name = check_name("topic", body.topic)
     principal.require("consume", name)
     if body.cursor is not None:
-        return up_to_cursor(context, body, context.broker.topic(name), body.cursor)
+        return cursor_commits(context, body, context.broker.topic(name), body.cursor)
     offset = last_processed(body)
     topic = context.broker.topic(name)
     partition = context.broker.partition(topic, _partition_number(body))
@@ -229,11 +238,11 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
         partition = context.rocket.partition(topic, partition_of(partition.uid))
     if body.epoch:
         demand_epoch(body.epoch, partition)
-    adjusted = _is_end(body, partition)
+    adjusted = _commits_high_watermark(body, partition)
     return [_Commit(_commit_offset(body, topic, partition, offset - adjusted), topic, partition, adjusted)]
 
 
-def up_to_cursor(context: Context, body: CommitBody, topic: Topic, cursor: str) -> list[_Commit]:
+def cursor_commits(context: Context, body: CommitBody, topic: Topic, cursor: str) -> list[_Commit]:
     """Return one commit per partition, marking all records before ``cursor`` as processed. Raise ``AyderError`` if invalid."""
     if body.partition not in (None, NO_PARTITION) or (body.offset, body.next_offset, body.epoch) != (None, None, None):
         raise invalid("cursor", "covers all partitions, so it cannot be combined with partition, offset, next_offset or epoch")
@@ -277,7 +286,7 @@ def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset:
     return CommitOffset(topic.topic_id, number, body.group, offset, body.reset)
 
 
-def make_room(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
+def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
     """Return the commits that remove obsolete groups, so that the new groups in ``commits`` fit within ``topics.max_groups``.
 
     A group is obsolete if it would read the same records as a new group. The number of groups is limited because all of them
@@ -285,16 +294,16 @@ def make_room(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[Comm
     """
     sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
     new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
-    most = context.config.topics.max_groups
-    surplus = len(sealed) + len(rocket) + len(new) - most if new else 0
-    outlived = outlived_groups(context.broker.state, surplus) if surplus > 0 else {}
-    if len(outlived) < surplus:
+    max_groups = context.config.topics.max_groups
+    surplus = len(sealed) + len(rocket) + len(new) - max_groups if new else 0
+    obsolete = outlived_groups(context.broker.state, surplus) if surplus > 0 else {}
+    if len(obsolete) < surplus:
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
-            f"the limit of {most} consumer groups is reached; delete unused groups or raise topics.max_groups",
-            max_groups=most,
+            f"the limit of {max_groups} consumer groups is reached; delete unused groups or raise topics.max_groups",
+            max_groups=max_groups,
         )
-    return tuple(one for group, offsets in outlived.items() for one in removal(group, offsets))
+    return tuple(one for group, offsets in obsolete.items() for one in removal(group, offsets))
 
 
 def last_processed(body: CommitBody) -> int:

@@ -20,7 +20,7 @@ from ayder.http.messages import Answer, Headers, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["FILES", "ROUTES", "greets_browser"]
+__all__ = ["FILES", "ROUTES", "browser_redirect"]
 
 _FOLDER: Final = Path(__file__).parent.parent / "console"
 _TYPES: Final = {
@@ -65,7 +65,7 @@ def console_page(_context: Context, request: Request, _parameters: tuple[bytes, 
     """Handle ``GET /console/``. Redirect a path without the trailing slash, which would break the page's relative links."""
     if not request.path.endswith(b"/"):
         return Response(308, headers=((b"location", b"console/"),), content_type=b"")
-    return _served(FILES[_PAGE], request)
+    return _file_response(FILES[_PAGE], request)
 
 
 def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -73,17 +73,17 @@ def console_file(_context: Context, request: Request, parameters: tuple[bytes, .
     file = FILES.get(parameters[0].decode("latin-1"))
     if file is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "the console has no such file")
-    return _served(file, request)
+    return _file_response(file, request)
 
 
-def _served(file: _File, request: Request) -> Response:
+def _file_response(file: _File, request: Request) -> Response:
     held = [tag.strip().removeprefix(b"W/") for tag in request.headers.get(b"if-none-match", b"").split(b",")]
     if file.etag in held or b"*" in held:
         return Response(304, headers=file.headers, content_type=b"")
     return Response(200, file.body, file.content_type, file.headers)
 
 
-def greets_browser(request: Request) -> Response | None:
+def browser_redirect(request: Request) -> Response | None:
     """Return a redirect to the console if a browser requests ``/``, or ``None`` for any other request."""
     if request.path != b"/" or request.method not in ("GET", "HEAD") or b"text/html" not in request.headers.get(b"accept", b""):
         return None

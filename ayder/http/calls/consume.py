@@ -34,7 +34,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 from ayder.model.rfc3339 import parse_time
 
-__all__ = ["ROUTES", "ReadOptions", "page_answer", "page_type", "polled", "position_of", "read_options"]
+__all__ = ["ROUTES", "ReadOptions", "long_poll", "page_response", "page_type", "position_of", "read_options"]
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
@@ -149,27 +149,27 @@ def _read_here(
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
         if page is not None and (page.slices or not options.wait_ms):
-            return _answer(reader, start, page)
+            return _response(reader, start, page)
     return Work(lambda: _fetch(reader))
 
 
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     options, partition, fetcher = reader.options, reader.partition, reader.context.fetcher
-    page = await polled(
+    page = await long_poll(
         reader.context,
         options.wait_ms,
         partition,
         lambda: fetcher.fetch(partition, start, options.limit, options.max_bytes),
         lambda deadline: fetcher.wait_for_records(partition, max(start, partition.log_start_offset), deadline),
     )
-    return await response_of(_answer(reader, start, page))
+    return await response_of(_response(reader, start, page))
 
 
 P = TypeVar("P", Page, TopicPage)
 
 
-async def polled(
+async def long_poll(
     context: Context,
     wait_ms: int,
     partition: Partition,
@@ -184,8 +184,8 @@ async def polled(
     deadline = trio.current_time() + min(wait_ms, context.config.http.max_long_poll_ms) / 1000
     while True:
         page = await read()
-        is_over = trio.current_time() >= deadline or not context.fetcher.is_live(partition) or context.broker.shutting_down
-        if is_over or not page.is_empty:
+        finished = trio.current_time() >= deadline or not context.fetcher.is_live(partition) or context.broker.shutting_down
+        if finished or not page.is_empty:
             return page
         await wait(deadline)
 
@@ -208,7 +208,7 @@ def _start_in_memory(reader: _Reader) -> int | None:
     options, partition = reader.options, reader.partition
     if options.offset is not None:
         if not reader.skips:
-            _check_not_below(partition, options.offset)
+            _require_retained(partition, options.offset)
         return options.offset
     if not options.start:
         return partition.log_start_offset if reader.committed is None else reader.committed + 1
@@ -251,7 +251,7 @@ def _parse_time(text: str) -> int:
         ) from None
 
 
-def _check_not_below(partition: Partition, offset: int) -> None:
+def _require_retained(partition: Partition, offset: int) -> None:
     if offset < partition.log_start_offset:
         raise AyderError(
             ErrorCode.OFFSET_OUT_OF_RANGE,
@@ -263,15 +263,15 @@ def _check_not_below(partition: Partition, offset: int) -> None:
 
 
 # -- response -----------------------------------------------------------------------------------------------------
-def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
+def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
     options, partition = reader.options, reader.partition
     epoch = ""
     if isinstance(partition, RocketPartition):
         epoch = partition.epoch
         demand_epoch(epoch, partition)  # the epoch may have ended during a long poll
-    skipped = page.start_offset if page.start_offset > asked else None
+    skipped = page.start_offset if page.start_offset > requested else None
     if skipped is not None and options.offset is not None and not reader.skips:
-        _check_not_below(reader.partition, options.offset)  # retention moved the log start during this read
+        _require_retained(reader.partition, options.offset)  # retention moved the log start during this read
     content_type, fields = page_type(reader.accept), b""
     headers: Headers = ()
     if content_type != JSON:
@@ -287,10 +287,10 @@ def _answer(reader: _Reader, asked: int, page: Page) -> Response | Work:
         if epoch:
             extra += b',"epoch":"%b"' % epoch.encode()
         fields = page_fields(page, reader.committed, extra)
-    return page_answer(reader.context, reader.topic, [page], content_type, headers, fields, b64=options.b64)
+    return page_response(reader.context, reader.topic, [page], content_type, headers, fields, b64=options.b64)
 
 
-def page_answer(
+def page_response(
     context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
 ) -> Response | Work:
     """Return a response with the records of ``parts``. ``fields`` is passed to ``render``.

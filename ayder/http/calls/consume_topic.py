@@ -17,7 +17,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
 from ayder.http.awaiting import response_of
-from ayder.http.calls.consume import ReadOptions, page_answer, page_type, polled, position_of, read_options
+from ayder.http.calls.consume import ReadOptions, long_poll, page_response, page_type, position_of, read_options
 from ayder.http.calls.tail import tail_response
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.cursors import TopicCursors
@@ -72,15 +72,15 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
             place = _CURSOR_HEADER if resumed else "cursor"
             start: TopicPosition | None = cursors.position(cursor, place, may_be_ahead=options.local)
         else:
-            start = None if options.start else _behind_commits(context, topic, cursors, group)
+            start = None if options.start else _committed_position(context, topic, cursors, group)
         if group and context.config.topics.group_idle_ms:
             context.node.group_reads(group)
-        return _answer(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
+        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
 
     return read() if options.local else linearizable(context, read)
 
 
-def _behind_commits(context: Context, topic: Topic, cursors: TopicCursors, group: str) -> TopicPosition:
+def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, group: str) -> TopicPosition:
     """Return the position after the group's committed offsets. Partitions without a commit begin at the log start."""
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
     start = start_of(cursors.partitions)
@@ -90,10 +90,10 @@ def _behind_commits(context: Context, topic: Topic, cursors: TopicCursors, group
     )
 
 
-def _answer(reader: _Reader) -> Response | Work:
+def _respond(reader: _Reader) -> Response | Work:
     context, start, options = reader.context, reader.start, reader.options
     if start is not None and not options.local:
-        _demand_not_beyond(reader.cursors, start)
+        _require_not_beyond_end(reader.cursors, start)
     if reader.accept and wants_stream(reader.accept):
         if not context.broker.driver.ready:
             raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
@@ -105,7 +105,7 @@ def _answer(reader: _Reader) -> Response | Work:
     return Work(lambda: _fetch(reader))
 
 
-def _demand_not_beyond(cursors: TopicCursors, start: TopicPosition) -> None:
+def _require_not_beyond_end(cursors: TopicCursors, start: TopicPosition) -> None:
     """Raise ``AyderError`` if ``start`` is beyond the end of a partition. Waiting there would silently skip records."""
     for partition, offset in zip(cursors.partitions, start.offsets, strict=False):
         if offset > partition.next_offset:
@@ -131,7 +131,7 @@ async def _start(reader: _Reader) -> TopicPosition:
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
-    page = await polled(
+    page = await long_poll(
         reader.context,
         reader.options.wait_ms,
         partitions[0],
@@ -150,23 +150,25 @@ async def _tail(reader: _Reader) -> Response:
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     """Return the response for a page. Its metadata goes into the body for JSON, and into headers for other formats."""
     cursors, options = reader.cursors, reader.options
-    facts: dict[str, object] = {
+    metadata: dict[str, object] = {
         "count": page.count,
         "next_cursor": cursors.cursor(page.reached).decode(),
         "truncated": page.truncated,
     }
     if page.skipped:
-        facts["skipped"] = [{"partition": one[0], "from": one[1], "log_start_offset": one[2]} for one in page.skipped]
+        metadata["skipped"] = [{"partition": one[0], "from": one[1], "log_start_offset": one[2]} for one in page.skipped]
     if options.local:
-        facts["as_of_index"] = reader.context.broker.applied_index
+        metadata["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:
         demand_epoch(cursors.epoch, cursors.partitions[0])  # the epoch may have ended during a long poll
-        facts["epoch"] = cursors.epoch
+        metadata["epoch"] = cursors.epoch
     content_type = page_type(reader.accept)
     if content_type == JSON:
-        return page_answer(reader.context, reader.topic, page.parts, JSON, (), msgspec.json.encode(facts)[1:], b64=options.b64)
-    headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in facts.items()])
-    return page_answer(reader.context, reader.topic, page.parts, content_type, headers, b"", b64=options.b64)
+        return page_response(
+            reader.context, reader.topic, page.parts, JSON, (), msgspec.json.encode(metadata)[1:], b64=options.b64
+        )
+    headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in metadata.items()])
+    return page_response(reader.context, reader.topic, page.parts, content_type, headers, b"", b64=options.b64)
 
 
 def _header(value: object) -> bytes:

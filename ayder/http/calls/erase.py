@@ -29,8 +29,8 @@ from ayder.streams.continuous.outputs import keys_of_rows, output_topics
 
 __all__ = ["ROUTES", "EraseBody"]
 
-_MOST_KEYS: Final = 100
-_EXPIRY_LOOK_S, _EXPIRY_LOOKS = 0.05, 100
+_MAX_KEYS: Final = 100
+_EXPIRY_POLL_S, _EXPIRY_POLLS = 0.05, 100
 _ARCHIVE_HOURS: Final = 24
 """Time, in hours, that rewriting a large archive may take. It is reported as ``archive_hours``."""
 
@@ -45,9 +45,9 @@ class StoredKey(msgspec.Struct, forbid_unknown_fields=True):
 class EraseBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /broker/erase``: record keys with their topics (``"*"`` for all topics), and KV keys in ``stored``."""
 
-    keys: Annotated[list[Annotated[str, msgspec.Meta(min_length=1)]], msgspec.Meta(max_length=_MOST_KEYS)] = []
+    keys: Annotated[list[Annotated[str, msgspec.Meta(min_length=1)]], msgspec.Meta(max_length=_MAX_KEYS)] = []
     topics: Literal["*"] | list[str] = []
-    stored: Annotated[list[StoredKey], msgspec.Meta(max_length=_MOST_KEYS)] = []
+    stored: Annotated[list[StoredKey], msgspec.Meta(max_length=_MAX_KEYS)] = []
 
 
 _decode = msgspec.json.Decoder(EraseBody).decode
@@ -70,7 +70,7 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
     async def run() -> Response:
         deleted = {context.kv.stored_key(*one): await _delete(context, *one) for one in stored}
-        return json_response(_facts(context, await context.node.eraser.begin(keys, topic_ids, deleted=deleted)))
+        return json_response(_erasure_status(context, await context.node.eraser.begin(keys, topic_ids, deleted=deleted)))
 
     return Work(run)
 
@@ -84,10 +84,10 @@ async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
     if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
         stored = context.kv.stored_key(namespace, key)
         with suppress(KvDamaged):
-            for _ in range(_EXPIRY_LOOKS):
+            for _ in range(_EXPIRY_POLLS):
                 if broker.state.kv.recall(stored) is None:
                     break
-                await trio.sleep(_EXPIRY_LOOK_S)
+                await trio.sleep(_EXPIRY_POLL_S)
     return index
 
 
@@ -115,10 +115,10 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
                 "its records instead"
             )
             raise AyderError(ErrorCode.NOT_SUPPORTED, text, topic=topic.name)
-    return _with_fed_topics(context, [topic.topic_id for topic in topics])
+    return _with_downstream_topics(context, [topic.topic_id for topic in topics])
 
 
-def _with_fed_topics(context: Context, topic_ids: list[int]) -> list[int]:
+def _with_downstream_topics(context: Context, topic_ids: list[int]) -> list[int]:
     """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
     state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
     feeds = defaultdict[int, list[str]](list)
@@ -137,19 +137,19 @@ def _with_fed_topics(context: Context, topic_ids: list[int]) -> list[int]:
 def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/erase/{id}``: report which members have completed the erasure."""
 
-    def look() -> Response:
+    def read() -> Response:
         number = int(parameters[0]) if parameters[0].isdigit() and len(parameters[0]) < 20 else 0
         for erasure in context.broker.state.erasures.known:
             if erasure.index == number:
-                return json_response(_facts(context, erasure))
+                return json_response(_erasure_status(context, erasure))
         raise AyderError(
             ErrorCode.ERASURE_NOT_FOUND, "there is no such erasure, or it completed long ago and is no longer tracked"
         )
 
-    return linearizable(context, look)
+    return linearizable(context, read)
 
 
-def _facts(context: Context, erasure: Erasure) -> dict[str, object]:
+def _erasure_status(context: Context, erasure: Erasure) -> dict[str, object]:
     catalogue, archive = context.broker.state.catalogue, context.node.archive
     members = {name: index >= erasure.index for name, index in context.node.eraser.reached().items()}
     topic_ids = dict.fromkeys(map(topic_of, erasure.ends))

@@ -20,7 +20,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.auth import Principal
-from ayder.http.calls.commit import remember_start
+from ayder.http.calls.commit import enable_start_commits
 from ayder.http.calls.consume import position_of
 from ayder.http.calls.name_pages import NamePage, name_page
 from ayder.http.calls.name_scans import scan_names
@@ -35,7 +35,7 @@ from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_o
 __all__ = ["ROUTES", "ResetBody"]
 
 _MAX_PARTITION: Final = (1 << 31) - 1
-_UIDS_AT_ONCE: Final = 4096
+_UIDS_PER_SLICE: Final = 4096
 
 
 class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -110,9 +110,9 @@ async def _group(context: Context, principal: Principal, name: str) -> Response:
     total, encoded = 0, []
     for topic_id in sorted(topic_ids):
         if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
-            facts, lag = _topic_facts(context, name, topic)
+            status, lag = _topic_status(context, name, topic)
             total += lag
-            encoded += [msgspec.json.encode(facts)[1:-1]] if facts else []
+            encoded += [msgspec.json.encode(status)[1:-1]] if status else []
         if time_slice.is_over:
             await time_slice.next()
     if not encoded:
@@ -141,8 +141,8 @@ async def _commits_by_topic(context: Context, group: str, time_slice: TimeSlice)
     """Return the number of partitions in which the group has committed, by topic id."""
     counts: dict[int, int] = {}
     uids = _committed_uids(context, group)
-    for start in range(0, len(uids), _UIDS_AT_ONCE):
-        for topic_id in map(topic_of, uids[start : start + _UIDS_AT_ONCE]):
+    for start in range(0, len(uids), _UIDS_PER_SLICE):
+        for topic_id in map(topic_of, uids[start : start + _UIDS_PER_SLICE]):
             counts[topic_id] = counts.get(topic_id, 0) + 1
         if time_slice.is_over:
             await time_slice.next()
@@ -163,19 +163,19 @@ async def _describable(context: Context, principal: Principal, topic_ids: Iterab
     return allowed
 
 
-def _topic_facts(context: Context, group: str, topic: Topic) -> tuple[list[dict[str, object]], int]:
+def _topic_status(context: Context, group: str, topic: Topic) -> tuple[list[dict[str, object]], int]:
     """Return the group's position in each partition, and its total lag. Empty partitions without a commit are omitted."""
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
     offsets, shown, total = groups.committed.get(group, {}), [], 0
     for number in range(len(topic.partitions)):
-        facts, lag = _partition_facts(context, group, topic, number)
+        status, lag = _partition_status(context, group, topic, number)
         total += lag
         if lag or partition_uid(topic.topic_id, number) in offsets:
-            shown.append(facts)
+            shown.append(status)
     return shown, total
 
 
-def _partition_facts(context: Context, group: str, topic: Topic, number: int) -> tuple[dict[str, object], int]:
+def _partition_status(context: Context, group: str, topic: Topic, number: int) -> tuple[dict[str, object], int]:
     state = context.broker.state
     partition, groups = topic.partitions[number], state.groups
     if topic.storage == ROCKET:
@@ -183,7 +183,7 @@ def _partition_facts(context: Context, group: str, topic: Topic, number: int) ->
     committed = groups.get(group, partition.uid)
     at_ms = groups.committed_at.get(group, {}).get(partition.uid)
     lag = partition.lag(AT_START if committed is None else committed)
-    facts: dict[str, object] = {
+    status: dict[str, object] = {
         "topic": topic.name,
         "partition": number,
         "committed_offset": committed,
@@ -192,7 +192,7 @@ def _partition_facts(context: Context, group: str, topic: Topic, number: int) ->
         "high_watermark": partition.next_offset,
         "lag": lag,
     }
-    return facts, lag
+    return status, lag
 
 
 # -- reset and remove ---------------------------------------------------------------------------------------------
@@ -229,7 +229,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
     if topic.storage == ROCKET:
         context.rocket.commit(commits)
         return 0
-    remember_start(context, commits)
+    enable_start_commits(context, commits)
     _, log_index = await context.broker.execute(CommitOffsets(commits))
     return log_index
 

@@ -17,7 +17,7 @@ import msgspec
 from ayder.model.saved_json import json_fault
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["BrokenJson", "array_elements", "joined_objects"]
+__all__ = ["InvalidJson", "array_elements", "joined_objects"]
 
 _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
@@ -30,7 +30,7 @@ _SPACE: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-class BrokenJson(Exception):
+class InvalidJson(Exception):
     """Raised when text that is clearly meant to be JSON has a syntax error. ``at`` is its zero-based byte offset."""
 
     def __init__(self, reason: str, at: int) -> None:
@@ -38,11 +38,11 @@ class BrokenJson(Exception):
         self.at = at
 
 
-def _broken(text: bytes, at: int, error: msgspec.DecodeError) -> BrokenJson:
+def _invalid_json(text: bytes, at: int, error: msgspec.DecodeError) -> InvalidJson:
     """Return the exception for a syntax error in the value that starts at ``at``."""
     reason, _, place = json_fault(text[at:], error).partition(" (byte ")
-    number, _, habit = place.partition(")")
-    return BrokenJson(reason + habit, at + int(number or 0))
+    number, _, hint = place.partition(")")
+    return InvalidJson(reason + hint, at + int(number or 0))
 
 
 def _end_of_value(text: memoryview, at: int) -> int | None:
@@ -82,7 +82,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
             if not found and _FORMATTED_OBJECT.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
-                raise _broken(text, at, error) from None
+                raise _invalid_json(text, at, error) from None
             return None
         value = _value_between(text, at, end, meter)
         found.append(value)
@@ -109,7 +109,7 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
             if _ARRAY_OF_OBJECTS.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
-                raise _broken(text, at, error) from None
+                raise _invalid_json(text, at, error) from None
             return None
         found.append(_value_between(text, at, end, meter))
         if end is None or text[end : end + 1] not in (b",", b"]"):

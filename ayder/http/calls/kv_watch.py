@@ -55,39 +55,39 @@ def watch(context: Context, request: Request, query: Query, namespace: str, pref
     if resumed and not _EVENT_ID.fullmatch(resumed):
         raise invalid("Last-Event-ID", "must be the id of an earlier event, which is a revision number")
     since = int(resumed) if resumed else query.integer("since")
-    asked = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
+    selection = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
     if wants_stream(request.headers.get(b"accept", b"")):
-        return Work(lambda: _stream(context, asked))
+        return Work(lambda: _stream(context, selection))
     limit = query.limit(DEFAULT_LIMIT, MAX_LIMIT)
     wait_ms = min(query.integer("wait_ms", KEY_WAIT_MS if one_key else 0) or 0, context.config.http.max_long_poll_ms)
-    return Work(lambda: _poll(context, asked, limit, wait_ms / 1000))
+    return Work(lambda: _poll(context, selection, limit, wait_ms / 1000))
 
 
-async def _check_known(context: Context, asked: _Watch) -> None:
+async def _check_known(context: Context, selection: _Watch) -> None:
     """Raise ``AyderError`` if the start revision has been compacted, or is newer than the leader's latest revision.
 
     A follower accepts a newer revision, because it may just be lagging.
     """
     store = context.kv.store
     driver = context.broker.driver
-    if asked.since > store.revision and driver.ready:
+    if selection.since > store.revision and driver.ready:
         if not driver.alone:
             await context.broker.read_barrier()
-        if asked.since > store.revision:
+        if selection.since > store.revision:
             raise invalid("since", f"must not be greater than the latest revision, which is {store.revision}")
-    if asked.since <= store.revision:
-        context.kv.changes(asked.namespace, asked.since, asked.prefix, limit=1, max_bytes=1)
+    if selection.since <= store.revision:
+        context.kv.changes(selection.namespace, selection.since, selection.prefix, limit=1, max_bytes=1)
 
 
 # -- long-poll ----------------------------------------------------------------------------------------------------
-async def _poll(context: Context, asked: _Watch, limit: int, wait_s: float) -> Response:
-    await _check_known(context, asked)
-    kv, deadline, position = context.kv, trio.current_time() + wait_s, asked.since
+async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) -> Response:
+    await _check_known(context, selection)
+    kv, deadline, position = context.kv, trio.current_time() + wait_s, selection.since
     while True:
         if position < kv.store.revision:
-            found = kv.changes(asked.namespace, position, asked.prefix, limit=limit, max_bytes=MAX_POLL_BYTES)
-            if asked.one_key:
-                found = found._replace(changes=[change for change in found.changes if change.key == asked.prefix])
+            found = kv.changes(selection.namespace, position, selection.prefix, limit=limit, max_bytes=MAX_POLL_BYTES)
+            if selection.one_key:
+                found = found._replace(changes=[change for change in found.changes if change.key == selection.prefix])
             position = found.reached
             if found.changes:
                 context.watchers.changes_sent += len(found.changes)
@@ -96,7 +96,7 @@ async def _poll(context: Context, asked: _Watch, limit: int, wait_s: float) -> R
             continue
         if trio.current_time() >= deadline or context.broker.shutting_down:
             return _page(context, KvChanges([], position, kv.store.revision))
-        watch = kv.watch(asked.namespace, asked.prefix, one_key=asked.one_key)
+        watch = kv.watch(selection.namespace, selection.prefix, one_key=selection.one_key)
         try:
             with trio.move_on_at(deadline):
                 await watch.changed.wait()
@@ -108,15 +108,15 @@ async def _poll(context: Context, asked: _Watch, limit: int, wait_s: float) -> R
 def _page(context: Context, found: KvChanges) -> Response:
     correction_ms = context.broker.state.timestamps.correction_ms
     changes = b",".join([change_json(change, correction_ms) for change in found.changes])
-    facts = (changes, len(found.changes), found.reached, found.revision, b"true" if found.reached < found.revision else b"false")
-    return Response(200, b'{"ok":true,"changes":[%b],"count":%d,"next_since":%d,"revision":%d,"truncated":%b}' % facts)
+    fields = (changes, len(found.changes), found.reached, found.revision, b"true" if found.reached < found.revision else b"false")
+    return Response(200, b'{"ok":true,"changes":[%b],"count":%d,"next_since":%d,"revision":%d,"truncated":%b}' % fields)
 
 
 # -- stream -------------------------------------------------------------------------------------------------------
-async def _stream(context: Context, asked: _Watch) -> Response:
+async def _stream(context: Context, selection: _Watch) -> Response:
     place = context.stream_places.take()
-    await _check_known(context, asked)
-    return event_stream(_Changes(context, asked), place)
+    await _check_known(context, selection)
+    return event_stream(_Changes(context, selection), place)
 
 
 class _Changes(Feed[int]):
@@ -124,14 +124,14 @@ class _Changes(Feed[int]):
 
     pacer: Hub
 
-    def __init__(self, context: Context, asked: _Watch) -> None:
-        super().__init__(asked.since)
+    def __init__(self, context: Context, selection: _Watch) -> None:
+        super().__init__(selection.since)
         self._context = context
-        self._asked = asked
+        self._asked = selection
 
     def join(self) -> None:
-        asked = self._asked
-        self.kind = self.pacer = self._context.watchers.join(asked.namespace, asked.prefix, one_key=asked.one_key)
+        selection = self._asked
+        self.kind = self.pacer = self._context.watchers.join(selection.namespace, selection.prefix, one_key=selection.one_key)
 
     def leave(self) -> None:
         self._context.watchers.leave(self.pacer)

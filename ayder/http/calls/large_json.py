@@ -20,7 +20,7 @@ from ayder.model.work_meter import WorkMeter
 
 __all__ = ["decode_in_steps", "too_many_operations"]
 
-_MAX_VALUES_AT_ONCE: Final = 50_000
+_MAX_VALUES_PER_CALL: Final = 50_000
 """Maximum number of values decoded in one call (about 10 ms). Valid receipt lists and header objects are far smaller."""
 _AT: Final = " - at `$"
 
@@ -32,7 +32,7 @@ def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMete
     objects. Only transactions have such an array. If it is small enough to decode in one call, the caller must check its
     length.
     """
-    if _is_narrow(text):
+    if _has_few_values(text):
         return decode(text)
     return _Steps(meter, max_operations).decode(decode.__self__.type, text, "")  # type: ignore[attr-defined]
 
@@ -43,8 +43,8 @@ def too_many_operations(limit: int, note: str = "") -> AyderError:
     return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
 
 
-def _is_narrow(text: bytes) -> bool:
-    return len(text) <= _MAX_VALUES_AT_ONCE or text.count(b",") <= _MAX_VALUES_AT_ONCE
+def _has_few_values(text: bytes) -> bool:
+    return len(text) <= _MAX_VALUES_PER_CALL or text.count(b",") <= _MAX_VALUES_PER_CALL
 
 
 class _Steps:
@@ -57,7 +57,7 @@ class _Steps:
     def decode(self, kind: Any, text: bytes, path: str) -> Any:
         """Decode the value at ``path``."""
         self._meter.spend(5 + len(text) // 64)
-        if _is_narrow(text):
+        if _has_few_values(text):
             return _decode(kind, text, path)
         for option in _options(kind):
             origin = get_origin(option)
@@ -65,7 +65,7 @@ class _Steps:
                 return self._struct(option, text, path)
             if origin is list and _is_struct(element := get_args(option)[0]) and text.startswith(b"["):
                 return self._structs(element, text, path)
-            if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_AT_ONCE:
+            if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_PER_CALL:
                 raise msgspec.ValidationError(f"Has too many entries{_AT}{path}`")
         return _decode(kind, text, path)
 

@@ -23,7 +23,7 @@ import msgspec
 import trio
 
 from ayder.config.settings import MemberConfig, is_loopback
-from ayder.http.calls.cluster import demand_leader, joined, known_nodes
+from ayder.http.calls.cluster import format_address, known_nodes, require_leader
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import decode_json, invalid
@@ -83,7 +83,7 @@ def change_membership(context: Context, request: Request, parameters: tuple[byte
         raise invalid("node_ids", "applies only to promote and remove; add one node at a time with node_id")
     if change is not _add and body.this_node is not None:
         raise invalid("this_node", "applies only to add")
-    demand_leader(context)
+    require_leader(context)
     return Work(partial(_bounded, context, change, body, names))
 
 
@@ -110,16 +110,16 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
     (name,), consensus = names, driver.consensus
     member = context.config.cluster.member(name)
     if member is not None:
-        _demand_same_address(body, member)
+        _require_same_address(body, member)
     if growth.endpoint is not None and body.this_node is not None:
-        _demand_same_place(body.this_node, growth.endpoint)
+        _require_same_endpoint(body.this_node, growth.endpoint)
     if name in consensus.membership.members:
         await confirm(driver)
     if name not in consensus.membership.members:
-        place, own = (growth.endpoint, None) if growth.endpoint is not None else _this_node(context, body)
-        addresses = [] if member is not None else [_address(context, body, name, place)]
+        endpoint, own = (growth.endpoint, None) if growth.endpoint is not None else _this_node(context, body)
+        addresses = [] if member is not None else [_address(context, body, name, endpoint)]
         if own is not None:
-            await growth.begin(place, own)
+            await growth.begin(endpoint, own)
         if growth.address is not None:
             addresses.append(growth.address)
         await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses))
@@ -127,7 +127,7 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
     return {"index": known_nodes(context).index(name), "role": role}
 
 
-def _address(context: Context, body: MemberBody, name: NodeId, place: PeerEndpoint) -> MemberAddress:
+def _address(context: Context, body: MemberBody, name: NodeId, endpoint: PeerEndpoint) -> MemberAddress:
     """Validate and return the address of a new node that is not listed in the configuration."""
     broker = context.broker
     if not _NODE_ID.fullmatch(name):
@@ -140,29 +140,29 @@ def _address(context: Context, body: MemberBody, name: NodeId, place: PeerEndpoi
         raise invalid("priority", "must be from 0 to 1000")
     try:
         address = member_address(name, body.advertise_addr, body.http_addr, priority, scheme)
-        _demand_free(context, address, place)
+        _require_usable_address(context, address, endpoint)
     except ValueError as error:
         raise invalid("advertise_addr" if body.http_addr is None else "http_addr", str(error)) from error
     return address
 
 
-def _demand_free(context: Context, address: MemberAddress, place: PeerEndpoint) -> None:
+def _require_usable_address(context: Context, address: MemberAddress, endpoint: PeerEndpoint) -> None:
     """Raise ``ValueError`` if another node uses the address, or if it is not a loopback address and TLS is off."""
     config, membership = context.config, context.broker.driver.consensus.membership
     wanted = parse_address(address.advertise_addr)
-    taken = {*peer_addresses(config, membership).values(), place.bind}
+    taken = {*peer_addresses(config, membership).values(), endpoint.bind}
     if wanted in taken or address.http_url in client_urls(config, membership).values():
         raise ValueError(f"another node already uses {address.advertise_addr} or {address.http_url}")
-    if place.tls is None and not is_loopback(wanted[0]):
+    if endpoint.tls is None and not is_loopback(wanted[0]):
         raise ValueError(f"{wanted[0]} is not a loopback address; without cluster.tls_ca, every node must be on loopback")
 
 
-def _demand_same_address(body: MemberBody, member: MemberConfig) -> None:
+def _require_same_address(body: MemberBody, member: MemberConfig) -> None:
     """Raise ``AyderError`` if the request's addresses for a node differ from those in the configuration."""
-    if body.advertise_addr not in (None, joined(member.host, member.raft_port)):
-        raise invalid("advertise_addr", f"differs from cluster.nodes, which has {joined(member.host, member.raft_port)}")
-    if body.http_addr not in (None, joined(*member.client_address), member.client_url):
-        raise invalid("http_addr", f"differs from cluster.nodes, which has {joined(*member.client_address)}")
+    if body.advertise_addr not in (None, format_address(member.host, member.raft_port)):
+        raise invalid("advertise_addr", f"differs from cluster.nodes, which has {format_address(member.host, member.raft_port)}")
+    if body.http_addr not in (None, format_address(*member.client_address), member.client_url):
+        raise invalid("http_addr", f"differs from cluster.nodes, which has {format_address(*member.client_address)}")
 
 
 # -- converting a standalone node ---------------------------------------------------------------------------------
@@ -180,14 +180,14 @@ def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, Member
     member = config.cluster.member(name)
     if configured is not None and member is not None:
         if given is not None:
-            _demand_same_place(given, configured)
-        return configured, MemberAddress(name, joined(*configured.bind), member.client_url, member.priority)
+            _require_same_endpoint(given, configured)
+        return configured, MemberAddress(name, format_address(*configured.bind), member.client_url, member.priority)
     if given is None:
         raise invalid("this_node", _NEEDS_THIS_NODE)
     scheme = "https" if config.http.tls_certificate else "http"
     try:
         host, port = parse_address(given.advertise_addr)
-        http_addr = given.http_addr or joined(host, config.http.port)
+        http_addr = given.http_addr or format_address(host, config.http.port)
         address = member_address(name, given.advertise_addr, http_addr, 10, scheme)
     except ValueError as error:
         raise invalid("this_node", str(error)) from error
@@ -213,11 +213,12 @@ def _tls(context: Context, given: ThisNode, host: str) -> TlsFiles | None:
     return None
 
 
-def _demand_same_place(given: ThisNode, place: PeerEndpoint) -> None:
+def _require_same_endpoint(given: ThisNode, endpoint: PeerEndpoint) -> None:
     """Raise ``AyderError`` if the request's address for this node differs from the one that it listens on."""
-    if given.advertise_addr != joined(*place.bind):
+    if given.advertise_addr != format_address(*endpoint.bind):
         raise invalid(
-            "this_node", f"this node already listens for other members on {joined(*place.bind)}; that address cannot be changed"
+            "this_node",
+            f"this node already listens for other members on {format_address(*endpoint.bind)}; that address cannot be changed",
         )
 
 
@@ -229,20 +230,20 @@ async def _promote(context: Context, _body: MemberBody, names: tuple[NodeId, ...
         await confirm(driver)
     learners = [name for name in names if name not in consensus.voters]
     if learners:
-        await _caught_up(context, consensus, learners)
+        await _wait_for_catch_up(context, consensus, learners)
         await settle(driver, lambda: consensus.promote(learners, _NO_TIME_MS))
     return {"role": "voter"}
 
 
-async def _caught_up(context: Context, consensus: Consensus, names: Collection[NodeId]) -> None:
+async def _wait_for_catch_up(context: Context, consensus: Consensus, names: Collection[NodeId]) -> None:
     """Wait up to half the request timeout for the learners to catch up. The promotion itself reports any failure."""
 
-    def lacks(name: NodeId) -> bool:
+    def is_lagging(name: NodeId) -> bool:
         lead = consensus.leadership
         return lead is not None and name in consensus.membership.learners and not lead.is_caught_up(name)
 
     with trio.move_on_after(context.config.http.default_produce_timeout_ms / 2000):
-        while any(map(lacks, names)):
+        while any(map(is_lagging, names)):
             await context.broker.driver.wait_moved()
 
 

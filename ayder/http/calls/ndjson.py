@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from ayder.http.calls.large_json import decode_in_steps
-from ayder.http.calls.saved_records import JSON, begins_objects, demand_utf8, in_utf8, json_records
+from ayder.http.calls.saved_records import JSON, json_records, lines_start_with_objects, require_utf8, to_utf8
 from ayder.http.params import check_depth, refused_field
 from ayder.model.csv_numbers import Decimals
 from ayder.model.csv_text import csv_objects
@@ -30,7 +30,7 @@ from ayder.model.runs import encode_headers
 from ayder.model.saved_json import json_fault
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["GivenRecord", "GivenValue", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
+__all__ = ["JsonKeyValue", "JsonRecord", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
 
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
 """Bodies up to this size are split without counting their lines first. That is faster, and they cannot have millions."""
@@ -64,14 +64,14 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     Raise ``AyderError``: payload_too_large if there are more than ``max_records`` (a batch is never truncated), or
     invalid_request if there are none or the JSON is invalid.
     """
-    body = in_utf8(body, meter)
+    body = to_utf8(body, meter)
     text = body[:-1] if body.endswith(b"\n") else body
     meter.allocate(len(text))  # the values of the run
     lines = text.split(b"\n") if len(text) <= _SPLIT_UNCOUNTED_BYTES else []
     breaks = len(lines) - 1 if lines else text.count(b"\n")
-    are_objects = begins_objects(text, breaks)
+    are_objects = lines_start_with_objects(text, breaks)
     values = json_records(text, max_records, content_type, meter, are_objects=are_objects)
-    demand_utf8(text, is_json=values is not None)
+    require_utf8(text, is_json=values is not None)
     if values is not None:
         _check_count(len(values), max_records)
         return _joined(map(_value, values))
@@ -165,7 +165,7 @@ def _check_count(count: int, max_records: int) -> None:
         raise AyderError(ErrorCode.INVALID_REQUEST, "the body contains no records", parameter="body")
 
 
-class GivenValue(msgspec.Struct, forbid_unknown_fields=True):
+class JsonKeyValue(msgspec.Struct, forbid_unknown_fields=True):
     """A value and an optional key in JSON form. Exactly one value field is required, and at most one key field is allowed."""
 
     value: str | None = None
@@ -191,7 +191,7 @@ class GivenValue(msgspec.Struct, forbid_unknown_fields=True):
         return self.key.encode() if self.key is not None else self.key_b64 or b""
 
 
-class GivenRecord(GivenValue):
+class JsonRecord(JsonKeyValue):
     """A record in JSON form."""
 
     headers: dict[str, str] = {}
@@ -199,7 +199,7 @@ class GivenRecord(GivenValue):
     timestamp_ms: int | None = None
 
 
-_decode_line = msgspec.json.Decoder(GivenRecord).decode
+_decode_line = msgspec.json.Decoder(JsonRecord).decode
 
 
 class TypedRecord(NamedTuple):
@@ -213,8 +213,8 @@ def parse_records(
     body: bytes, *, max_records: int, max_key_bytes: int, max_headers: int, meter: WorkMeter = UNMETERED
 ) -> list[TypedRecord]:
     """Parse a batch of typed records. Raise ``AyderError`` with the line number (from 1) of the first invalid record."""
-    body = in_utf8(body, meter)
-    found = json_records(body, max_records, JSON, meter, are_objects=begins_objects(body, body.count(b"\n")))
+    body = to_utf8(body, meter)
+    found = json_records(body, max_records, JSON, meter, are_objects=lines_start_with_objects(body, body.count(b"\n")))
     if found is None:
         meter.allocate(len(body))
         stripped = (line.lstrip(b" \t\r") for line in _non_empty_lines(body, meter))
@@ -230,15 +230,15 @@ def parse_records(
         except AyderError as error:
             raise AyderError(error.code, f"line {number}: {error.message}", **{**error.facts, "line": number}) from None
         except msgspec.ValidationError as error:
-            said = refused_field(str(error), GivenRecord).message
-            raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {said}", line=number) from None
+            reason = refused_field(str(error), JsonRecord).message
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {reason}", line=number) from None
         except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
             message = f"line {number}: {json_fault(line, error)}"
             raise AyderError(ErrorCode.INVALID_REQUEST, message, line=number) from None
     return records
 
 
-def typed_record(line: GivenRecord, max_key_bytes: int, max_headers: int) -> TypedRecord:
+def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> TypedRecord:
     """Validate a decoded line and convert it to a record. Raise ``AyderError`` or ``UnicodeError`` if it is invalid."""
     value, key = line.value_bytes(), line.key_bytes()
     if len(key) > max_key_bytes:

@@ -37,7 +37,7 @@ _LEARNER: Final = 3
 """Values of the gauge ``ayder_raft_role``."""
 _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
 """Values of the gauge ``ramforge_ha_state``."""
-_ITEMS_A_SLICE: Final = 2000
+_ITEMS_PER_SLICE: Final = 2000
 """Number of topics that a scrape processes between two Trio checkpoints."""
 _HEALTHY: Final = b'{"ok":1}'
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
@@ -143,13 +143,13 @@ def _peers(context: Context) -> dict[str, PeerSample]:
     consensus = context.broker.driver.consensus
     progress = {} if consensus.leadership is None else consensus.leadership.progress
     sampled = {}
-    for name, facts in context.node.peer_status().items():
+    for name, status in context.node.peer_status().items():
         match = progress[name].match_index if name in progress else None
         sampled[name] = PeerSample(
-            facts.connected,
-            facts.queued_bytes,
-            facts.counters.sent_bytes,
-            facts.counters.received_bytes,
+            status.connected,
+            status.queued_bytes,
+            status.counters.sent_bytes,
+            status.counters.received_bytes,
             match,
             None if match is None else consensus.last_index - match,
         )
@@ -231,9 +231,9 @@ async def _sample(context: Context) -> Sample:
     context.metrics.forget_topics(catalogue.by_id)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_lag(context, sample)
-    for names, facts in (await sample_queues(context.broker, MAX_LABELS)).items():
-        oldest_s = (facts.oldest_ms or 0) / 1000
-        sample.queues[names] = QueueSample(facts.ready, facts.in_flight, facts.delayed, facts.dead, facts.removed, oldest_s)
+    for names, status in (await sample_queues(context.broker, MAX_LABELS)).items():
+        oldest_s = (status.oldest_ms or 0) / 1000
+        sample.queues[names] = QueueSample(status.ready, status.in_flight, status.delayed, status.dead, status.removed, oldest_s)
     return context.metrics.sample(sample)
 
 
@@ -246,7 +246,7 @@ async def _add_traffic(context: Context, sample: Sample) -> int:
             sample.topics[topic.name] = _traffic(context, topic)
         else:
             rest += _traffic(context, topic)
-        if at % _ITEMS_A_SLICE == 0:
+        if at % _ITEMS_PER_SLICE == 0:
             await trio.lowlevel.checkpoint()
     if rest != TopicTraffic():
         sample.topics[OTHER] = rest

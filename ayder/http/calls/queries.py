@@ -15,7 +15,7 @@ import trio
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
-from ayder.http.calls.spec_body import demand_schemas, read_spec, refusing
+from ayder.http.calls.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.context import Context, read_as_asked, wants_local
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
 from ayder.http.params import Query
@@ -47,12 +47,12 @@ _CLEANUP_S: Final = 10.0
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/query``."""
     spec: QueryRequest = read_spec(request, read_query)
-    demand_schemas(request, spec.source.decode)
+    require_schema_access(request, spec.source.decode)
 
     def read() -> Work:
-        source = _Opened.open(context, request, spec.source, 0, DEFAULT_QUERY_RECORDS)
+        source = _ResolvedSource.open(context, request, spec.source, 0, DEFAULT_QUERY_RECORDS)
         as_of = _as_of(context, request)
-        return Work(lambda: _answer_query(context.schemas, spec, source, as_of))
+        return Work(lambda: _run_query(context.schemas, spec, source, as_of))
 
     return read_as_asked(context, Query(request.query), read)
 
@@ -60,15 +60,15 @@ def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/join``."""
     spec: JoinRequest = read_spec(request, read_join)
-    demand_schemas(request, spec.left.decode, spec.right.decode)
+    require_schema_access(request, spec.left.decode, spec.right.decode)
 
     def read() -> Work:
         sides = (
-            _Opened.open(context, request, spec.left, LEFT, DEFAULT_JOIN_RECORDS),
-            _Opened.open(context, request, spec.right, RIGHT, DEFAULT_JOIN_RECORDS),
+            _ResolvedSource.open(context, request, spec.left, LEFT, DEFAULT_JOIN_RECORDS),
+            _ResolvedSource.open(context, request, spec.right, RIGHT, DEFAULT_JOIN_RECORDS),
         )
         as_of = _as_of(context, request)
-        return Work(lambda: _answer_join(context.schemas, spec, sides, as_of))
+        return Work(lambda: _run_join(context.schemas, spec, sides, as_of))
 
     return read_as_asked(context, Query(request.query), read)
 
@@ -80,7 +80,7 @@ def _as_of(context: Context, request: Request) -> dict[str, Any]:
 
 # -- sources ------------------------------------------------------------------------------------------------------
 @attrs.frozen(slots=True, eq=False)
-class _Opened:
+class _ResolvedSource:
     """A source, resolved to its partitions and their start offsets."""
 
     source: Source
@@ -90,7 +90,7 @@ class _Opened:
     """The log start offset of each partition in which retention has deleted records that the group had not yet read."""
 
     @classmethod
-    def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _Opened:
+    def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
         """Resolve a source. Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range)."""
         broker = context.broker
         request.principal.require("consume", source.topic)
@@ -123,7 +123,7 @@ class _Opened:
         """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
 
-    def facts(self, offsets: Mapping[int, int]) -> dict[str, Any]:
+    def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
         """Return the response fields that identify the source and give the offsets to continue from."""
         found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
         if self.source.partition is not None:
@@ -150,19 +150,19 @@ def _numbers(source: Source, count: int) -> Iterable[int]:
 
 
 def _start(groups: ConsumerGroups, source: Source, number: int, partition: Partition, skipped: dict[int, int]) -> int:
-    asked = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
+    requested = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
     log_start = partition.log_start_offset
-    if asked is not None:
-        if asked < 0:
+    if requested is not None:
+        if requested < 0:
             return log_start
-        if asked < log_start:
+        if requested < log_start:
             raise AyderError(
                 ErrorCode.OFFSET_OUT_OF_RANGE,
-                f"offset {asked} is before the log start offset {log_start}; those records have been deleted",
-                topic=source.topic, partition=number, offset=asked, log_start_offset=log_start,
+                f"offset {requested} is before the log start offset {log_start}; those records have been deleted",
+                topic=source.topic, partition=number, offset=requested, log_start_offset=log_start,
                 high_watermark=partition.next_offset,
             )  # fmt: skip
-        return asked
+        return requested
     committed = None if source.group is None else groups.get(source.group, partition.uid)
     if committed is None:
         return log_start
@@ -172,25 +172,25 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 
 
 # -- responses ----------------------------------------------------------------------------------------------------
-async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, as_of: dict[str, Any]) -> Response:
-    with refusing():
+async def _run_query(schemas: Schemas, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any]) -> Response:
+    with spec_errors():
         run = QueryMachine(spec, await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec)))
-    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
-    async with turns.admitted(deadline):
+    scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
+    async with scheduler.admitted(deadline):
         try:
-            await execute(run, Merge(opened.cursors), turns, deadline, [run.decoder.codec])
-            await drain(run.render_groups(), turns)
+            await execute(run, Merge(opened.cursors), scheduler, deadline, [run.decoder.codec])
+            await drain(run.render_groups(), scheduler)
             groups = run.groups
         finally:
             with trio.move_on_after(_CLEANUP_S, shield=True):  # even if the client has disconnected
-                await drain(run.release(), turns)
+                await drain(run.release(), scheduler)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
     stats = {
         "scanned": run.scanned, "matched": run.matched, "undecodable": run.decoder.undecodable, "late": run.late,
         "without_time": run.without_time, "groups": groups, "watermark_ms": run.watermark_ms,
         "without_number": {field: omitted.count for field, omitted in run.without_number.items()},
     }  # fmt: skip
-    tail: dict[str, Any] = {"source": {**opened.facts(offsets), "consumed": run.scanned}, "stats": stats}
+    tail: dict[str, Any] = {"source": {**opened.response_fields(offsets), "consumed": run.scanned}, "stats": stats}
     tail |= _bounds(opened.has_more, run.stopped_by) | as_of
     if found := query_warnings(spec, run, has_more=opened.has_more):
         tail["warnings"] = found
@@ -203,25 +203,27 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
     )
 
 
-async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened, _Opened], as_of: dict[str, Any]) -> Response:
-    with refusing():
+async def _run_join(
+    schemas: Schemas, spec: JoinRequest, sides: tuple[_ResolvedSource, _ResolvedSource], as_of: dict[str, Any]
+) -> Response:
+    with spec_errors():
         options = read_options(spec)
         left = await build_codec(spec.left.decode, "left.decode", schemas, options)
         run = JoinMachine(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options))
-    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
+    scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     cursors = [cursor for side in sides for cursor in side.cursors]
-    async with turns.admitted(deadline):
+    async with scheduler.admitted(deadline):
         try:
-            await execute(run, Merge(cursors), turns, deadline, [decoder.codec for decoder in run.decoders])
-            await drain(run.emit(), turns)
+            await execute(run, Merge(cursors), scheduler, deadline, [decoder.codec for decoder in run.decoders])
+            await drain(run.emit(), scheduler)
             starts = {(side, number): offset for side, opened in enumerate(sides) for number, offset in opened.starts.items()}
             ends = {(cursor.source, cursor.partition): cursor.next_offset for cursor in cursors}
-            await drain(run.find_next(starts, ends), turns)
+            await drain(run.find_next(starts, ends), scheduler)
             stats = _join_stats(spec, run)
             warnings = join_warnings(spec, run, has_more=(sides[LEFT].has_more, sides[RIGHT].has_more))
         finally:
             with trio.move_on_after(_CLEANUP_S, shield=True):
-                await drain(run.join.release(), turns)
+                await drain(run.join.release(), scheduler)
     following = [{number: at for (one, number), at in run.next_offsets.items() if one == side} for side in (LEFT, RIGHT)]
     tail: dict[str, Any] = {
         "next_offsets": {"left": sides[LEFT].next_offsets(following[LEFT]), "right": sides[RIGHT].next_offsets(following[RIGHT])},

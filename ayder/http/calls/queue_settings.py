@@ -17,7 +17,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.calls.queues import MOST_MS, existing, target
-from ayder.http.calls.spec_body import refusing
+from ayder.http.calls.spec_body import spec_errors
 from ayder.http.context import Context, demand_ready, linearizable
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
@@ -31,16 +31,16 @@ from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, 
 __all__ = ["ROUTES", "QueueBody", "RedriveBody"]
 
 _DEFAULT_ATTEMPTS: Final = 5
-_MOST_ATTEMPTS: Final = 10_000
+_MAX_ATTEMPTS: Final = 10_000
 _DEFAULT_LIMIT: Final = 100
-_MOST_RECORDS: Final = 10_000
+_MAX_RECORDS: Final = 10_000
 
 
 class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``PUT /broker/queue/{topic}/{group}``. Omitted fields take their default values."""
 
     order: Literal["none", "key", "partition"] = "none"
-    max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MOST_ATTEMPTS)] | None = None
+    max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MAX_ATTEMPTS)] | None = None
     dead_letter: str | None = None
     backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MOST_MS)], ...], msgspec.Meta(max_length=100)] = (
         USUAL_SETTINGS.backoff_ms
@@ -51,7 +51,7 @@ class RedriveBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``."""
 
     filter: Condition | Annotated[list[Condition], msgspec.Meta(max_length=MAX_CONDITIONS)] = []
-    limit: Annotated[int, msgspec.Meta(ge=1, le=_MOST_RECORDS)] = 1000
+    limit: Annotated[int, msgspec.Meta(ge=1, le=_MAX_RECORDS)] = 1000
 
 
 _decode_queue = msgspec.json.Decoder(QueueBody).decode
@@ -65,8 +65,8 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
     topic, group = target(context, parameters)
     body: QueueBody = decode_json(_decode_queue, request.body)
     dead_letter = _dead_letter(context, request, topic, body)
-    most = (body.max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0
-    settings = QueueSettings(body.order, most, dead_letter, body.backoff_ms)
+    max_attempts = (body.max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0
+    settings = QueueSettings(body.order, max_attempts, dead_letter, body.backoff_ms)
 
     async def run() -> Response:
         if dead_letter and dead_letter not in context.broker.state.catalogue.by_name:
@@ -108,7 +108,7 @@ def _settings(queue: Queue) -> dict[str, object]:
 # -- status -------------------------------------------------------------------------------------------------------
 def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/queue/{topic}/{group}``: return the settings, the counts, and the leased and delayed records."""
-    limit = Query(request.query).limit(_DEFAULT_LIMIT, _MOST_RECORDS)
+    limit = Query(request.query).limit(_DEFAULT_LIMIT, _MAX_RECORDS)
 
     def read() -> Work:
         topic, group = target(context, parameters)
@@ -118,7 +118,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
-    facts = await facts_of(context.broker, queue)
+    stats = await facts_of(context.broker, queue)
     now_ms = context.broker.driver.clock_ms()
     records = [
         {
@@ -133,7 +133,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     owners = {}
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [queue.ledgers[partition.uid].owner or None for partition in topic.partitions]}
-    body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(facts), **owners}
+    body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats), **owners}
     return json_response({**body, "records": records})
 
 
@@ -149,10 +149,10 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         raise invalid("dead_letter", "this queue has no dead-letter topic")
     request.principal.require("consume", dead)
     request.principal.require("produce", topic.name)
-    with refusing():
+    with spec_errors():
         query = QueryRequest(Source(dead, partition=0), filter=body.filter)
         refuse(query_mistakes(query))
-    chosen = _chosen(query.conditions)
+    chosen = _letter_filter(query.conditions)
 
     async def run() -> Response:
         found = await redrive_letters(context.broker, context.queues, queue, topic, chosen, body.limit)
@@ -161,7 +161,7 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return Work(run)
 
 
-def _chosen(conditions: list[Condition]) -> Callable[[Letter], bool]:
+def _letter_filter(conditions: list[Condition]) -> Callable[[Letter], bool]:
     passes = predicate(conditions) if conditions else None
     return (lambda _letter: True) if passes is None else (lambda letter: passes(_as_object(letter)))
 

@@ -11,12 +11,12 @@ from typing import Final
 
 import msgspec
 
-from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects
+from ayder.http.calls.json_documents import InvalidJson, array_elements, joined_objects
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.saved_json import as_utf8
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["JSON", "begins_objects", "demand_utf8", "in_utf8", "json_records"]
+__all__ = ["JSON", "json_records", "lines_start_with_objects", "require_utf8", "to_utf8"]
 
 JSON: Final = b"application/json"
 _FORM: Final = b"application/x-www-form-urlencoded"
@@ -25,14 +25,14 @@ _BLANK: Final = b" \t\r\n"
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 
 
-def in_utf8(body: bytes, meter: WorkMeter) -> bytes:
+def to_utf8(body: bytes, meter: WorkMeter) -> bytes:
     """Strip a byte-order mark and convert UTF-16 text to UTF-8. Raise ``AyderError`` (invalid_request) if that fails."""
     if body.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not _is_utf16(body):
         return body
     try:
         text = as_utf8(body)
     except ValueError as error:
-        raise _refused(f"the body is a text file, but {error}") from None
+        raise _invalid_body(f"the body is a text file, but {error}") from None
     if text is not body:
         meter.allocate(len(text))
     return text
@@ -52,7 +52,7 @@ def _is_utf16(body: bytes) -> bool:
     return character.isspace() or (character.isascii() and character > b" ")
 
 
-def begins_objects(text: bytes, line_feeds: int) -> bool:
+def lines_start_with_objects(text: bytes, line_feeds: int) -> bool:
     """Return whether every line starts with ``{``. ``line_feeds`` is the number of line feeds in ``text``."""
     return text[:1] == b"{" and text.count(b"\n{") == line_feeds
 
@@ -62,25 +62,25 @@ def json_records(
 ) -> list[bytes] | None:
     """Split JSON that does not have one value per line, stopping after ``max_records + 1``. Return ``None`` for lines.
 
-    ``are_objects`` is the result of ``begins_objects``, passed in so that the text is scanned only once. Raise ``AyderError``
-    (invalid_request) for invalid JSON, or for an array that might be meant as a single record.
+    ``are_objects`` is the result of ``lines_start_with_objects``, passed in so that the text is scanned only once.
+    Raise ``AyderError`` (invalid_request) for invalid JSON, or for an array that might be meant as a single record.
     """
     begin = text.lstrip(_BLANK)[:1]
-    if begin != b"[" and (begin != b"{" or (are_objects and _has_one_a_line(text))):
+    if begin != b"[" and (begin != b"{" or (are_objects and _has_one_per_line(text))):
         return None
     try:
         if begin == b"[":
             return _elements(text, max_records, content_type, meter)
         records = joined_objects(text, max_records, meter)
-    except BrokenJson as error:
-        line, byte = _place(text, error.at)
-        raise _refused(f"the body has invalid JSON at line {line}, byte {byte}: {error}", line=line) from None
+    except InvalidJson as error:
+        line, byte = _line_and_byte(text, error.at)
+        raise _invalid_body(f"the body has invalid JSON at line {line}, byte {byte}: {error}", line=line) from None
     if records is not None and content_type not in (JSON, _FORM) and not any(b"\n" in value for value in records):
         return None  # only curl drops line feeds; for other clients, one line is one record
     return records
 
 
-def _has_one_a_line(text: bytes) -> bool:
+def _has_one_per_line(text: bytes) -> bool:
     """Return whether no line has more than one object, given that every line starts with an object."""
     if b"}{" in text:
         return False
@@ -97,14 +97,14 @@ def _elements(text: bytes, max_records: int, content_type: bytes, meter: WorkMet
     if not values or not all(value.startswith(b"{") for value in values):
         return None
     if content_type == _FORM:
-        raise _refused(
+        raise _invalid_body(
             "the body is a JSON array on one line, which is ambiguous. Send Content-Type: application/json to store "
             "each element as a record, or application/x-ndjson to store the array as one record"
         )
     return values
 
 
-def demand_utf8(text: bytes, *, is_json: bool) -> None:
+def require_utf8(text: bytes, *, is_json: bool) -> None:
     """Raise ``AyderError`` (invalid_request) for JSON that is not valid UTF-8, because no query could read it.
 
     ``is_json`` says that the whole text is JSON. Otherwise the text is rejected only if the offending line is a JSON object.
@@ -114,14 +114,14 @@ def demand_utf8(text: bytes, *, is_json: bool) -> None:
     try:
         text.decode()
     except UnicodeDecodeError as error:
-        line, byte = _place(text, error.start)
+        line, byte = _line_and_byte(text, error.start)
         if not is_json and not _is_object(text[error.start - byte + 1 :].partition(b"\n")[0]):
             return
         what = f"line {line}, byte {byte} (0x{text[error.start]:02x}) is not UTF-8"
-        raise _refused(f"{what}: save the file as UTF-8, or convert it, for example with iconv", line=line) from None
+        raise _invalid_body(f"{what}: save the file as UTF-8, or convert it, for example with iconv", line=line) from None
 
 
-def _place(text: bytes, at: int) -> tuple[int, int]:
+def _line_and_byte(text: bytes, at: int) -> tuple[int, int]:
     """Return the line number and the byte position within that line, both counted from 1, of offset ``at``."""
     return text.count(b"\n", 0, at) + 1, at - text.rfind(b"\n", 0, at)
 
@@ -134,5 +134,5 @@ def _is_object(line: bytes) -> bool:
         return False
 
 
-def _refused(message: str, **facts: int) -> AyderError:
-    return AyderError(ErrorCode.INVALID_REQUEST, message, parameter="body", **facts)
+def _invalid_body(message: str, **details: int) -> AyderError:
+    return AyderError(ErrorCode.INVALID_REQUEST, message, parameter="body", **details)

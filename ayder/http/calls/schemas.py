@@ -60,8 +60,8 @@ def check_schema(context: Context, request: Request, parameters: tuple[bytes, ..
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)
         verdict = await context.schemas.check_compatibility(name, content, body.compatibility)
-        facts = {"compatibility": verdict.compatibility, "latest_version": verdict.latest_version, "version": verdict.version}
-        return json_response({"ok": True, "name": name, "compatible": not verdict.reasons, "reasons": verdict.reasons, **facts})
+        fields = {"compatibility": verdict.compatibility, "latest_version": verdict.latest_version, "version": verdict.version}
+        return json_response({"ok": True, "name": name, "compatible": not verdict.reasons, "reasons": verdict.reasons, **fields})
 
     return linearizable(context, lambda: Work(run))
 
@@ -80,8 +80,8 @@ def list_schemas(context: Context, request: Request, _parameters: tuple[bytes, .
 
 def _summary(name: str, subject: Subject) -> dict[str, Any]:
     latest = subject.latest
-    facts = {"version": latest.version, "id": latest.id, "versions": len(subject.versions)}
-    return {"name": name, **facts, "compatibility": subject.compatibility}
+    fields = {"version": latest.version, "id": latest.id, "versions": len(subject.versions)}
+    return {"name": name, **fields, "compatibility": subject.compatibility}
 
 
 def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -107,8 +107,8 @@ def _schema(context: Context, found: Registered | None, missing: str) -> dict[st
     if found is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, missing)
     content, rule = found.content, context.schemas.directory().subjects[found.name].compatibility
-    facts = {"name": found.name, "version": found.version, "id": found.id, "type": content.type, "schema": content.text}
-    return {"ok": True, **facts, "message": content.message, "compatibility": rule}
+    fields = {"name": found.name, "version": found.version, "id": found.id, "type": content.type, "schema": content.text}
+    return {"ok": True, **fields, "message": content.message, "compatibility": rule}
 
 
 def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:

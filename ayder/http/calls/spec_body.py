@@ -20,12 +20,12 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 
-__all__ = ["decoded", "demand_schemas", "read_spec", "refusing"]
+__all__ = ["decode_body", "read_spec", "require_schema_access", "spec_errors"]
 
 _decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def decoded(request: Request) -> Any:
+def decode_body(request: Request) -> Any:
     """Decode the body as JSON, with fractions as exact decimals. Raise ``AyderError`` (invalid_json) if it is invalid."""
     try:
         return decode_json(_decode_body, request.body)
@@ -38,30 +38,30 @@ def read_spec(request: Request, read: Callable[[Any], Any]) -> Any:
 
     Raise ``AyderError``: invalid_json, or else invalid_request or missing_fields with the problems listed in ``mistakes``.
     """
-    body = decoded(request)
-    with refusing():
+    body = decode_body(request)
+    with spec_errors():
         return read(body)
 
 
 @contextmanager
-def refusing() -> Iterator[None]:
+def spec_errors() -> Iterator[None]:
     """Convert a ``SpecRefused`` into an ``AyderError`` that lists each validation error in ``mistakes``."""
     try:
         yield
     except SpecRefused as faults:
-        refused = SpecRefused([_in_words_of_json(one) for one in faults.mistakes])
+        refused = SpecRefused([_in_json_terms(one) for one in faults.mistakes])
         code = ErrorCode.MISSING_FIELDS if all(one.missing for one in refused.mistakes) else ErrorCode.INVALID_REQUEST
         mistakes = [{"path": one.path, "message": one.message} for one in refused.mistakes]
         raise AyderError(code, str(refused), mistakes=mistakes) from None
 
 
-def _in_words_of_json(mistake: Mistake) -> Mistake:
+def _in_json_terms(mistake: Mistake) -> Mistake:
     if not mistake.message.startswith("Expected "):
         return mistake
     return attrs.evolve(mistake, message=plain_fault(mistake.message, None, mistake.path))
 
 
-def demand_schemas(request: Request, *decodes: Decode) -> None:
+def require_schema_access(request: Request, *decodes: Decode) -> None:
     """Raise ``AyderError`` (forbidden) if the query names a registered schema and the token may not read schemas.
 
     A query's rows and errors reveal the schema's fields. Schema ids embedded in values need no extra permission, because a

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from ayder.broker.state.streams import Stream, StreamChanged
-from ayder.http.calls.spec_body import decoded, demand_schemas, read_spec, refusing
+from ayder.http.calls.spec_body import decode_body, read_spec, require_schema_access, spec_errors
 from ayder.http.context import Context, demand_ready, read_as_asked
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.params import Query, invalid
@@ -76,7 +76,7 @@ def _authorize_stored(request: Request, stream: Stream) -> None:
     _authorize(request, spec)
 
 
-def _may(request: Request, stream: Stream) -> bool:
+def _is_authorized(request: Request, stream: Stream) -> bool:
     try:
         _authorize_stored(request, stream)
     except AyderError:
@@ -103,12 +103,12 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     name, query = _name(parameters), Query(request.query)
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
     _authorize(request, spec)
-    demand_schemas(request, *(source.decode for source in sources_of(spec)))
+    require_schema_access(request, *(source.decode for source in sources_of(spec)))
     demand_ready(context)
     query.demand_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
-    return Work(lambda: _create(context, name, spec, decoded(request)))
+    return Work(lambda: _create(context, name, spec, decode_body(request)))
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
@@ -135,10 +135,10 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
     version, and features that it does not support are rejected.
     """
     older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
-    if older and (words := sorted(set(gated_features(body)))):
+    if older and (features := sorted(set(gated_features(body)))):
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,
-            f"upgrade {', '.join(older)} to this release before using {', '.join(words)} in a continuous query",
+            f"upgrade {', '.join(older)} to this release before using {', '.join(features)} in a continuous query",
             nodes=older,
         )
     rules, existing = body.pop("rules", None), context.broker.state.streams.by_name.get(name)
@@ -152,7 +152,7 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
 
 async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> Response:
     broker = context.broker
-    with refusing():
+    with spec_errors():
         await build_machine(spec, context.schemas)
     _pin_sources(context, spec, body)
     _pin_rules(context, name, body)
@@ -182,7 +182,7 @@ def _require_creatable(context: Context, name: str, text: bytes) -> None:
 
 async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
     """Run the query on stored records until a limit is reached. Nothing is written."""
-    with refusing():
+    with spec_errors():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
     await context.streams.row_check.check_specification(spec)
@@ -192,18 +192,20 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     values: list[bytes] = []
     table: dict[bytes, bytes] = {}
     done = False
-    most_rows, most_bytes = _bounds(spec)
+    max_rows, max_bytes = _bounds(spec)
     async with node_scheduler().admitted(deadline):
-        while not done and left > 0 and trio.current_time() < deadline and _has_room(rows, table, most_rows, most_bytes):
+        while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
             before = machine.counters.records_in
-            most = min(left, STEP_RECORDS)
+            max_records = min(left, STEP_RECORDS)
             try:
-                ended = await read_round(machine, context.fetcher, inputs, context.streams.now_ms, records=most, seconds=STEP_S)
+                ended = await read_round(
+                    machine, context.fetcher, inputs, context.streams.now_ms, records=max_records, seconds=STEP_S
+                )
                 effects = machine.take()
             except StepTooLarge as error:
                 raise AyderError(ErrorCode.INVALID_REQUEST, str(error)) from None
             left -= machine.counters.records_in - before
-            rows += [_shown(row.key, row.value) for row in effects.rows]
+            rows += [_encode_row(row.key, row.value) for row in effects.rows]
             values += [row.value for row in effects.rows]
             table = {key: row for key, row in (table | effects.table).items() if row is not None}
             done = ended and not machine.has_effects
@@ -214,7 +216,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
         {
             "ok": True,
             "dry_run": True,
-            "truncated": not done or max(len(rows), len(table)) > most_rows,
+            "truncated": not done or max(len(rows), len(table)) > max_rows,
             "records_in": counters.records_in,
             "undecodable": counters.undecodable,
             "late": counters.late,
@@ -222,8 +224,8 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
         }
         | ({"warnings": found} if (found := stream_warnings(spec, machine)) else {})
     )
-    shown = b",".join(rows[:most_rows])
-    keys = b",".join([_shown(key, row) for key, row in list(table.items())[:most_rows]])
+    shown = b",".join(rows[:max_rows])
+    keys = b",".join([_encode_row(key, row) for key, row in list(table.items())[:max_rows]])
     return Response(200, head[:-1] + b',"rows":[%b],"table":[%b]}' % (shown, keys))
 
 
@@ -233,11 +235,11 @@ def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
     return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
 
 
-def _has_room(rows: list[bytes], table: dict[bytes, bytes], most_rows: int, most_bytes: int) -> bool:
-    return max(len(rows), len(table)) < most_rows and sum(map(len, rows)) + sum(map(len, table.values())) < most_bytes
+def _below_limits(rows: list[bytes], table: dict[bytes, bytes], max_rows: int, max_bytes: int) -> bool:
+    return max(len(rows), len(table)) < max_rows and sum(map(len, rows)) + sum(map(len, table.values())) < max_bytes
 
 
-def _shown(key: bytes, value: bytes) -> bytes:
+def _encode_row(key: bytes, value: bytes) -> bytes:
     return b'{"key":%b,"value":%b}' % (_encode(key.decode("utf-8", "replace")), value)
 
 
@@ -248,7 +250,7 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
     async def read() -> Response:
         shown = []
         for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
-            if _may(request, one):
+            if _is_authorized(request, one):
                 shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
             await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
@@ -341,9 +343,9 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
     result, _ = await context.broker.execute(command)
     assert isinstance(result, StreamChanged)
     context.streams.poke()
-    said: dict[str, Any] = {"ok": True, "stream": command.name}
-    said |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
-    return Response(200, _encode(said))
+    body: dict[str, Any] = {"ok": True, "stream": command.name}
+    body |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
+    return Response(200, _encode(body))
 
 
 _SCOPE: Final = Scope("consume")

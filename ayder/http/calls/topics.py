@@ -46,7 +46,7 @@ from ayder.model.records import check_name, partition_of
 __all__ = ["ROUTES", "ChangeTopicBody", "CreateTopicBody", "DeleteBeforeBody", "RetentionBody", "TopicSchemaBody"]
 
 INT64_MAX: Final = (1 << 63) - 1
-_KEYS_MOVE: Final = (
+_KEY_ORDER_WARNING: Final = (
     "records with a key may now go to a different partition; per-key order holds among records sent from now on, but "
     "not between them and earlier records"
 )
@@ -240,14 +240,14 @@ def describe_topic(context: Context, _request: Request, parameters: tuple[bytes,
 def _topic(context: Context, name: str) -> Response:
     topic = context.broker.topic(name)
     live = context.rocket.topic(topic) if topic.storage == ROCKET else None
-    partitions = [_partition_facts(context, topic, partition) for partition in (topic if live is None else live).partitions]
+    partitions = [_partition_status(context, topic, partition) for partition in (topic if live is None else live).partitions]
     identity = {"topic_id": topic.identity(context.broker.store.cluster_id)} | ({} if live is None else {"epoch": live.epoch})
     return json_response(
         {"ok": True, **_summary(topic), **identity, "partition_count": len(partitions), "partitions": partitions}
     )
 
 
-def _partition_facts(context: Context, topic: Topic, partition: Partition) -> dict[str, object]:
+def _partition_status(context: Context, topic: Topic, partition: Partition) -> dict[str, object]:
     number = partition_of(partition.uid)
     retention = context.broker.state.catalogue.effective_retention(topic, number)
     return {
@@ -267,14 +267,14 @@ def change_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
     demand_ready(context)
     partitions = decode_json(_decode_change, request.body).partitions
-    topic, most = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
-    if len(topic.partitions) < partitions > most:
-        raise invalid("partitions", f"must be from 1 to {most}")
+    topic, max_partitions = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
+    if len(topic.partitions) < partitions > max_partitions:
+        raise invalid("partitions", f"must be from 1 to {max_partitions}")
 
     async def run() -> Response:
         changed = (await more_partitions(context.broker, context.node.levels, topic, partitions)).changed
-        facts = {"ok": True, "topic": topic.name, "partitions": partitions, "changed": changed}
-        return json_response(facts | ({"warning": _KEYS_MOVE} if changed else {}))
+        fields = {"ok": True, "topic": topic.name, "partitions": partitions, "changed": changed}
+        return json_response(fields | ({"warning": _KEY_ORDER_WARNING} if changed else {}))
 
     return Work(run)
 
@@ -310,8 +310,8 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
     command = SetRetention(topic, partition, Retention(body.ttl_ms, body.max_bytes))
 
     async def run() -> Response:
-        said = body.ttl_ms is not None or body.max_bytes is not None
-        if said:
+        has_limits = body.ttl_ms is not None or body.max_bytes is not None
+        if has_limits:
             await context.broker.execute(command)
             context.broker.retention_due.set()
         elif topic != "*":
@@ -349,8 +349,8 @@ def delete_before(context: Context, request: Request, _parameters: tuple[bytes, 
 
 
 def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
-    facts = {"deleted_count": records, "freed_bytes": record_bytes, "log_start_offset": partition.log_start_offset}
-    return json_response({"ok": True, **facts})
+    fields = {"deleted_count": records, "freed_bytes": record_bytes, "log_start_offset": partition.log_start_offset}
+    return json_response({"ok": True, **fields})
 
 
 async def _trim(context: Context, partition: Partition, before_offset: int) -> tuple[int, int]:

@@ -12,9 +12,9 @@ from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, Key
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
-from ayder.http.calls.commit import INT64_MAX, CommitBody, last_processed, max_expanded, position_of, up_to_cursor
+from ayder.http.calls.commit import INT64_MAX, CommitBody, cursor_commits, last_processed, max_expanded, position_of
 from ayder.http.calls.large_json import too_many_operations
-from ayder.http.calls.ndjson import GivenRecord, GivenValue, typed_record
+from ayder.http.calls.ndjson import JsonKeyValue, JsonRecord, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
 from ayder.http.calls.queue_answers import ranges_of
@@ -35,14 +35,14 @@ _Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
 _OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
 
 
-class ProduceOperation(GivenRecord, kw_only=True, gc=False):
+class ProduceOperation(JsonRecord, kw_only=True, gc=False):
     """Append a record. If ``expected_offset`` is given, the record must be assigned that offset."""
 
     topic: str
     expected_offset: _Offset | None = None
 
 
-class PutOperation(GivenValue, kw_only=True, gc=False):
+class PutOperation(JsonKeyValue, kw_only=True, gc=False):
     """Set a KV key. If ``cas`` is given, the key must have that version; 0 means that it must not exist."""
 
     namespace: str
@@ -155,10 +155,7 @@ class Plan:
         for number, operation in enumerate(self.operations):
             looks_at, changes = operation.looks_at, operation.changes
             if not changed.isdisjoint(looks_at):  # conditions are evaluated against the state before the transaction
-                text = (
-                    f"operation {number}: its condition depends on something that an earlier operation in this transaction "
-                    "changes"
-                )
+                text = f"operation {number}: depends on state that an earlier operation in this transaction changes"
                 raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
             changed.update(changes)
             yield 1 + (len(looks_at) + len(changes)) // 4
@@ -229,8 +226,8 @@ class Plan:
 
     def _produce(self, body: ProduceOperation) -> None:
         topic, topics = self._topic("produce", body.topic), self.context.config.topics
-        record, asked = typed_record(body, topics.max_key_bytes, topics.max_headers_per_record)
-        number = choose_partition(self.context.broker, topic, asked, record.key, self.idempotency_key)
+        record, requested = typed_record(body, topics.max_key_bytes, topics.max_headers_per_record)
+        number = choose_partition(self.context.broker, topic, requested, record.key, self.idempotency_key)
         uid = topic.partitions[number].uid
         records = self.records.setdefault(uid, [])
         self.operations.append(Append(uid, len(records), body.expected_offset))
@@ -252,7 +249,7 @@ class Plan:
         self.key_bytes += len(command)
 
     def _delete(self, body: DeleteOperation) -> None:
-        namespace, key = self._namespace(body.namespace), GivenValue(key=body.key, key_b64=body.key_b64).key_bytes()
+        namespace, key = self._namespace(body.namespace), JsonKeyValue(key=body.key, key_b64=body.key_b64).key_bytes()
         command = self.context.kv.delete_body(namespace, key)
         self.operations.append(KeyChange(self.context.kv.stored_key(namespace, key), KV_DELETE, command, body.cas))
         self.ttls_ms.append(0)
@@ -280,7 +277,7 @@ class Plan:
         commit = CommitBody(
             topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset, cursor=body.cursor
         )
-        commands = up_to_cursor(self.context, commit, topic, body.cursor)
+        commands = cursor_commits(self.context, commit, topic, body.cursor)
         self._expanded += len(commands) - 1
         expected = (
             position_of(topic_cursors(self.context, topic), body.expected_cursor, "expected_cursor")
@@ -306,27 +303,27 @@ class Plan:
 
     async def write_dead_letters(self) -> None:
         """Add a dead letter to ``records`` for each nacked record that is on its last attempt. May raise ``AyderError``."""
-        context, most = self.context, self.context.config.http.max_produce_body_bytes
+        context, remaining_bytes = self.context, self.context.config.http.max_produce_body_bytes
         for number, reason in self.reasons.items():
-            given_back = self.operations[number]
-            assert isinstance(given_back, Settle), given_back
-            topic = context.broker.state.catalogue.by_id.get(given_back.queue.topic_id)
+            nack = self.operations[number]
+            assert isinstance(nack, Settle), nack
+            topic = context.broker.state.catalogue.by_id.get(nack.queue.topic_id)
             if topic is None:
                 continue  # the operation will be rejected when the transaction is evaluated
-            found = await context.queues.last_letters(given_back.queue, topic, given_back.ranges, reason, most)
+            found = await context.queues.last_letters(nack.queue, topic, nack.ranges, reason, remaining_bytes)
             into = tuple({uid: None for uid, _ in found.records})
-            self.operations[number] = attrs.evolve(given_back, ranges=found.again, buried=found.last, into=into)
+            self.operations[number] = attrs.evolve(nack, ranges=found.again, buried=found.last, into=into)
             for uid, record in found.records:
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)
-                most -= len(record.value) + len(record.key)
+                remaining_bytes -= len(record.value) + len(record.key)
 
 
 def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
     """Return an empty plan for a request. Raise ``AyderError`` if the request has no operations or too many."""
-    most = context.config.topics.max_batch_records
+    limit = context.config.topics.max_batch_records
     if not body.operations:
         raise AyderError(ErrorCode.MISSING_FIELDS, "operations: must contain at least one operation", parameter="operations")
-    if len(body.operations) > most:
-        raise too_many_operations(most)
+    if len(body.operations) > limit:
+        raise too_many_operations(limit)
     return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))

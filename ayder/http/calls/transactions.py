@@ -19,7 +19,7 @@ from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
 from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
-from ayder.http.calls.commit import make_room
+from ayder.http.calls.commit import group_evictions
 from ayder.http.calls.receipts import WriteReceipt, ack_options
 from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.context import Context, demand_ready
@@ -53,7 +53,7 @@ class _Summary(NamedTuple):
     ttls_ms: Sequence[int]
 
 
-class _Receipt(WriteReceipt):
+class _Acknowledgement(WriteReceipt):
     """The deferred response to a transaction. It implements ``ResultWaiter``, and its ``detail`` is a ``_Summary``."""
 
     def applied(self, result: Result, log_index: int) -> None:
@@ -67,8 +67,8 @@ class _Receipt(WriteReceipt):
             return
         tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
         results = _encode(self._results(result, outcome.offsets))
-        facts = (results, self.context.claims.committed, log_index, tail)
-        self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % facts, log_index)
+        fields = (results, self.context.claims.committed, log_index, tail)
+        self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % fields, log_index)
 
     def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
         """Return the result of each operation, in request order."""
@@ -106,7 +106,7 @@ def transaction(context: Context, request: Request, _parameters: tuple[bytes, ..
     plan = begin(context, request, body)
     steps = plan.read(body.operations)
     if run_first_steps(steps):
-        return _answer(context, request, plan)
+        return _respond(context, request, plan)
     return Work(partial(_read_rest, context, request, plan, steps))
 
 
@@ -120,15 +120,15 @@ async def _decode_large(context: Context, request: Request) -> Response:
 async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iterator[int]) -> Response:
     await run_steps(steps)
     demand_ready(context)
-    return await response_of(_answer(context, request, plan))
+    return await response_of(_respond(context, request, plan))
 
 
-def _answer(context: Context, request: Request, plan: Plan) -> Answer:
+def _respond(context: Context, request: Request, plan: Plan) -> Answer:
     use = _use(context, request, plan)
-    room = make_room(context, plan.commits)
+    evictions = group_evictions(context, plan.commits)
     has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
-    if has_schema or room or plan.has_last_attempt or context.broker.state.level < TRANSACTIONS_LEVEL:
-        return Work(partial(_prepare, context, request, plan, use, room))
+    if has_schema or evictions or plan.has_last_attempt or context.broker.state.level < TRANSACTIONS_LEVEL:
+        return Work(partial(_prepare, context, request, plan, use, evictions))
     return _submit(context, request, plan, use)
 
 
@@ -143,7 +143,7 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
     return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
 
 
-async def _prepare(context: Context, request: Request, plan: Plan, use: Use, room: tuple[CommitOffset, ...]) -> Response:
+async def _prepare(context: Context, request: Request, plan: Plan, use: Use, evictions: tuple[CommitOffset, ...]) -> Response:
     """Do the preparation that requires waiting, then submit the transaction.
 
     As needed, this raises the feature level, removes obsolete groups, validates values against schemas and builds dead
@@ -152,9 +152,9 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use, roo
     broker = context.broker
     for command in context.node.levels.demand(TRANSACTIONS_LEVEL):
         await broker.execute(command)
-    if room:
-        await broker.execute(CommitOffsets(room))
-    if not _is_known(context, use):
+    if evictions:
+        await broker.execute(CommitOffsets(evictions))
+    if not _is_retry(context, use):
         await _check_values(context, plan)
         await plan.write_dead_letters()
     demand_ready(context)
@@ -177,7 +177,7 @@ async def _check_values(context: Context, plan: Plan) -> None:
                 raise
 
 
-def _is_known(context: Context, use: Use) -> bool:
+def _is_retry(context: Context, use: Use) -> bool:
     """Return whether the request is a retry. A retry gets the original result, even if a topic's schema has since changed."""
     try:
         return first_outcome(context.kv.store, use, context.broker.now_ms()) is not None
@@ -186,14 +186,14 @@ def _is_known(context: Context, use: Use) -> bool:
 
 
 def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
-    if (plan.key_bytes or use.identity) and not _is_known(context, use):
+    if (plan.key_bytes or use.identity) and not _is_retry(context, use):
         context.kv.check_capacity(plan.key_bytes)
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
     summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
-    receipt = _Receipt.start(context, ack_options(Query(request.query)), None, summary)
-    context.broker.proposals.transact(Transaction(plan.operations, runs, use, receipt, size))
-    return receipt
+    acknowledgement = _Acknowledgement.start(context, ack_options(Query(request.query)), None, summary)
+    context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size))
+    return acknowledgement
 
 
 ROUTES = (
