@@ -52,12 +52,12 @@ def records_of(text: bytes) -> list[bytes] | None:
 
     Raise ``BrokenDocument`` if the JSON is invalid.
     """
-    from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects  # noqa: PLC0415  (seldom needed)
+    from ayder.http.calls.json_documents import InvalidJson, array_elements, joined_objects  # noqa: PLC0415  (seldom needed)
 
     text = text.removeprefix(BOM_UTF8)
     split = array_elements if text.lstrip().startswith(b"[") else joined_objects
     try:
         return split(text, sys.maxsize)
-    except BrokenJson as error:
+    except InvalidJson as error:
         line, byte = text.count(b"\n", 0, error.at) + 1, error.at - text.rfind(b"\n", 0, error.at)
         raise BrokenDocument(f"invalid JSON in line {line}, byte {byte}: {error}") from None

@@ -8,7 +8,7 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.http.calls.json_documents import BrokenJson, array_elements, joined_objects
+from ayder.http.calls.json_documents import InvalidJson, array_elements, joined_objects
 from ayder.model.json_depth import MAX_JSON_DEPTH, nests_too_deeply
 from ayder.model.saved_json import readable
 from ayder.schemas.decoding import Decode, JsonCodec
@@ -31,10 +31,10 @@ def test_only_the_documented_errors_are_raised(data):
         readable(data)
     with contextlib.suppress(Undecodable):
         JsonCodec(Decode()).decode(data)
-    with contextlib.suppress(BrokenJson):
+    with contextlib.suppress(InvalidJson):
         if data.startswith(b"{") and (objects := joined_objects(data, 10)) is not None:
             assert all(isinstance(json.loads(one.decode("latin-1")), dict) for one in objects)
-    with contextlib.suppress(BrokenJson):
+    with contextlib.suppress(InvalidJson):
         if data.startswith(b"[") and (elements := array_elements(data, 10)):
             assert [json.loads(one.decode("latin-1")) for one in elements] == json.loads(data.decode("latin-1"))
 

@@ -45,7 +45,7 @@ def outcome(decode, *arguments):
 )
 @pytest.mark.parametrize("indent", [None, 1])
 def test_decoding_in_steps_gives_the_same_values_and_errors(operation, indent, monkeypatch):
-    monkeypatch.setattr(large_json, "_MAX_VALUES_AT_ONCE", 4)
+    monkeypatch.setattr(large_json, "_MAX_VALUES_PER_CALL", 4)
     text = json.dumps({"operations": [{}] * 5 + [operation], "idempotency_key": "k"}, indent=indent).encode()
     assert outcome(large_json.decode_in_steps, DECODE, text, UNMETERED, 6) == outcome(DECODE, text)
 

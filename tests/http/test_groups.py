@@ -227,7 +227,10 @@ async def test_a_commit_of_the_end_means_that_all_is_processed(caplog: pytest.Lo
         await client.produce("t", b"2")
         assert await resume(client, "old-client") == (1, [2])
     assert [record.getMessage() for record in caplog.records if record.name == "ayder.groups"] == [
-        "a client commits the end of a partition; if a record comes at that moment, the group skips it: send next_offset"
+        (
+            "a client committed the high watermark as offset, which can skip a record that arrives at the same time; "
+            "it should send next_offset instead"
+        )
     ]
 
 

@@ -64,7 +64,7 @@ async def test_a_wrong_field_of_a_query_is_explained_in_the_same_words(body: dic
 @pytest.mark.parametrize(
     ("method", "target", "says"),
     [
-        ("GET", "/broker/topics/t/records?partition=0", "partition: belongs into the path"),
+        ("GET", "/broker/topics/t/records?partition=0", "partition: must be part of the path"),
         ("POST", "/broker/queue/t/g/receive?partition=0", "partition: cannot be chosen"),
     ],
 )

@@ -48,7 +48,7 @@ async def test_a_topic_gets_more_partitions_never_fewer() -> None:
     async with running(topics__max_partitions=8) as client:
         await begin(client)
         grown = await grow(client, 5)
-        assert "another partition" in grown.pop("warning")
+        assert "a different partition" in grown.pop("warning")
         assert grown == {"ok": True, "topic": "t", "partitions": 5, "changed": True}
         before = client.node.broker.applied_index
         assert await grow(client, 5) == {"ok": True, "topic": "t", "partitions": 5, "changed": False}

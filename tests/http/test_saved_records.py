@@ -69,7 +69,7 @@ def test_one_array_on_one_line_may_be_one_record() -> None:
     body = json.dumps(RECORDS).encode()
     assert records(body, JSON) == RECORDS
     assert records(body) == records(body, NDJSON) == [RECORDS]
-    with pytest.raises(AyderError, match="application/json each element becomes a record") as caught:
+    with pytest.raises(AyderError, match="application/json to store each element as a record") as caught:
         values(body, FORM)
     assert caught.value.code is ErrorCode.INVALID_REQUEST
     for row in (b'["ann",3]', b"[]", b"[1,2]\n[3,4]"):

@@ -204,7 +204,7 @@ async def test_receipts_that_another_operation_settles_are_refused() -> None:
             [settle("ack", [first]), commit(0)],
             [commit(0), settle("ack", [first])],
         ):
-            assert "operation 1: an earlier one changes" in (await refused(client, *operations))["message"]
+            assert "operation 1: depends on state that" in (await refused(client, *operations))["message"]
         said = await transact(client, settle("ack", [second, second]), settle("nack", [first]))
         assert said["results"] == [{"acked": 1}, {"nacked": 1}]
         assert (await refused(client, settle("ack", ["x"])))["status"] == 400
@@ -296,21 +296,21 @@ async def test_each_operation_needs_the_scope_of_its_single_call() -> None:
 @pytest.mark.parametrize(
     ("body", "status", "says"),
     [
-        ({"operations": []}, 400, "does nothing"),
+        ({"operations": []}, 400, "at least one operation"),
         ({}, 400, "operations: is needed"),
         ({"operations": [{}]}, 400, "operation 0: exactly one of"),
         ({"operations": [{**put(), **delete("x")}]}, 400, "operation 0: exactly one of"),
         ({"operations": [produce(), {"put": {"namespace": "app", "key": "k"}}]}, 400, "operation 1: exactly one of value"),
         ({"operations": [put(value_b64="AA==")]}, 400, "operation 0: exactly one of value"),
-        ({"operations": [put(key_b64="AA==")]}, 400, "operation 0: key and key_b64"),
+        ({"operations": [put(key_b64="AA==")]}, 400, "operation 0: key cannot be combined"),
         ({"operations": [put("")]}, 400, "must not be empty"),
-        ({"operations": [delete(), put(cas=0)]}, 400, "operation 1: an earlier one changes what"),
-        ({"operations": [commit(0), commit(1)]}, 400, "operation 1: an earlier one changes"),
+        ({"operations": [delete(), put(cas=0)]}, 400, "operation 1: depends on state that"),
+        ({"operations": [commit(0), commit(1)]}, 400, "operation 1: depends on state that"),
         ({"operations": [produce(topic="none")]}, 404, "operation 0: there is no topic"),
         ({"operations": [produce(partition=99)]}, 404, "operation 0: topic 't' has partitions"),
         ({"operations": [produce(topic="rocket")]}, 400, "operation 0: a rocket topic"),
         ({"operations": [commit(9)]}, 409, "operation 0: offset 9 is not below the end"),
-        ({"operations": [commit(0, next_offset=1)]}, 400, "operation 0: next_offset: cannot be given together"),
+        ({"operations": [commit(0, next_offset=1)]}, 400, "operation 0: next_offset: cannot be combined"),
         ({"operations": [put(cas=-1)]}, 400, "operations[0].put.cas"),
         ({"operations": [put(expected_offset=1)]}, 400, "expected_offset: there is no such field"),
         ({"operations": [put()], "idempotency_key": "undefined"}, 400, "variable that is not set"),

@@ -206,10 +206,10 @@ async def refused(cluster: Growing, **this_node: object) -> str:
 async def test_missing_parameters_are_reported_before_anything_changes(tmp_path: Path) -> None:
     async with growing(tmp_path) as cluster:
         here = f"127.0.0.1:{cluster.ports[FIRST][0]}"
-        assert "this node is alone" in await refused(cluster)
+        assert "this is a standalone node" in await refused(cluster)
         assert "expected host:port" in await refused(cluster, advertise_addr="127.0.0.1")
         assert "tls_certificate" in await refused(cluster, advertise_addr="192.0.2.7:7000")
-        assert "all or none" in await refused(cluster, advertise_addr=here, tls_ca="/ca.pem")
+        assert "together or not at all" in await refused(cluster, advertise_addr=here, tls_ca="/ca.pem")
         files = {"tls_ca": "ca.pem", "tls_certificate": "own.pem", "tls_key": "own.key"}
         assert "absolute" in await refused(cluster, advertise_addr=here, **files)
         files = {name: str(tmp_path / file) for name, file in files.items()}
@@ -219,7 +219,7 @@ async def test_missing_parameters_are_reported_before_anything_changes(tmp_path:
             taken.listen()
             port = taken.getsockname()[1]
             assert f"cannot listen on 127.0.0.1:{port}" in await refused(cluster, advertise_addr=f"127.0.0.1:{port}")
-        assert "another node is at" in await refused(cluster, advertise_addr=f"127.0.0.1:{cluster.ports['node-2'][0]}")
+        assert "another node already uses" in await refused(cluster, advertise_addr=f"127.0.0.1:{cluster.ports['node-2'][0]}")
         await cluster.grow("node-2", "node-3")
 
 

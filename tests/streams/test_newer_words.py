@@ -41,7 +41,7 @@ async def test_new_features_are_rejected_until_every_member_supports_them(monkey
         monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=2)})
         refused = await put(client, "s", by_day, ok=400)
         assert refused["error"] == "not_supported", refused
-        assert refused["nodes"] == ["n2"] and "say day" in refused["message"]
+        assert refused["nodes"] == ["n2"] and "using day" in refused["message"]
         assert (await put(client, "s", OLD))["created"]
         monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=3)})
         assert (await put(client, "t", by_day))["created"]
