@@ -1,9 +1,7 @@
-"""Handlers of queries and joins over stored records.
+"""Handlers for one-off queries and joins over stored records.
 
-Owns: the offsets that a source begins at, the fields of a reply beside its rows. Must not know: the query language, how anything
-is computed.
-
-Reads are linearizable unless ``consistency=local``. Replies above 1 MiB are streamed.
+This module resolves each source's start offsets and builds the response; ``ayder.streams`` does the computation. Reads are
+linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ import trio
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
-from ayder.http.calls.spec_body import demand_schemas, read_spec, refusing
+from ayder.http.calls.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
 from ayder.http.params import Query
@@ -43,34 +41,34 @@ DEFAULT_QUERY_RECORDS: Final = 200
 DEFAULT_JOIN_RECORDS: Final = 500
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _CLEANUP_S: Final = 10.0
-"""Time to free the state of a run: a hundredth of it is enough unless many runs end at once."""
+"""Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/query``."""
+    """Handle ``POST /broker/query``."""
     spec: QueryRequest = read_spec(request, read_query)
-    demand_schemas(request, spec.source.decode)
+    require_schema_access(request, spec.source.decode)
 
     def read() -> Work:
-        source = _Opened.open(context, request, spec.source, 0, DEFAULT_QUERY_RECORDS)
+        source = _ResolvedSource.open(context, request, spec.source, 0, DEFAULT_QUERY_RECORDS)
         as_of = _as_of(context, request)
-        return Work(lambda: _answer_query(context.schemas, spec, source, as_of))
+        return Work(lambda: _run_query(context.schemas, spec, source, as_of))
 
     return read_with_consistency(context, Query(request.query), read)
 
 
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/join``."""
+    """Handle ``POST /broker/join``."""
     spec: JoinRequest = read_spec(request, read_join)
-    demand_schemas(request, spec.left.decode, spec.right.decode)
+    require_schema_access(request, spec.left.decode, spec.right.decode)
 
     def read() -> Work:
         sides = (
-            _Opened.open(context, request, spec.left, LEFT, DEFAULT_JOIN_RECORDS),
-            _Opened.open(context, request, spec.right, RIGHT, DEFAULT_JOIN_RECORDS),
+            _ResolvedSource.open(context, request, spec.left, LEFT, DEFAULT_JOIN_RECORDS),
+            _ResolvedSource.open(context, request, spec.right, RIGHT, DEFAULT_JOIN_RECORDS),
         )
         as_of = _as_of(context, request)
-        return Work(lambda: _answer_join(context.schemas, spec, sides, as_of))
+        return Work(lambda: _run_join(context.schemas, spec, sides, as_of))
 
     return read_with_consistency(context, Query(request.query), read)
 
@@ -82,18 +80,18 @@ def _as_of(context: Context, request: Request) -> dict[str, Any]:
 
 # -- sources ------------------------------------------------------------------------------------------------------
 @attrs.frozen(slots=True, eq=False)
-class _Opened:
-    """A source with the partitions it reads and the offsets it begins at."""
+class _ResolvedSource:
+    """A source, resolved to its partitions and their start offsets."""
 
     source: Source
     cursors: tuple[Cursor, ...]
     starts: dict[int, int]
     skipped: dict[int, int]
-    """Partition → log start, where retention has deleted records after the committed offset of the group."""
+    """The log start offset of each partition in which retention has deleted records that the group had not yet read."""
 
     @classmethod
-    def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _Opened:
-        """Look up a source. Raises ``AyderError``: forbidden, topic_not_found, partition_not_found, offset_out_of_range."""
+    def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
+        """Resolve a source. Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range)."""
         broker = context.broker
         request.principal.require("consume", source.topic)
         topic = broker.topic(source.topic)
@@ -122,11 +120,11 @@ class _Opened:
 
     @property
     def has_more(self) -> bool:
-        """Whether there are records that were not read."""
+        """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
 
-    def facts(self, offsets: Mapping[int, int]) -> dict[str, Any]:
-        """The fields of a reply that say what was read, and the offsets to continue at."""
+    def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
+        """Return the response fields that identify the source and give the offsets to continue from."""
         found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
         if self.source.partition is not None:
             found |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
@@ -137,7 +135,7 @@ class _Opened:
         return found
 
     def next_offsets(self, offsets: Mapping[int, int]) -> int | dict[str, int]:
-        """A number for one partition, an object for several."""
+        """Return the next offset of a single-partition source, or else the next offsets by partition."""
         return offsets[self.source.partition] if self.source.partition is not None else _by_name(offsets)
 
 
@@ -152,19 +150,19 @@ def _numbers(source: Source, count: int) -> Iterable[int]:
 
 
 def _start(groups: ConsumerGroups, source: Source, number: int, partition: Partition, skipped: dict[int, int]) -> int:
-    asked = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
+    requested = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
     log_start = partition.log_start_offset
-    if asked is not None:
-        if asked < 0:
+    if requested is not None:
+        if requested < 0:
             return log_start
-        if asked < log_start:
+        if requested < log_start:
             raise AyderError(
                 ErrorCode.OFFSET_OUT_OF_RANGE,
-                f"offset {asked} is below the log start {log_start}: those records are no longer kept",
-                topic=source.topic, partition=number, offset=asked, log_start_offset=log_start,
+                f"offset {requested} is before the log start offset {log_start}; those records have been deleted",
+                topic=source.topic, partition=number, offset=requested, log_start_offset=log_start,
                 high_watermark=partition.next_offset,
             )  # fmt: skip
-        return asked
+        return requested
     committed = None if source.group is None else groups.get(source.group, partition.uid)
     if committed is None:
         return log_start
@@ -173,26 +171,26 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
     return max(committed + 1, log_start)
 
 
-# -- the answers --------------------------------------------------------------------------------------------------
-async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, as_of: dict[str, Any]) -> Response:
-    with refusing():
+# -- responses ----------------------------------------------------------------------------------------------------
+async def _run_query(schemas: Schemas, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any]) -> Response:
+    with spec_errors():
         run = QueryMachine(spec, await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec)))
-    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
-    async with turns.admitted(deadline):
+    scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
+    async with scheduler.admitted(deadline):
         try:
-            await execute(run, Merge(opened.cursors), turns, deadline, [run.decoder.codec])
-            await drain(run.render_groups(), turns)
+            await execute(run, Merge(opened.cursors), scheduler, deadline, [run.decoder.codec])
+            await drain(run.render_groups(), scheduler)
             groups = run.groups
         finally:
-            with trio.move_on_after(_CLEANUP_S, shield=True):  # also when the client has disconnected
-                await drain(run.release(), turns)
+            with trio.move_on_after(_CLEANUP_S, shield=True):  # even if the client has disconnected
+                await drain(run.release(), scheduler)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
     stats = {
         "scanned": run.scanned, "matched": run.matched, "undecodable": run.decoder.undecodable, "late": run.late,
         "without_time": run.without_time, "groups": groups, "watermark_ms": run.watermark_ms,
         "without_number": {field: omitted.count for field, omitted in run.without_number.items()},
     }  # fmt: skip
-    tail: dict[str, Any] = {"source": {**opened.facts(offsets), "consumed": run.scanned}, "stats": stats}
+    tail: dict[str, Any] = {"source": {**opened.response_fields(offsets), "consumed": run.scanned}, "stats": stats}
     tail |= _bounds(opened.has_more, run.stopped_by) | as_of
     if found := query_warnings(spec, run, has_more=opened.has_more):
         tail["warnings"] = found
@@ -205,25 +203,27 @@ async def _answer_query(schemas: Schemas, spec: QueryRequest, opened: _Opened, a
     )
 
 
-async def _answer_join(schemas: Schemas, spec: JoinRequest, sides: tuple[_Opened, _Opened], as_of: dict[str, Any]) -> Response:
-    with refusing():
+async def _run_join(
+    schemas: Schemas, spec: JoinRequest, sides: tuple[_ResolvedSource, _ResolvedSource], as_of: dict[str, Any]
+) -> Response:
+    with spec_errors():
         options = read_options(spec)
         left = await build_codec(spec.left.decode, "left.decode", schemas, options)
         run = JoinMachine(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options))
-    turns, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
+    scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     cursors = [cursor for side in sides for cursor in side.cursors]
-    async with turns.admitted(deadline):
+    async with scheduler.admitted(deadline):
         try:
-            await execute(run, Merge(cursors), turns, deadline, [decoder.codec for decoder in run.decoders])
-            await drain(run.emit(), turns)
+            await execute(run, Merge(cursors), scheduler, deadline, [decoder.codec for decoder in run.decoders])
+            await drain(run.emit(), scheduler)
             starts = {(side, number): offset for side, opened in enumerate(sides) for number, offset in opened.starts.items()}
             ends = {(cursor.source, cursor.partition): cursor.next_offset for cursor in cursors}
-            await drain(run.find_next(starts, ends), turns)
+            await drain(run.find_next(starts, ends), scheduler)
             stats = _join_stats(spec, run)
             warnings = join_warnings(spec, run, has_more=(sides[LEFT].has_more, sides[RIGHT].has_more))
         finally:
             with trio.move_on_after(_CLEANUP_S, shield=True):
-                await drain(run.join.release(), turns)
+                await drain(run.join.release(), scheduler)
     following = [{number: at for (one, number), at in run.next_offsets.items() if one == side} for side in (LEFT, RIGHT)]
     tail: dict[str, Any] = {
         "next_offsets": {"left": sides[LEFT].next_offsets(following[LEFT]), "right": sides[RIGHT].next_offsets(following[RIGHT])},
@@ -275,5 +275,5 @@ def _response(pieces: list[bytes]) -> Response:
 _CONSUME: Final = Scope("consume")
 ROUTES = (
     Route("POST", "/broker/query", query, _CONSUME, summary="Filter, group and aggregate records", read_only=True),
-    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a window of time", read_only=True),
+    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a time window", read_only=True),
 )

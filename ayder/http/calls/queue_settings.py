@@ -1,9 +1,4 @@
-"""Handlers of a queue as a whole: its settings, how it stands, redrive of dead letters, purge.
-
-Owns: the requests and replies of these calls. Must not know: what workers do (``queues.py``), how a dead letter is moved.
-
-Source: docs/http/queues.md.
-"""
+"""Handlers that configure, describe, redrive and purge a queue. The endpoints for workers are in ``queues.py``."""
 
 from __future__ import annotations
 
@@ -22,7 +17,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.calls.queues import MOST_MS, existing, target
-from ayder.http.calls.spec_body import refusing
+from ayder.http.calls.spec_body import spec_errors
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import Query, decode_json, invalid
@@ -36,16 +31,16 @@ from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, 
 __all__ = ["ROUTES", "QueueBody", "RedriveBody"]
 
 _DEFAULT_ATTEMPTS: Final = 5
-_MOST_ATTEMPTS: Final = 10_000
+_MAX_ATTEMPTS: Final = 10_000
 _DEFAULT_LIMIT: Final = 100
-_MOST_RECORDS: Final = 10_000
+_MAX_RECORDS: Final = 10_000
 
 
 class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``PUT /broker/queue/{topic}/{group}``; a field that is left out has its default."""
+    """Body of ``PUT /broker/queue/{topic}/{group}``. Omitted fields take their default values."""
 
     order: Literal["none", "key", "partition"] = "none"
-    max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MOST_ATTEMPTS)] | None = None
+    max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MAX_ATTEMPTS)] | None = None
     dead_letter: str | None = None
     backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MOST_MS)], ...], msgspec.Meta(max_length=100)] = (
         DEFAULT_QUEUE_SETTINGS.backoff_ms
@@ -53,10 +48,10 @@ class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True):
-    """``POST …/redrive``: up to ``limit`` dead letters that pass all conditions of ``filter``."""
+    """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``."""
 
     filter: Condition | Annotated[list[Condition], msgspec.Meta(max_length=MAX_CONDITIONS)] = []
-    limit: Annotated[int, msgspec.Meta(ge=1, le=_MOST_RECORDS)] = 1000
+    limit: Annotated[int, msgspec.Meta(ge=1, le=_MAX_RECORDS)] = 1000
 
 
 _decode_queue = msgspec.json.Decoder(QueueBody).decode
@@ -65,13 +60,13 @@ _decode_redrive = msgspec.json.Decoder(RedriveBody).decode
 
 # -- settings -----------------------------------------------------------------------------------------------------
 def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /broker/queue/{topic}/{group}``: have the group share the topic with these settings."""
+    """Handle ``PUT /broker/queue/{topic}/{group}``: create the queue or replace its settings."""
     require_ready(context)
     topic, group = target(context, parameters)
     body: QueueBody = decode_json(_decode_queue, request.body)
     dead_letter = _dead_letter(context, request, topic, body)
-    most = (body.max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0
-    settings = QueueSettings(body.order, most, dead_letter, body.backoff_ms)
+    max_attempts = (body.max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0
+    settings = QueueSettings(body.order, max_attempts, dead_letter, body.backoff_ms)
 
     async def run() -> Response:
         if dead_letter and dead_letter not in context.broker.state.catalogue.by_name:
@@ -83,20 +78,20 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
 
 
 def _dead_letter(context: Context, request: Request, topic: Topic, body: QueueBody) -> str:
-    """The topic for dead letters, empty for none. Raises ``AyderError`` where it cannot be that."""
+    """Validate and return the name of the dead-letter topic, or an empty string if there is none."""
     if body.dead_letter is None:
         if body.max_attempts is not None:
-            raise invalid("max_attempts", "needs dead_letter, the topic that takes a record after its last attempt")
+            raise invalid("max_attempts", "requires dead_letter, the topic that receives a record after its last attempt")
         return ""
     name = check_name("topic", body.dead_letter)
     request.principal.require("produce", name)
     if name == topic.name:
-        raise invalid("dead_letter", "must be another topic than the one that is shared")
+        raise invalid("dead_letter", "must be different from the queue's own topic")
     existing_topic = context.broker.state.catalogue.by_name.get(name)
     if existing_topic is None and not context.config.topics.auto_create:
-        context.broker.topic(name)  # raises
+        context.broker.topic(name)  # raises topic_not_found
     if existing_topic is not None and existing_topic.storage == ROCKET:
-        raise invalid("dead_letter", "must not be a rocket topic: its records do not outlive their node")
+        raise invalid("dead_letter", "must not be a rocket topic, because its records are lost when the node stops")
     return name
 
 
@@ -110,10 +105,10 @@ def _settings(queue: Queue) -> dict[str, object]:
     }
 
 
-# -- how it stands ------------------------------------------------------------------------------------------------
+# -- status -------------------------------------------------------------------------------------------------------
 def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /broker/queue/{topic}/{group}``: settings, counts, and the records that are with workers or wait."""
-    limit = Query(request.query).limit(_DEFAULT_LIMIT, _MOST_RECORDS)
+    """Handle ``GET /broker/queue/{topic}/{group}``: return the settings, the counts, and the leased and delayed records."""
+    limit = Query(request.query).limit(_DEFAULT_LIMIT, _MAX_RECORDS)
 
     def read() -> Work:
         topic, group = target(context, parameters)
@@ -123,7 +118,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
-    facts = await queue_stats(context.broker, queue)
+    stats = await queue_stats(context.broker, queue)
     now_ms = context.broker.driver.clock_ms()
     records = [
         {
@@ -138,26 +133,26 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     owners = {}
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [queue.in_flight[partition.uid].owner or None for partition in topic.partitions]}
-    body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(facts), **owners}
+    body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats), **owners}
     return json_response({**body, "records": records})
 
 
 # -- redrive and purge --------------------------------------------------------------------------------------------
 def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/queue/{topic}/{group}/redrive``: dead letters go back to the topic, for this queue."""
+    """Handle ``POST /broker/queue/{topic}/{group}/redrive``: return dead letters to the topic, for this queue only."""
     require_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
     dead = queue.settings.dead_letter
     if not dead:
-        raise invalid("dead_letter", "this queue has no topic for dead letters")
+        raise invalid("dead_letter", "this queue has no dead-letter topic")
     request.principal.require("consume", dead)
     request.principal.require("produce", topic.name)
-    with refusing():
+    with spec_errors():
         query = QueryRequest(Source(dead, partition=0), filter=body.filter)
         refuse(query_mistakes(query))
-    chosen = _chosen(query.conditions)
+    chosen = _letter_filter(query.conditions)
 
     async def run() -> Response:
         found = await redrive_letters(context.broker, context.queues, queue, topic, chosen, body.limit)
@@ -166,13 +161,13 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return Work(run)
 
 
-def _chosen(conditions: list[Condition]) -> Callable[[LeasedRecord], bool]:
+def _letter_filter(conditions: list[Condition]) -> Callable[[LeasedRecord], bool]:
     passes = predicate(conditions) if conditions else None
     return (lambda _letter: True) if passes is None else (lambda letter: passes(_as_object(letter)))
 
 
 def _as_object(letter: LeasedRecord) -> dict[str, Any]:
-    """What the conditions of a filter see of a dead letter."""
+    """Return the object against which a redrive filter is evaluated for a dead letter."""
     try:
         demand_few_parts(letter.value)
         value = msgspec.json.decode(letter.value)
@@ -189,7 +184,7 @@ def _as_object(letter: LeasedRecord) -> dict[str, Any]:
 
 
 def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /broker/queue/{topic}/{group}/purge``: the group is done with everything that is in the topic now."""
+    """Handle ``POST /broker/queue/{topic}/{group}/purge``: acknowledge every record that is currently in the topic."""
     require_ready(context)
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
@@ -211,8 +206,8 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
 _CONSUME: Final = Scope("consume", 0)
 _QUEUE: Final = "/broker/queue/{topic}/{group}"
 ROUTES = (
-    Route("PUT", _QUEUE, put_queue, _CONSUME, summary="Have a group share a topic with these settings"),
-    Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="How a queue stands, and what is in flight"),
-    Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Give dead letters back to the queue"),
-    Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Have the group be done with everything"),
+    Route("PUT", _QUEUE, put_queue, _CONSUME, summary="Create a queue or replace its settings"),
+    Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="Describe a queue and its in-flight records"),
+    Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Return dead letters to the queue"),
+    Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Acknowledge all records in a queue"),
 )

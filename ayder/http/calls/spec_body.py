@@ -1,7 +1,6 @@
-"""Parser of request bodies with a query definition; its errors list all mistakes at once.
+"""Parses request bodies that contain a query definition, and reports all validation errors in one response.
 
-Owns: the error for an invalid definition, the right to read the schemas that it names. Must not know: the query language
-(``streams/spec.py``), what runs the query.
+The query language itself is defined in ``streams/spec.py``.
 """
 
 from __future__ import annotations
@@ -21,13 +20,13 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 
-__all__ = ["decoded", "demand_schemas", "read_spec", "refusing"]
+__all__ = ["decode_body", "read_spec", "require_schema_access", "spec_errors"]
 
 _decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def decoded(request: Request) -> Any:
-    """The body as JSON with exact numbers. Raises ``AyderError`` (invalid_json)."""
+def decode_body(request: Request) -> Any:
+    """Decode the body as JSON, with fractions as exact decimals. Raise ``AyderError`` (invalid_json) if it is invalid."""
     try:
         return decode_json(_decode_body, request.body)
     except ArithmeticError:
@@ -35,35 +34,38 @@ def decoded(request: Request) -> Any:
 
 
 def read_spec(request: Request, read: Callable[[Any], Any]) -> Any:
-    """Parse the body with ``read``. Raises ``AyderError``: invalid_json; invalid_request or missing_fields with ``mistakes``."""
-    body = decoded(request)
-    with refusing():
+    """Decode the body and parse it with ``read``.
+
+    Raise ``AyderError``: invalid_json, or else invalid_request or missing_fields with the problems listed in ``mistakes``.
+    """
+    body = decode_body(request)
+    with spec_errors():
         return read(body)
 
 
 @contextmanager
-def refusing() -> Iterator[None]:
-    """Turn a ``SpecRefused`` into the ``AyderError`` that lists its mistakes."""
+def spec_errors() -> Iterator[None]:
+    """Convert a ``SpecRefused`` into an ``AyderError`` that lists each validation error in ``mistakes``."""
     try:
         yield
     except SpecRefused as faults:
-        refused = SpecRefused([_in_words_of_json(one) for one in faults.mistakes])
+        refused = SpecRefused([_in_json_terms(one) for one in faults.mistakes])
         code = ErrorCode.MISSING_FIELDS if all(one.missing for one in refused.mistakes) else ErrorCode.INVALID_REQUEST
         mistakes = [{"path": one.path, "message": one.message} for one in refused.mistakes]
         raise AyderError(code, str(refused), mistakes=mistakes) from None
 
 
-def _in_words_of_json(mistake: Mistake) -> Mistake:
+def _in_json_terms(mistake: Mistake) -> Mistake:
     if not mistake.message.startswith("Expected "):
         return mistake
     return attrs.evolve(mistake, message=describe_field_error(mistake.message, None, mistake.path))
 
 
-def demand_schemas(request: Request, *decodes: Decode) -> None:
-    """Raise ``AyderError`` (forbidden) if a schema of the registry is named that the token may not read.
+def require_schema_access(request: Request, *decodes: Decode) -> None:
+    """Raise ``AyderError`` (forbidden) if the query names a registered schema and the token may not read schemas.
 
-    The rows and the errors of a query show its fields. Schema ids in the values need no right of their own: who may read a value
-    may decode it.
+    A query's rows and errors reveal the schema's fields. Schema ids embedded in values need no extra permission, because a
+    client that may read a value may also decode it.
     """
     if any(decode.schema is not None for decode in decodes):
         request.principal.require("schemas", "read")

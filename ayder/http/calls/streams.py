@@ -1,11 +1,8 @@
-"""Handlers of continuous queries: create, list, describe, pause, resume, delete; a dry run on stored records.
+"""Handlers that create, list, describe, pause, resume, delete and dry-run continuous queries.
 
-Owns: the requests and replies of these calls, the scopes they need. Must not know: how a query runs
-(``streams/continuous/supervisor.py``), the query language (``streams/continuous/spec.py``).
-
-Everything that can be checked is checked before a definition enters the log: topics, partitions, schemas (also whether the output
-topic could accept any row), scopes. The output topic is created if it does not exist.
-Source: docs/streams.md; docs/http/continuous-queries.md.
+A definition is validated as far as possible before it is written to the log: its topics, partitions, schemas (including
+whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
+``streams/continuous/supervisor.py`` runs the queries.
 """
 
 from __future__ import annotations
@@ -19,7 +16,7 @@ import msgspec
 import trio
 
 from ayder.broker.state.streams import Stream, StreamChanged
-from ayder.http.calls.spec_body import decoded, demand_schemas, read_spec, refusing
+from ayder.http.calls.spec_body import decode_body, read_spec, require_schema_access, spec_errors
 from ayder.http.context import Context, read_with_consistency, require_ready
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.params import Query, invalid
@@ -49,7 +46,7 @@ _canonical = msgspec.json.Encoder(decimal_format="number", order="sorted").encod
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _VERSION_WITH_RULES: Final = 3
-"""Of the peer protocol: release 0.1.0 speaks an older one."""
+"""The first peer protocol version that supports the ``rules`` field. Release 0.1.0 uses an older version."""
 
 
 # -- authorization ------------------------------------------------------------------------------------------------
@@ -69,7 +66,7 @@ def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
 
 
 def _authorize_stored(request: Request, stream: Stream) -> None:
-    """A definition that this release cannot read might touch anything, so it needs the scope ``*``."""
+    """Authorize access to a stored query. One that this release cannot parse might access anything, so it requires ``*``."""
     if request.principal.everything:
         return
     try:
@@ -79,7 +76,7 @@ def _authorize_stored(request: Request, stream: Stream) -> None:
     _authorize(request, spec)
 
 
-def _may(request: Request, stream: Stream) -> bool:
+def _is_authorized(request: Request, stream: Stream) -> bool:
     try:
         _authorize_stored(request, stream)
     except AyderError:
@@ -102,23 +99,23 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
 
 # -- put ----------------------------------------------------------------------------------------------------------
 def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``PUT /streams/{name}``: create a query, or with ``dry_run=1`` return what it would put out."""
+    """Handle ``PUT /streams/{name}``: create a query or, with ``dry_run=1``, return the output that it would produce."""
     name, query = _name(parameters), Query(request.query)
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
     _authorize(request, spec)
-    demand_schemas(request, *(source.decode for source in sources_of(spec)))
+    require_schema_access(request, *(source.decode for source in sources_of(spec)))
     require_ready(context)
-    query.demand_value("dry_run", "1 only tries the query, without it the query is created")
+    query.demand_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
-    return Work(lambda: _create(context, name, spec, decoded(request)))
+    return Work(lambda: _create(context, name, spec, decode_body(request)))
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
-    """Add to the definition what it leaves open about its sources.
+    """Write the sources' implicit settings into the definition.
 
-    That is the present version of a schema, so that the meaning does not change while the query runs; and that all partitions are
-    read, which members of release 0.1.0 need to be told.
+    The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
+    made explicit, because members on release 0.1.0 require that.
     """
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):
@@ -126,22 +123,22 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
             body[name]["partitions"] = "all"
         if source.decode.schema is not None:
             found = context.schemas.find(source.decode.schema, source.decode.version)
-            if found is None:  # deleted while its codec was built
+            if found is None:  # the schema was deleted while its codec was being built
                 raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {source.decode.schema!r}")
             body[name]["decode"]["version"] = found.version
 
 
 def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
-    """Add the version of the rules to the definition: that of an existing query, so that it is the same one, else the newest.
+    """Write the rules version into the definition: an existing query's version, so that the two match, or else the newest.
 
-    Members of release 0.1.0 do not know the field. While one may come to lead, the query begins by the first rules, and what it
-    says that such a member does not know is refused.
+    Members on release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first
+    version, and features that it does not support are rejected.
     """
     older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
-    if older and (words := sorted(set(gated_features(body)))):
+    if older and (features := sorted(set(gated_features(body)))):
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,
-            f"{', '.join(older)} must run this release before a continuous query can say {', '.join(words)}",
+            f"upgrade {', '.join(older)} to this release before using {', '.join(features)} in a continuous query",
             nodes=older,
         )
     rules, existing = body.pop("rules", None), context.broker.state.streams.by_name.get(name)
@@ -155,7 +152,7 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
 
 async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> Response:
     broker = context.broker
-    with refusing():
+    with spec_errors():
         await build_machine(spec, context.schemas)
     _pin_sources(context, spec, body)
     _pin_rules(context, name, body)
@@ -163,7 +160,7 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
-    _require_creatable(context, name, text)  # before the output topic is created, so that a refusal changes nothing
+    _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
         _require_creatable(context, name, text)
@@ -177,15 +174,15 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
 def _require_creatable(context: Context, name: str, text: bytes) -> None:
     queries = context.broker.state.streams.by_name
     if name not in queries and len(queries) >= MAX_STREAMS:
-        raise invalid("stream", f"there are {MAX_STREAMS} continuous queries, the most there may be")
+        raise invalid("stream", f"the limit of {MAX_STREAMS} continuous queries is reached; delete one first")
     if name in queries and queries[name].spec != text:
-        message = f"a continuous query {name!r} with another definition exists: delete it first"
+        message = f"the continuous query {name!r} already exists with a different definition; delete it first"
         raise AyderError(ErrorCode.STREAM_EXISTS, message, stream=name)
 
 
 async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
     """Run the query on stored records until a limit is reached. Nothing is written."""
-    with refusing():
+    with spec_errors():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
     await context.streams.row_check.check_specification(spec)
@@ -195,18 +192,20 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     values: list[bytes] = []
     table: dict[bytes, bytes] = {}
     done = False
-    most_rows, most_bytes = _bounds(spec)
+    max_rows, max_bytes = _bounds(spec)
     async with node_scheduler().admitted(deadline):
-        while not done and left > 0 and trio.current_time() < deadline and _has_room(rows, table, most_rows, most_bytes):
+        while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
             before = machine.counters.records_in
-            most = min(left, STEP_RECORDS)
+            max_records = min(left, STEP_RECORDS)
             try:
-                ended = await read_round(machine, context.fetcher, inputs, context.streams.now_ms, records=most, seconds=STEP_S)
+                ended = await read_round(
+                    machine, context.fetcher, inputs, context.streams.now_ms, records=max_records, seconds=STEP_S
+                )
                 effects = machine.take()
             except StepTooLarge as error:
                 raise AyderError(ErrorCode.INVALID_REQUEST, str(error)) from None
             left -= machine.counters.records_in - before
-            rows += [_shown(row.key, row.value) for row in effects.rows]
+            rows += [_encode_row(row.key, row.value) for row in effects.rows]
             values += [row.value for row in effects.rows]
             table = {key: row for key, row in (table | effects.table).items() if row is not None}
             done = ended and not machine.has_effects
@@ -217,7 +216,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
         {
             "ok": True,
             "dry_run": True,
-            "truncated": not done or max(len(rows), len(table)) > most_rows,
+            "truncated": not done or max(len(rows), len(table)) > max_rows,
             "records_in": counters.records_in,
             "undecodable": counters.undecodable,
             "late": counters.late,
@@ -225,33 +224,33 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
         }
         | ({"warnings": found} if (found := stream_warnings(spec, machine)) else {})
     )
-    shown = b",".join(rows[:most_rows])
-    keys = b",".join([_shown(key, row) for key, row in list(table.items())[:most_rows]])
+    shown = b",".join(rows[:max_rows])
+    keys = b",".join([_encode_row(key, row) for key, row in list(table.items())[:max_rows]])
     return Response(200, head[:-1] + b',"rows":[%b],"table":[%b]}' % (shown, keys))
 
 
 def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
-    """The maximum of rows and bytes of a dry run. Steps are not cut, so there may be more bytes."""
+    """Return a dry run's maximum rows and bytes. The byte limit can be exceeded, because a step is never cut short."""
     rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
     return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
 
 
-def _has_room(rows: list[bytes], table: dict[bytes, bytes], most_rows: int, most_bytes: int) -> bool:
-    return max(len(rows), len(table)) < most_rows and sum(map(len, rows)) + sum(map(len, table.values())) < most_bytes
+def _below_limits(rows: list[bytes], table: dict[bytes, bytes], max_rows: int, max_bytes: int) -> bool:
+    return max(len(rows), len(table)) < max_rows and sum(map(len, rows)) + sum(map(len, table.values())) < max_bytes
 
 
-def _shown(key: bytes, value: bytes) -> bytes:
+def _encode_row(key: bytes, value: bytes) -> bytes:
     return b'{"key":%b,"value":%b}' % (_encode(key.decode("utf-8", "replace")), value)
 
 
 # -- read ---------------------------------------------------------------------------------------------------------
 def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /streams``: the queries whose inputs the token may read and whose outputs it may write."""
+    """Handle ``GET /streams``: list the queries whose inputs the token may read and whose outputs it may write."""
 
     async def read() -> Response:
         shown = []
         for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
-            if _may(request, one):
+            if _is_authorized(request, one):
                 shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
             await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
@@ -260,7 +259,7 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``GET /streams/{name}``."""
+    """Handle ``GET /streams/{name}``."""
     name = _name(parameters)
     return read_with_consistency(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
 
@@ -298,7 +297,7 @@ def _status(context: Context, stream: Stream) -> Response:
 
 
 def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
-    """The inputs with their lag; none where a topic of the definition no longer exists."""
+    """Return the query's input partitions with their lag, or an empty list if an input topic no longer exists."""
     try:
         spec = decode_spec(stream.spec)
         inputs = inputs_of(context.broker, spec)
@@ -319,18 +318,18 @@ def _lag(context: Context, stream: Stream) -> int:
 
 # -- change -------------------------------------------------------------------------------------------------------
 def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /streams/{name}/pause``: after the answer no further step has an effect."""
+    """Handle ``POST /streams/{name}/pause``. No step of the query takes effect after the response."""
     return _change(context, request, SetStreamState(_name(parameters), 0, PAUSED))
 
 
 def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``POST /streams/{name}/resume``: continue after a pause or a failure."""
+    """Handle ``POST /streams/{name}/resume``: continue after a pause or a failure."""
     reason = SKIP_LOST if Query(request.query).flag("skip_lost") else ""
     return _change(context, request, SetStreamState(_name(parameters), 0, RUNNING, reason))
 
 
 def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """``DELETE /streams/{name}``: its output stays."""
+    """Handle ``DELETE /streams/{name}``. The query's output is kept."""
     return _change(context, request, DeleteStream(_name(parameters)))
 
 
@@ -344,18 +343,18 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
     result, _ = await context.broker.execute(command)
     assert isinstance(result, StreamChanged)
     context.streams.poke()
-    said: dict[str, Any] = {"ok": True, "stream": command.name}
-    said |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
-    return Response(200, _encode(said))
+    body: dict[str, Any] = {"ok": True, "stream": command.name}
+    body |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
+    return Response(200, _encode(body))
 
 
 _SCOPE: Final = Scope("consume")
 _ONE: Final = "/streams/{name}"
 ROUTES = (
-    Route("PUT", _ONE, put_stream, _SCOPE, summary="Create a continuous query, or try it on history"),
-    Route("GET", "/streams", list_streams, _SCOPE, summary="Continuous queries"),
-    Route("GET", _ONE, stream_status, _SCOPE, summary="How far a continuous query has come"),
-    Route("POST", _ONE + "/pause", pause_stream, _SCOPE, summary="Stop a continuous query for a while"),
-    Route("POST", _ONE + "/resume", resume_stream, _SCOPE, summary="Let a continuous query go on"),
+    Route("PUT", _ONE, put_stream, _SCOPE, summary="Create or dry-run a continuous query"),
+    Route("GET", "/streams", list_streams, _SCOPE, summary="List continuous queries"),
+    Route("GET", _ONE, stream_status, _SCOPE, summary="Get the status of a continuous query"),
+    Route("POST", _ONE + "/pause", pause_stream, _SCOPE, summary="Pause a continuous query"),
+    Route("POST", _ONE + "/resume", resume_stream, _SCOPE, summary="Resume a continuous query"),
     Route("DELETE", _ONE, delete_stream, _SCOPE, summary="Delete a continuous query"),
 )
