@@ -29,6 +29,7 @@ from ayder.broker.queues.shelf import SharedPartition
 from ayder.broker.queues.workers import PartitionAssignor
 from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.run_cache import CachedRun
+from ayder.broker.state.ledger import InFlightRecords
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
