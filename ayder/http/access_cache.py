@@ -29,7 +29,7 @@ from ayder.model.errors import AyderError
 __all__ = ["AccessCache"]
 
 MAX_PATHS: Final = 16_384
-"""For each HTTP method."""
+"""Maximum number of cached paths per HTTP method."""
 MAX_TOKENS: Final = 16_384
 _MAX_KEY_BYTES: Final = 512
 _PERCENT: Final = ord("%")
@@ -73,7 +73,7 @@ class AccessCache:
         self._paths: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
         self._prefixes: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
         self._tokens: dict[bool, BoundedCache[bytes, _CachedToken]] = defaultdict(partial(BoundedCache, MAX_TOKENS))
-        """By whether the request comes from another machine, where the token ``dev`` may be invalid."""
+        """Token caches, by whether the request comes from another machine, where the token ``dev`` may be invalid."""
 
     def admit(self, request: Request, memo: HeadMemo) -> int:
         """Accept and count a request whose route and token are cached, and return its body limit. Return -1 on a miss."""

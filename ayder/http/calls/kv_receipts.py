@@ -1,7 +1,4 @@
-"""Receipts of puts and deletes of keys.
-
-Owns: their JSON. Must not know: how a command gets into the log, when a write is answered (``receipts.py``).
-"""
+"""JSON acknowledgements of KV puts and deletes."""
 
 from __future__ import annotations
 
@@ -13,7 +10,7 @@ __all__ = ["KeyReceipt"]
 
 
 class KeyReceipt(WriteReceipt):
-    """The receipt of a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
+    """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:
         """Respond with the outcome. A retry reports the outcome and the log index of its first attempt."""

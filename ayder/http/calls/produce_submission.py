@@ -1,7 +1,4 @@
-"""Submission of records whose topic must be created, or whose values must be checked, before they may enter the log.
-
-Owns: both steps, and the choice of a record's partition. Must not know: how records are encoded or answered.
-"""
+"""Chooses partitions, and submits records that first need their topic created or their values validated."""
 
 from __future__ import annotations
 
@@ -27,13 +24,13 @@ _VALUE_OVERHEAD_BYTES = 64
 def choose_partition(
     broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes, among: int | None = None
 ) -> int:
-    """The partition of a record. A retry must find the same one, so an idempotency key alone chooses like a key.
+    """Return a record's partition. Without a record key, the idempotency key is hashed, so that a retry gets the same one.
 
-    ``among``: how many partitions there are to choose from, where another record of the request has decided that.
+    ``among`` is the number of partitions to choose from, if another record of the request has already determined it.
     """
     if asked is not None:
         if not 0 <= asked < len(topic.partitions):
-            broker.partition(topic, asked)  # raises
+            broker.partition(topic, asked)  # raises partition_not_found
         return asked
     if not idempotency_key:
         return broker.choose_partition(topic, key)
@@ -42,16 +39,20 @@ def choose_partition(
 
 
 def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes) -> int:
-    """How many partitions a request chooses from, by its first record: a retry from as many as its first attempt."""
+    """Return the number of partitions to choose from, given the first record. A retry uses the number of its first attempt."""
     if not (topic.growths and idempotency_key):
         return len(topic.partitions)
     return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.now_ms())
 
 
 def demand_no_epoch(head: ProduceHead) -> None:
-    """Raise ``AyderError`` (epoch_changed) when a request for a sealed topic names an epoch."""
+    """Raise ``AyderError`` (epoch_changed) if a request for a sealed topic specifies an epoch."""
     if head.options.epoch:
-        raise AyderError(ErrorCode.EPOCH_CHANGED, "a sealed topic has no epoch: another topic had this name", epoch=None)
+        raise AyderError(
+            ErrorCode.EPOCH_CHANGED,
+            "this is a sealed topic, which has no epoch; the given epoch belongs to an earlier topic with the same name",
+            epoch=None,
+        )
 
 
 class Submission(ABC):
@@ -66,28 +67,28 @@ class Submission(ABC):
 
     @abstractmethod
     def submit(self, topic: Topic) -> Deferred | Response:
-        """Hand the records to the broker. Raises ``AyderError``; then nothing was submitted."""
+        """Pass the records to the broker. If this raises ``AyderError``, nothing was submitted."""
 
     @abstractmethod
     def values(self) -> Sequence[bytes]:
-        """The values of all records, in order."""
+        """Return the values of all records, in order."""
 
     @abstractmethod
     def first(self) -> tuple[int | None, bytes]:
-        """The partition that is asked for the first record, and its key."""
+        """Return the first record's requested partition (or ``None``) and its key."""
 
     def first_partition(self, topic: Topic) -> int:
-        """The partition of the first record: its idempotency window decides whether the request is a retry."""
+        """Return the first record's partition, whose idempotency window determines whether the request is a retry."""
         return choose_partition(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def choices(self, topic: Topic) -> int:
-        """How many partitions all records are spread over that do not name one."""
+        """Return the number of partitions over which records without an explicit partition are distributed."""
         return _choices(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def is_retry(self, topic: Topic) -> bool:
-        """Whether the topic remembers the idempotency key.
+        """Return whether the topic has already seen the request's idempotency key.
 
-        Then nothing of this request will be stored, and its first use stands, whatever schema the topic has by now.
+        A retry stores nothing and gets the result of the first attempt, even if the topic's schema has changed since.
         """
         key = self._head.idempotency_key
         if not key:
@@ -97,29 +98,30 @@ class Submission(ABC):
 
     @property
     def must_wait(self) -> bool:
-        """Whether it may be a retry whose partition is not certain yet (``topic_growth.py``)."""
+        """Whether the request may be a retry whose partition is unknown until partitions have finished being added."""
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
     def answer(self, highest_partition: int | None) -> Answer:
-        """Submit at once if the topic exists and takes any value, else in a task. ``highest_partition``: see ``create_topic``."""
+        """Submit immediately if the topic exists and has no schema, otherwise in a task. See also ``create_topic``."""
         topic = self._context.broker.state.catalogue.by_name.get(self._head.topic)
         if topic is None:
             return self.create_topic(highest_partition)
         return self.submit(topic) if topic.schema is None and not self.must_wait else Work(self.check_and_submit)
 
     def create_topic(self, highest_partition: int | None) -> Work:
-        """Create the topic, then submit. ``highest_partition`` is the highest that the request names, if any.
+        """Create the topic, then submit. ``highest_partition`` is the highest partition that the request specifies, if any.
 
-        Raises ``AyderError``, and creates nothing, when the request could not succeed.
+        Raises ``AyderError`` without creating the topic if the request could not succeed.
         """
         name, settings = check_name("topic", self._head.topic), self._context.config.topics
         if self._head.options.epoch or not settings.auto_create:
-            self._context.broker.topic(name)  # raises; an epoch belongs to a topic that existed, and a new one would not have it
+            self._context.broker.topic(name)  # raises; a new topic could never have the requested epoch
         partitions = settings.default_partitions
         if highest_partition is not None and not 0 <= highest_partition < partitions:
             raise AyderError(
                 ErrorCode.PARTITION_NOT_FOUND,
-                f"topic {name!r} would be created with partitions 0 to {partitions - 1}, not {highest_partition}",
+                f"partition {highest_partition} does not exist: topic {name!r} would be created with partitions 0 to "
+                f"{partitions - 1}",
                 topic=name,
                 partition=highest_partition,
             )
@@ -132,12 +134,12 @@ class Submission(ABC):
             try:
                 await broker.execute(command, timeout_ms=self._head.options.ack.timeout_ns // 1_000_000 or None)
             except AyderError as error:
-                if error.code is not ErrorCode.TOPIC_EXISTS:  # created meanwhile with another number of partitions
+                if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with a different partition count
                     raise
         return await self.check_and_submit()
 
     async def check_and_submit(self) -> Response:
-        """Check the values by the topic's schema, if any, then submit. If the schema changes meanwhile, check again."""
+        """Validate the values against the topic's schema, if any, then submit. Revalidate if the schema changes meanwhile."""
         context = self._context
         topic = context.broker.topic(self._head.topic)
         checked_by = None

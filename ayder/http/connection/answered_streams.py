@@ -1,12 +1,11 @@
-"""The streams of an HTTP/2 connection; what still arrives for one that was answered is discarded.
+"""Discards data that arrives on an HTTP/2 stream after its response has been sent.
 
-Owns: how much of the body of such a request is discarded before the stream is reset. Must not know: hypercorn, sockets.
+A response may be sent before the request body is complete, for example if the token is missing or the body is too large.
+Hypercorn 0.18 then forgets the stream, fails to find it when the rest of the body arrives, and closes the connection, failing
+all its other streams. Discarding is better than resetting the stream at once, because many clients would report the reset
+instead of the response.
 
-A request may be answered before its body is complete: a missing token, a body that is too large. Hypercorn 0.18 then forgets the
-stream, fails to find it when the rest of the body comes, and ends the connection, with the requests of all its other streams.
-Discarding is kinder than resetting at once: many clients report a reset instead of the answer.
-
-Source: RFC 9113 section 8.1; hypercorn 0.18 `protocol/h2.py`, issues 197 and 329.
+See RFC 9113 section 8.1, and hypercorn's `protocol/h2.py` and issues 197 and 329.
 """
 
 from __future__ import annotations
@@ -19,23 +18,23 @@ import trio
 __all__ = ["MAX_DISCARDED_BYTES", "AnsweredStreams"]
 
 MAX_DISCARDED_BYTES: Final = 32 << 20
-"""As much as an HTTP/1.1 connection discards."""
+"""Maximum number of bytes discarded before the stream is reset. HTTP/1.1 connections use the same limit."""
 
 
 class AnsweredStreams(dict[int, Any]):
-    """Streams by number. One that is not there gets a stand-in, for one event, that discards it."""
+    """Streams by ID. Looking up a missing stream returns a temporary placeholder that discards the event."""
 
     def __init__(self, reset: Callable[[int], None]) -> None:
         super().__init__()
         self.discarded = 0
-        """Bytes since a discarded body was last complete."""
+        """Bytes discarded since the last discarded body ended."""
         self._reset = reset
 
     def __missing__(self, number: int) -> _StandIn:
         return _StandIn(self, number)
 
     def discard(self, number: int, data: bytes | None) -> None:
-        """Count a piece of a body, or its end (``None``). Resets the stream when there is too much."""
+        """Count discarded body data (``None`` marks its end), and reset the stream if the limit is exceeded."""
         if data is None:
             self.discarded = 0
             return
@@ -46,7 +45,7 @@ class AnsweredStreams(dict[int, Any]):
 
 
 class _StandIn:
-    """Takes the place of a stream that is over."""
+    """A placeholder for a closed stream."""
 
     __slots__ = ("_number", "_streams")
 
@@ -55,6 +54,6 @@ class _StandIn:
         self._number = number
 
     async def handle(self, event: Any) -> None:
-        """Hypercorn's interface of a stream. The event is a piece of the body or its end."""
+        """Discard a body or end-of-body event. Implements hypercorn's stream interface."""
         self._streams.discard(self._number, getattr(event, "data", None))
-        await trio.lowlevel.checkpoint()  # else a client that only sends would leave the others no turn
+        await trio.lowlevel.checkpoint()  # otherwise a client that keeps sending would starve the others

@@ -42,7 +42,7 @@ class Slot(msgspec.Struct, eq=False):
         return self.request is not None and self.request.method == "HEAD"
 
     def resolved(self) -> None:
-        """Callback of the ``Deferred``: its response is there, or has to be worked for."""
+        """Take the response of the resolved ``Deferred``, or start a task if it resolved to a ``Work``."""
         assert self.deferred is not None
         answer, self.deferred = self.deferred.response, None
         if isinstance(answer, Work):
@@ -52,7 +52,7 @@ class Slot(msgspec.Struct, eq=False):
             self.queue.slot_ready(self)
 
     def give_up(self) -> None:
-        """Drop the answer, and cancel the task that works on it: the connection is over."""
+        """Drop the response and cancel its task, because the connection is closing."""
         if self.deferred is not None:
             self.deferred.abandon()
             self.deferred = None
@@ -67,6 +67,6 @@ class Slot(msgspec.Struct, eq=False):
         self.queue.count_held(self.held_bytes)
 
     def release(self) -> None:
-        """The response is on its way, or dropped: its bytes no longer count."""
+        """Stop counting the response's bytes, because it is being sent or was dropped."""
         self.queue.count_held(-self.held_bytes)
         self.held_bytes = 0

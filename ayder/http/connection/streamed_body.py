@@ -1,9 +1,7 @@
-"""Sends the body of a streamed response, and leaves an event stream to a front process for a while.
+"""Sends the body of a streamed response, and can temporarily offload an event stream to a frontend process.
 
-Owns: the chunked coding of its pieces, when a stream may be lent. Must not know: what is streamed, when a client has room
-(``response_queue.py``).
-
-While a stream is lent nothing is written here: its answer is the first of the queue, and those behind it wait.
+The node writes nothing to the socket while a stream is offloaded: the stream's response is first in the queue, so later
+responses wait.
 """
 
 from __future__ import annotations
@@ -20,33 +18,33 @@ from ayder.http.fan_out.feeds import Feed
 __all__ = ["Output", "StreamedBody"]
 
 _LARGE_PIECE_BYTES: Final = 512 << 10
-"""A larger piece is sent in parts and not copied, because all subscribers of a tail send it at the same time."""
+"""Larger chunks are sent in parts without copying, because all subscribers of a tail send them at the same time."""
 _PART_BYTES: Final = 128 << 10
 _STAY_S: Final = 10.0
-"""A stream that came back is not lent again so soon: its client reads slowly."""
+"""Seconds before a returned stream may be offloaded again. A stream usually returns because its client reads slowly."""
 
 
 class Output(Protocol):
-    """Where the body goes: the response queue of the connection."""
+    """The destination of a streamed body: the connection's response queue."""
 
     finishing: bool
-    """Whether nothing is sent after this: the client is gone."""
+    """Whether the connection is closing, so that nothing more can be sent."""
 
     async def send_piece(self, piece: bytes) -> None:
-        """Send bytes, and wait until the client has room for more."""
+        """Send bytes, and wait until the client can accept more."""
         ...
 
     async def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
-        """The same, with one part per iteration of the event loop. All parts are sent even if the caller is cancelled."""
+        """Like ``send_piece``, but send one part per event-loop iteration. All are sent even if the caller is cancelled."""
         ...
 
     async def send_rest(self, piece: bytes, sent: int) -> None:
-        """The same, of a piece whose first bytes are sent."""
+        """Like ``send_piece``, but skip the first ``sent`` bytes, which have already been sent."""
         ...
 
 
 class StreamedBody:
-    """The body of one response. A ``feeds.LendingSender``."""
+    """The body of one streamed response. It is a ``messages.ChunkSender`` that can also offload the stream."""
 
     __slots__ = ("_connection", "_http11", "_output", "_rest", "_server", "_stays_until", "_transport")
 
@@ -60,11 +58,10 @@ class StreamedBody:
         self._http11 = http11
         self._stays_until = 0.0
         self._rest: tuple[bytes, int] | None = None
-        """Of the last piece that a front wrote, and how much of it is sent."""
+        """The last chunk that a frontend wrote, and the number of its bytes that were sent."""
 
     async def __call__(self, piece: bytes) -> None:
-        """See ``messages.ChunkSender``."""
-        await trio.lowlevel.checkpoint_if_cancelled()  # the client may have left while a thread made this piece
+        await trio.lowlevel.checkpoint_if_cancelled()  # the client may have left while a thread built this chunk
         await self._send_rest()
         if len(piece) > _LARGE_PIECE_BYTES:
             parts = [memoryview(piece)[start : start + _PART_BYTES] for start in range(0, len(piece), _PART_BYTES)]
@@ -73,7 +70,7 @@ class StreamedBody:
             await self._output.send_piece(chunk(piece) if self._http11 else piece)
 
     async def lend(self, feed: Feed[Any]) -> bool:
-        """See ``feeds.LendingSender``."""
+        """Offload the stream to a frontend and wait until it is returned. Return ``False`` if it cannot be offloaded now."""
         fronts, descriptor = self._server.fronts, self._transport.descriptor
         if fronts is None or descriptor < 0 or not self._http11 or self._server.now < self._stays_until:
             return False
@@ -86,7 +83,7 @@ class StreamedBody:
             if self._output.finishing:
                 lent.leave()
             else:
-                with trio.CancelScope(shield=True):  # not for long: see ``lent_streams.py``
+                with trio.CancelScope(shield=True):  # bounded by the frontend's write timeout
                     await lent.take_back()
                 self._go_on(lent)
         await self._send_rest()
@@ -99,7 +96,7 @@ class StreamedBody:
             self._connection.lost()  # which cancels this task
 
     async def _send_rest(self) -> None:
-        """Send what the front did not, before anything else: the stream may end with a last event even where its wait failed."""
+        """Finish the frontend's partial chunk. This precedes every send, because a final event may follow a failed ``lend``."""
         if self._rest is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             rest, self._rest = self._rest, None

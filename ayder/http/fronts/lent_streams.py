@@ -1,17 +1,16 @@
-"""The node's side of event streams that a front writes: what their subscribers get is read once, and sent to the front once.
+"""The node's side of offloaded event streams. Data for many subscribers is read once and sent to the frontend once.
 
-Owns: which streams a front writes, at which position they are, when they come back. Must not know: what is followed (``Feed``),
-sockets, how a stream goes on afterwards (``connection/streamed_body.py``). The front's side is ``streams.py``.
+A frontend's streams that receive the same bytes form a *subscriber group*. The group's feed reads on behalf of all of them,
+like a single subscriber. The next chunk is sent once the frontend reports that it has written the previous one. The node
+keeps reading every socket, so it notices disconnects. The frontend's side is in ``streams.py``.
 
-Streams of one front that get the same bytes are an *audience*. Its feed reads for all of them, as one subscriber would. The next
-piece follows when the front says that it has written the last one. The node still reads all sockets, so it notices who leaves.
+These invariants ensure that a stream has no gaps, duplicates or reordering:
 
-Invariants, from which follows that a stream misses nothing, and gets nothing twice or in another order:
-
-* all streams of an audience are at the position of its feed: one joins only there, after the node has sent all before it;
-* the front writes to a socket only while it has a piece, the node only to one that it has taken back;
-* a stream is taken back only while the front has no piece, or because it could not take all of it: the position is behind the
-  piece then, and the node sends what is left of it first.
+* All streams of a group are at its feed's position. A stream joins only at that position, after the node has sent all earlier
+  data.
+* The frontend writes to a socket only while it has a chunk, and the node only after it has reclaimed the stream.
+* A stream is reclaimed only between chunks, or because its socket did not accept a whole chunk. In that case its position is
+  after the chunk, and the node sends the remainder first.
 """
 
 from __future__ import annotations
@@ -33,16 +32,16 @@ from ayder.model.errors import AyderError
 __all__ = ["LentStream", "LentStreams"]
 
 _PATIENCE_S: Final = 10.0
-"""A front that has not written a piece by then is given up."""
+"""Seconds that a frontend may take to write a chunk before it is stopped."""
 _MAX_PIECE_BYTES: Final = 4 << 20
-"""The node sends a larger piece itself: copying it to the front would block the event loop."""
+"""The node sends larger chunks itself, because copying them to the frontend would block the event loop."""
 _PART_BYTES: Final = 128 << 10
-"""Of a piece, in one packet."""
+"""Maximum number of chunk bytes per packet."""
 logger = logging.getLogger("ayder.http.fronts")
 
 
 class LentStream:
-    """An event stream that a front writes. Implements ``server_state.LentStream``."""
+    """An event stream that a frontend writes. Implements ``server_state.OffloadedStream``."""
 
     __slots__ = ("_audience", "_feed", "is_lost", "number", "over", "unsent")
 
@@ -55,30 +54,28 @@ class LentStream:
         self._feed = feed
 
     async def take_back(self) -> None:
-        """See ``server_state.LentStream``."""
         if not self.over.is_set():
             self._audience.want(self)
             await self.over.wait()
 
     def leave(self) -> None:
-        """See ``server_state.LentStream``."""
         if not self.over.is_set():
             self._audience.dismiss(self)
 
     def give_back(self, audience: Feed[Any], piece: bytes = b"", sent: int = 0) -> None:
-        """The stream goes on behind the last piece of its audience, of which ``sent`` bytes are sent."""
+        """Return the stream to the node at the group's position. Only ``sent`` bytes of the last chunk, ``piece``, were sent."""
         self._feed.position, self._feed.sent_at = audience.position, audience.sent_at
         self.unsent = piece, sent
         self.over.set()
 
     def lose(self) -> None:
-        """The front has ended: nobody knows what it has sent."""
+        """Mark the stream as lost: the frontend has exited, so it is unknown how much the client was sent."""
         self.is_lost = True
         self.over.set()
 
 
 class LentStreams:
-    """The event streams of one front. Needs ``run``."""
+    """The event streams offloaded to one frontend. ``run`` must be running."""
 
     def __init__(self, front: FrontChannel) -> None:
         self.count = 0
@@ -91,12 +88,15 @@ class LentStreams:
         front.when_ended.append(self._lose_all)
 
     def count_of(self, kind: Hashable) -> int:
-        """How many streams of a kind the front has."""
+        """Return the number of this frontend's streams whose feed is of the given kind."""
         audience = self._by_kind.get(kind)
         return 0 if audience is None else len(audience.streams)
 
     def lend(self, descriptor: int, feed: Feed[Any]) -> LentStream | None:
-        """Have the front write a stream that has sent all up to the position of its feed; ``None``: not now."""
+        """Offload a stream that has been sent everything up to its feed's position.
+
+        Return ``None`` if that is not possible now.
+        """
         audience = self._by_kind.get(feed.kind)
         if self._nursery is None or (audience is not None and audience.feed.position != feed.position):
             return None
@@ -114,12 +114,12 @@ class LentStreams:
         return stream
 
     def count_change(self, feed: Feed[Any], change: int) -> None:
-        """Streams have come or gone."""
+        """Adjust the counts of offloaded streams by ``change``."""
         self.count += change
         feed.pacer.lent += change
 
     def forget(self, audience: _Audience) -> None:
-        """An audience has no streams any more."""
+        """Remove a subscriber group that has no streams left."""
         del self._by_kind[audience.feed.kind], self._by_number[audience.number]
 
     def _fall_behind(self, packet: bytes) -> None:
@@ -137,14 +137,14 @@ class LentStreams:
             audience.lose()
 
     async def run(self) -> None:
-        """Read for the audiences, until cancelled."""
+        """Run the subscriber groups' tasks until cancelled."""
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             await trio.sleep_forever()
 
 
 class _Audience:
-    """Streams that get the same bytes from one front."""
+    """The streams of one frontend that receive the same bytes."""
 
     def __init__(self, owner: LentStreams, front: FrontChannel, number: int, feed: Feed[Any]) -> None:
         self.number = number
@@ -154,14 +154,14 @@ class _Audience:
         self._front = front
         self._scope = trio.CancelScope()
         self._piece = b""
-        """What the front is writing."""
+        """The chunk that the frontend is writing, or ``b""``."""
         self._is_written = trio.Event()
         self._wanted: list[LentStream] = []
-        """Streams that come back when it is written."""
+        """Streams to return to the node once the current chunk is written."""
 
     # -- sending --------------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Send what the feed gives, until it ends or no stream is left. The streams do what is left to do themselves."""
+        """Send the feed's data until it ends or no stream is left, then return the remaining streams to the node."""
         feed = self.feed
         with self._scope:
             try:
@@ -175,9 +175,9 @@ class _Audience:
                         await self._write(chunk(data))
                         feed.sent_at = trio.current_time()
             except AyderError:
-                pass  # each stream meets it, and tells its client
+                pass  # each stream will hit the same error and report it to its client
             except Exception:
-                logger.exception("an event stream cannot be read for a front")
+                logger.exception("cannot read events for offloaded streams; the node takes the streams back")
         for stream in list(self.streams.values()):
             self._give_back(stream)
 
@@ -190,11 +190,11 @@ class _Audience:
         with trio.move_on_after(_PATIENCE_S) as patience:
             await self._is_written.wait()
         if patience.cancelled_caught:
-            logger.error("a front process does not write event streams; it is ended")
+            logger.error("a frontend process did not write its event streams in time; stopping it")
             self._front.end()
 
     def written(self) -> None:
-        """The front has written the piece to all streams that could take it."""
+        """Handle the frontend's report that it has written the chunk to every stream that could accept it."""
         self._piece = b""
         wanted, self._wanted = self._wanted, []
         for stream in wanted:
@@ -203,22 +203,22 @@ class _Audience:
         self._is_written.set()
 
     def fall_behind(self, number: int, unsent: int) -> None:
-        """The front gives a stream back that could not take so many bytes of the piece, or is gone."""
+        """Take back a stream whose socket was full or closed, leaving ``unsent`` bytes of the chunk unwritten."""
         stream = self.streams.get(number)
         if stream is not None:
             self._remove(stream)
             stream.give_back(self.feed, self._piece, len(self._piece) - unsent)
 
-    # -- streams that leave ---------------------------------------------------------------------------------------
+    # -- removing streams
     def want(self, stream: LentStream) -> None:
-        """Give a stream back as soon as that can be."""
+        """Return a stream to the node as soon as no chunk is being written."""
         if self._piece:
             self._wanted.append(stream)
         else:
             self._give_back(stream)
 
     def dismiss(self, stream: LentStream) -> None:
-        """The client of a stream is gone."""
+        """Remove a stream and tell the frontend to stop writing to it."""
         self._front.send(wire.LEAVE.pack(ToFront.LEAVE, self.number, stream.number))
         self._remove(stream)
 
@@ -234,7 +234,7 @@ class _Audience:
             self._scope.cancel()
 
     def lose(self) -> None:
-        """The front has ended."""
+        """Mark all streams as lost, because the frontend has exited."""
         for stream in list(self.streams.values()):
             self._remove(stream)
             stream.lose()

@@ -1,7 +1,4 @@
-"""A front's channel to its node: sends packets, and hands those that come to the part of the front that serves their kind.
-
-Owns: the socket to the node. Must not know: what a packet says beyond its first byte.
-"""
+"""A frontend's channel to its node: sends packets, and dispatches incoming ones by their first byte."""
 
 from __future__ import annotations
 
@@ -21,29 +18,29 @@ __all__ = ["Handler", "NodeChannel"]
 _ONE_DESCRIPTOR: Final = socket.CMSG_SPACE(4)
 
 Handler = Callable[[bytes, int], None]
-"""Takes a packet, and the descriptor that came with it or -1."""
+"""Receives a packet and the descriptor that came with it, or -1 if there was none."""
 
 
 class NodeChannel:
-    """Packets to and from the node. ``over`` is set when the node has ended."""
+    """The frontend's end of the socket to the node. ``over`` is set when the node closes its end."""
 
     def __init__(self, sock: socket.socket, poller: Poller) -> None:
         self.over = trio.Event()
         self.handlers: dict[int, Handler] = {}
-        """By kind (``wire.ToFront``): each part of the front adds its own."""
+        """Packet handlers by packet kind (``wire.ToFrontend``)."""
         self._sock = sock
         self._poller = poller
         poller.watch(sock.fileno(), self._hear)
 
     def send(self, packet: bytes) -> None:
-        """Send a packet; blocks while the node is behind."""
+        """Send a packet, blocking while the socket is full."""
         try:
             self._sock.send(packet)
         except OSError:
-            return  # the node has ended: ``_hear`` is told next
+            return  # the node has exited, which ``_receive`` will notice
 
     def _hear(self) -> None:
-        """Callback of the poller: packets have come."""
+        """Read and dispatch all waiting packets. The poller calls this when the socket is readable."""
         while not self.over.is_set():
             try:
                 packet, ancillary, _, _ = self._sock.recvmsg(wire.MAX_PACKET_BYTES, _ONE_DESCRIPTOR, socket.MSG_DONTWAIT)

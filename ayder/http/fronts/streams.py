@@ -1,10 +1,9 @@
-"""The part of a front for event streams: writes each piece that the node sends to all streams of an audience.
+"""The frontend's side of offloaded event streams: writes each chunk from the node to all streams of a subscriber group.
 
-Owns: the descriptors of these streams. Must not know: what a piece has, where a stream stands. The node's side, with the rules
-that both keep, is ``lent_streams.py``.
+The node's side, and the rules that both sides follow, are in ``lent_streams.py``.
 
-Invariants: a piece goes to the streams that were there when it came, and to no other; one that does not take all of it, or is
-gone, goes back to the node; the channel to the node is read again after ``_WRITES_A_TURN`` of them.
+Invariants: a chunk goes only to the streams that were in the group when it arrived; a stream whose socket is closed or does
+not accept the whole chunk is returned to the node; the node's channel is polled after every ``_WRITES_PER_ITERATION`` writes.
 """
 
 from __future__ import annotations
@@ -25,16 +24,16 @@ _WRITES_A_TURN: Final = 256
 
 
 class Streams:
-    """The event streams that a front writes. Needs ``run``."""
+    """The event streams that this frontend writes. ``run`` must be running."""
 
     def __init__(self, node: NodeChannel) -> None:
         self._node = node
         self._audiences: dict[int, dict[int, int]] = {}
-        """The descriptors of each, by the numbers of the streams."""
+        """Socket descriptors, by subscriber group number and stream number."""
         self._parts: list[bytes] = []
-        """What has come of a piece."""
+        """The parts of the current chunk received so far."""
         self._to_write: deque[tuple[int, list[int], bytes]] = deque()
-        """Audience, its streams, piece."""
+        """Pending writes as (group number, stream numbers, chunk)."""
         self._has_come = trio.Event()
         node.handlers |= {ToFront.JOIN: self._join, ToFront.PIECE: self._take_part, ToFront.LEAVE: self._leave}
 
@@ -62,7 +61,7 @@ class Streams:
             self._has_come.set()
 
     async def run(self) -> None:
-        """Write what comes, until cancelled."""
+        """Write chunks as they arrive, until cancelled."""
         while True:
             await self._has_come.wait()
             self._has_come = trio.Event()
@@ -78,10 +77,10 @@ class Streams:
         for stream in streams:
             descriptor = descriptors.get(stream)
             if descriptor is None:
-                continue  # it has left meanwhile
+                continue  # the stream was removed meanwhile
             try:
                 sent = write(descriptor, piece)
-            except OSError:  # full, or the client is gone: the node is told that too when it writes
+            except OSError:  # the socket is full or closed; the node finds out which when it writes
                 sent = 0
             if sent < size:
                 self._forget(audience, stream)
@@ -96,5 +95,5 @@ class Streams:
 
 
 def _close(descriptor: int) -> None:
-    if descriptor >= 0:  # else the process had as many as it may have when it came
+    if descriptor >= 0:  # -1 if the descriptor was dropped because the process was at its limit
         os.close(descriptor)
