@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from ayder.broker.state.machine import Result
-from ayder.http.calls.receipts import WriteReceipt
+from ayder.http.calls.receipts import WriteAck
 from ayder.kv.commands import KvDeleted, KvRepeated, KvStored
 
-__all__ = ["KeyReceipt"]
+__all__ = ["KvWriteAck"]
 
 
-class KeyReceipt(WriteReceipt):
+class KvWriteAck(WriteAck):
     """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:

@@ -15,7 +15,7 @@ from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 
-__all__ = ["Submission", "choose_partition", "demand_no_epoch"]
+__all__ = ["Submission", "choose_partition", "require_no_epoch"]
 
 _VALUE_OVERHEAD_BYTES = 64
 """Approximate memory of a ``bytes`` object in a list, apart from its content."""
@@ -45,7 +45,7 @@ def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempo
     return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.now_ms())
 
 
-def demand_no_epoch(head: ProduceHead) -> None:
+def require_no_epoch(head: ProduceHead) -> None:
     """Raise ``AyderError`` (epoch_changed) if a request for a sealed topic specifies an epoch."""
     if head.options.epoch:
         raise AyderError(
@@ -101,7 +101,7 @@ class Submission(ABC):
         """Whether the request may be a retry whose partition is unknown until partitions have finished being added."""
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
-    def answer(self, highest_partition: int | None) -> Answer:
+    def respond(self, highest_partition: int | None) -> Answer:
         """Submit immediately if the topic exists and has no schema, otherwise in a task. See also ``create_topic``."""
         topic = self._context.broker.state.catalogue.by_name.get(self._head.topic)
         if topic is None:

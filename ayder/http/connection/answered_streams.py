@@ -30,8 +30,8 @@ class AnsweredStreams(dict[int, Any]):
         """Bytes discarded since the last discarded body ended."""
         self._reset = reset
 
-    def __missing__(self, number: int) -> _StandIn:
-        return _StandIn(self, number)
+    def __missing__(self, number: int) -> _Placeholder:
+        return _Placeholder(self, number)
 
     def discard(self, number: int, data: bytes | None) -> None:
         """Count discarded body data (``None`` marks its end), and reset the stream if the limit is exceeded."""
@@ -44,7 +44,7 @@ class AnsweredStreams(dict[int, Any]):
             self._reset(number)
 
 
-class _StandIn:
+class _Placeholder:
     """A placeholder for a closed stream."""
 
     __slots__ = ("_number", "_streams")

@@ -51,7 +51,7 @@ class Slot(msgspec.Struct, eq=False):
             self.response = answer
             self.queue.slot_ready(self)
 
-    def give_up(self) -> None:
+    def abandon(self) -> None:
         """Drop the response and cancel its task, because the connection is closing."""
         if self.deferred is not None:
             self.deferred.abandon()

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 import trio
 
 from ayder.http.connection.head_writer import chunk
-from ayder.http.connection.server_state import LentStream, ManagedConnection, ServerState, Transport
+from ayder.http.connection.server_state import ManagedConnection, OffloadedStream, ServerState, Transport
 from ayder.http.fan_out.feeds import Feed
 
 __all__ = ["Output", "StreamedBody"]
@@ -20,7 +20,7 @@ __all__ = ["Output", "StreamedBody"]
 _LARGE_PIECE_BYTES: Final = 512 << 10
 """Larger chunks are sent in parts without copying, because all subscribers of a tail send them at the same time."""
 _PART_BYTES: Final = 128 << 10
-_STAY_S: Final = 10.0
+_OFFLOAD_COOLDOWN_S: Final = 10.0
 """Seconds before a returned stream may be offloaded again. A stream usually returns because its client reads slowly."""
 
 
@@ -46,7 +46,7 @@ class Output(Protocol):
 class StreamedBody:
     """The body of one streamed response. It is a ``messages.ChunkSender`` that can also offload the stream."""
 
-    __slots__ = ("_connection", "_http11", "_output", "_rest", "_server", "_stays_until", "_transport")
+    __slots__ = ("_connection", "_cooldown_until", "_http11", "_output", "_rest", "_server", "_transport")
 
     def __init__(
         self, server: ServerState, transport: Transport, connection: ManagedConnection, output: Output, *, http11: bool
@@ -56,7 +56,7 @@ class StreamedBody:
         self._connection = connection
         self._output = output
         self._http11 = http11
-        self._stays_until = 0.0
+        self._cooldown_until = 0.0
         self._rest: tuple[bytes, int] | None = None
         """The last chunk that a frontend wrote, and the number of its bytes that were sent."""
 
@@ -71,28 +71,28 @@ class StreamedBody:
 
     async def lend(self, feed: Feed[Any]) -> bool:
         """Offload the stream to a frontend and wait until it is returned. Return ``False`` if it cannot be offloaded now."""
-        fronts, descriptor = self._server.fronts, self._transport.descriptor
-        if fronts is None or descriptor < 0 or not self._http11 or self._server.now < self._stays_until:
+        frontends, descriptor = self._server.frontends, self._transport.descriptor
+        if frontends is None or descriptor < 0 or not self._http11 or self._server.now < self._cooldown_until:
             return False
-        lent = fronts.lend_stream(descriptor, feed)
-        if lent is None:
+        offloaded = frontends.offload_stream(descriptor, feed)
+        if offloaded is None:
             return False
         try:
-            await lent.over.wait()
+            await offloaded.over.wait()
         finally:
             if self._output.finishing:
-                lent.leave()
+                offloaded.leave()
             else:
                 with trio.CancelScope(shield=True):  # bounded by the frontend's write timeout
-                    await lent.take_back()
-                self._go_on(lent)
+                    await offloaded.reclaim()
+                self._resume(offloaded)
         await self._send_rest()
         return True
 
-    def _go_on(self, lent: LentStream) -> None:
-        self._stays_until = self._server.now + _STAY_S
-        self._rest = lent.unsent
-        if lent.is_lost:
+    def _resume(self, offloaded: OffloadedStream) -> None:
+        self._cooldown_until = self._server.now + _OFFLOAD_COOLDOWN_S
+        self._rest = offloaded.unsent
+        if offloaded.is_lost:
             self._connection.lost()  # which cancels this task
 
     async def _send_rest(self) -> None:

@@ -25,13 +25,13 @@ import trio
 from ayder.http.connection.head_writer import chunk
 from ayder.http.fan_out.feeds import Feed
 from ayder.http.fronts import wire
-from ayder.http.fronts.front_channel import FrontChannel
-from ayder.http.fronts.wire import ToFront, ToNode
+from ayder.http.fronts.front_channel import FrontendChannel
+from ayder.http.fronts.wire import ToFrontend, ToNode
 from ayder.model.errors import AyderError
 
-__all__ = ["LentStream", "LentStreams"]
+__all__ = ["OffloadedStream", "OffloadedStreams"]
 
-_PATIENCE_S: Final = 10.0
+_WRITE_TIMEOUT_S: Final = 10.0
 """Seconds that a frontend may take to write a chunk before it is stopped."""
 _MAX_PIECE_BYTES: Final = 4 << 20
 """The node sends larger chunks itself, because copying them to the frontend would block the event loop."""
@@ -40,31 +40,31 @@ _PART_BYTES: Final = 128 << 10
 logger = logging.getLogger("ayder.http.fronts")
 
 
-class LentStream:
+class OffloadedStream:
     """An event stream that a frontend writes. Implements ``server_state.OffloadedStream``."""
 
-    __slots__ = ("_audience", "_feed", "is_lost", "number", "over", "unsent")
+    __slots__ = ("_feed", "_group", "is_lost", "number", "over", "unsent")
 
-    def __init__(self, audience: _Audience, number: int, feed: Feed[Any]) -> None:
+    def __init__(self, group: _SubscriberGroup, number: int, feed: Feed[Any]) -> None:
         self.over = trio.Event()
         self.is_lost = False
         self.unsent = b"", 0
         self.number = number
-        self._audience = audience
+        self._group = group
         self._feed = feed
 
-    async def take_back(self) -> None:
+    async def reclaim(self) -> None:
         if not self.over.is_set():
-            self._audience.want(self)
+            self._group.request_return(self)
             await self.over.wait()
 
     def leave(self) -> None:
         if not self.over.is_set():
-            self._audience.dismiss(self)
+            self._group.dismiss(self)
 
-    def give_back(self, audience: Feed[Any], piece: bytes = b"", sent: int = 0) -> None:
+    def return_to_node(self, group: Feed[Any], piece: bytes = b"", sent: int = 0) -> None:
         """Return the stream to the node at the group's position. Only ``sent`` bytes of the last chunk, ``piece``, were sent."""
-        self._feed.position, self._feed.sent_at = audience.position, audience.sent_at
+        self._feed.position, self._feed.sent_at = group.position, group.sent_at
         self.unsent = piece, sent
         self.over.set()
 
@@ -74,42 +74,42 @@ class LentStream:
         self.over.set()
 
 
-class LentStreams:
+class OffloadedStreams:
     """The event streams offloaded to one frontend. ``run`` must be running."""
 
-    def __init__(self, front: FrontChannel) -> None:
+    def __init__(self, frontend: FrontendChannel) -> None:
         self.count = 0
-        self._front = front
-        self._by_kind: dict[Hashable, _Audience] = {}
-        self._by_number: dict[int, _Audience] = {}
+        self._frontend = frontend
+        self._by_kind: dict[Hashable, _SubscriberGroup] = {}
+        self._by_number: dict[int, _SubscriberGroup] = {}
         self._next_number = 0
         self._nursery: trio.Nursery | None = None
-        front.handlers |= {ToNode.BEHIND: self._fall_behind, ToNode.WRITTEN: self._written}
-        front.when_ended.append(self._lose_all)
+        frontend.handlers |= {ToNode.BEHIND: self._fall_behind, ToNode.WRITTEN: self._written}
+        frontend.when_ended.append(self._lose_all)
 
     def count_of(self, kind: Hashable) -> int:
         """Return the number of this frontend's streams whose feed is of the given kind."""
-        audience = self._by_kind.get(kind)
-        return 0 if audience is None else len(audience.streams)
+        group = self._by_kind.get(kind)
+        return 0 if group is None else len(group.streams)
 
-    def lend(self, descriptor: int, feed: Feed[Any]) -> LentStream | None:
+    def offload(self, descriptor: int, feed: Feed[Any]) -> OffloadedStream | None:
         """Offload a stream that has been sent everything up to its feed's position.
 
         Return ``None`` if that is not possible now.
         """
-        audience = self._by_kind.get(feed.kind)
-        if self._nursery is None or (audience is not None and audience.feed.position != feed.position):
+        group = self._by_kind.get(feed.kind)
+        if self._nursery is None or (group is not None and group.feed.position != feed.position):
             return None
         self._next_number += 1
         number = self._next_number
-        if audience is None:
-            audience = _Audience(self, self._front, number, feed)
-        if not self._front.send_now(wire.JOIN.pack(ToFront.JOIN, audience.number, number), descriptor):
+        if group is None:
+            group = _SubscriberGroup(self, self._frontend, number, feed)
+        if not self._frontend.send_now(wire.JOIN.pack(ToFrontend.JOIN, group.number, number), descriptor):
             return None
-        if not audience.streams:
-            self._by_kind[feed.kind] = self._by_number[audience.number] = audience
-            self._nursery.start_soon(audience.run)
-        stream = audience.streams[number] = LentStream(audience, number, feed)
+        if not group.streams:
+            self._by_kind[feed.kind] = self._by_number[group.number] = group
+            self._nursery.start_soon(group.run)
+        stream = group.streams[number] = OffloadedStream(group, number, feed)
         self.count_change(feed, 1)
         return stream
 
@@ -118,23 +118,23 @@ class LentStreams:
         self.count += change
         feed.pacer.lent += change
 
-    def forget(self, audience: _Audience) -> None:
+    def forget(self, group: _SubscriberGroup) -> None:
         """Remove a subscriber group that has no streams left."""
-        del self._by_kind[audience.feed.kind], self._by_number[audience.number]
+        del self._by_kind[group.feed.kind], self._by_number[group.number]
 
     def _fall_behind(self, packet: bytes) -> None:
-        _, audience, stream, unsent = wire.BEHIND.unpack(packet)
-        if audience in self._by_number:
-            self._by_number[audience].fall_behind(stream, unsent)
+        _, group, stream, unsent = wire.BEHIND.unpack(packet)
+        if group in self._by_number:
+            self._by_number[group].fall_behind(stream, unsent)
 
     def _written(self, packet: bytes) -> None:
-        _, audience = wire.WRITTEN.unpack(packet)
-        if audience in self._by_number:
-            self._by_number[audience].written()
+        _, group = wire.WRITTEN.unpack(packet)
+        if group in self._by_number:
+            self._by_number[group].written()
 
     def _lose_all(self) -> None:
-        for audience in list(self._by_number.values()):
-            audience.lose()
+        for group in list(self._by_number.values()):
+            group.lose()
 
     async def run(self) -> None:
         """Run the subscriber groups' tasks until cancelled."""
@@ -143,20 +143,20 @@ class LentStreams:
             await trio.sleep_forever()
 
 
-class _Audience:
+class _SubscriberGroup:
     """The streams of one frontend that receive the same bytes."""
 
-    def __init__(self, owner: LentStreams, front: FrontChannel, number: int, feed: Feed[Any]) -> None:
+    def __init__(self, owner: OffloadedStreams, frontend: FrontendChannel, number: int, feed: Feed[Any]) -> None:
         self.number = number
         self.feed = copy.copy(feed)
-        self.streams: dict[int, LentStream] = {}
+        self.streams: dict[int, OffloadedStream] = {}
         self._owner = owner
-        self._front = front
+        self._frontend = frontend
         self._scope = trio.CancelScope()
         self._piece = b""
         """The chunk that the frontend is writing, or ``b""``."""
         self._is_written = trio.Event()
-        self._wanted: list[LentStream] = []
+        self._returning: list[OffloadedStream] = []
         """Streams to return to the node once the current chunk is written."""
 
     # -- sending --------------------------------------------------------------------------------------------------
@@ -179,27 +179,27 @@ class _Audience:
             except Exception:
                 logger.exception("cannot read events for offloaded streams; the node takes the streams back")
         for stream in list(self.streams.values()):
-            self._give_back(stream)
+            self._return_to_node(stream)
 
     async def _write(self, piece: bytes) -> None:
         self._piece = piece
         self._is_written = trio.Event()
         for start in range(0, len(piece), _PART_BYTES):
             part = piece[start : start + _PART_BYTES]
-            self._front.send(wire.PIECE.pack(ToFront.PIECE, self.number, start + len(part) == len(piece)) + part)
-        with trio.move_on_after(_PATIENCE_S) as patience:
+            self._frontend.send(wire.PIECE.pack(ToFrontend.PIECE, self.number, start + len(part) == len(piece)) + part)
+        with trio.move_on_after(_WRITE_TIMEOUT_S) as timeout:
             await self._is_written.wait()
-        if patience.cancelled_caught:
+        if timeout.cancelled_caught:
             logger.error("a frontend process did not write its event streams in time; stopping it")
-            self._front.end()
+            self._frontend.end()
 
     def written(self) -> None:
         """Handle the frontend's report that it has written the chunk to every stream that could accept it."""
         self._piece = b""
-        wanted, self._wanted = self._wanted, []
-        for stream in wanted:
+        returning, self._returning = self._returning, []
+        for stream in returning:
             if stream.number in self.streams:
-                self._give_back(stream)
+                self._return_to_node(stream)
         self._is_written.set()
 
     def fall_behind(self, number: int, unsent: int) -> None:
@@ -207,26 +207,26 @@ class _Audience:
         stream = self.streams.get(number)
         if stream is not None:
             self._remove(stream)
-            stream.give_back(self.feed, self._piece, len(self._piece) - unsent)
+            stream.return_to_node(self.feed, self._piece, len(self._piece) - unsent)
 
     # -- removing streams
-    def want(self, stream: LentStream) -> None:
+    def request_return(self, stream: OffloadedStream) -> None:
         """Return a stream to the node as soon as no chunk is being written."""
         if self._piece:
-            self._wanted.append(stream)
+            self._returning.append(stream)
         else:
-            self._give_back(stream)
+            self._return_to_node(stream)
 
-    def dismiss(self, stream: LentStream) -> None:
+    def dismiss(self, stream: OffloadedStream) -> None:
         """Remove a stream and tell the frontend to stop writing to it."""
-        self._front.send(wire.LEAVE.pack(ToFront.LEAVE, self.number, stream.number))
+        self._frontend.send(wire.LEAVE.pack(ToFrontend.LEAVE, self.number, stream.number))
         self._remove(stream)
 
-    def _give_back(self, stream: LentStream) -> None:
+    def _return_to_node(self, stream: OffloadedStream) -> None:
         self.dismiss(stream)
-        stream.give_back(self.feed)
+        stream.return_to_node(self.feed)
 
-    def _remove(self, stream: LentStream) -> None:
+    def _remove(self, stream: OffloadedStream) -> None:
         del self.streams[stream.number]
         self._owner.count_change(self.feed, -1)
         if not self.streams:

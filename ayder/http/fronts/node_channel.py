@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from ayder.http.fronts import wire
-from ayder.http.fronts.wire import ToFront
+from ayder.http.fronts.wire import ToFrontend
 from ayder.raft.poller import Poller
 
 __all__ = ["Handler", "NodeChannel"]
@@ -30,7 +30,7 @@ class NodeChannel:
         """Packet handlers by packet kind (``wire.ToFrontend``)."""
         self._sock = sock
         self._poller = poller
-        poller.watch(sock.fileno(), self._hear)
+        poller.watch(sock.fileno(), self._receive)
 
     def send(self, packet: bytes) -> None:
         """Send a packet, blocking while the socket is full."""
@@ -39,7 +39,7 @@ class NodeChannel:
         except OSError:
             return  # the node has exited, which ``_receive`` will notice
 
-    def _hear(self) -> None:
+    def _receive(self) -> None:
         """Read and dispatch all waiting packets. The poller calls this when the socket is readable."""
         while not self.over.is_set():
             try:
@@ -53,4 +53,4 @@ class NodeChannel:
                 self.over.set()
                 return
             descriptor = int.from_bytes(ancillary[0][2], sys.byteorder) if ancillary else -1
-            self.handlers[ToFront(packet[0])](packet, descriptor)
+            self.handlers[ToFrontend(packet[0])](packet, descriptor)
