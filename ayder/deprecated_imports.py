@@ -174,9 +174,7 @@ _NAMES: Final = {
     ("ayder.http.groups", "ayder.http.calls.commit"): "CommitBody commit",
     ("ayder.http.pacing", "ayder.http.fan_out.pacing"): "MEMO_BYTES=CACHE_BYTES Memo=PieceCache",
     ("ayder.http.readiness", "ayder.raft.poller"): "Readiness=Poller READERS_A_TURN=CALLBACKS_A_TURN",
-    ("ayder.http.receipts", "ayder.http.calls.receipts"): (
-        "Asked=AckOptions answer_at=WriteReceipt durability_facts=WriteReceipt"
-    ),
+    ("ayder.http.receipts", "ayder.http.calls.receipts"): ("Asked=AckOptions answer_at=WriteAck durability_facts=WriteAck"),
     ("ayder.http.routes", "ayder.http.router"): "Body Match Route Router Scope",
     ("ayder.interpreter", "ayder.node.process"): "tune_process",
     ("ayder.interpreter", "ayder.node.survivors"): "Survivors",

@@ -44,7 +44,7 @@ from hypercorn.utils import LifespanFailureError
 from ayder.config import launch
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.answered_streams import AnsweredStreams
-from ayder.http.connection.asgi_requests import Receive, Scope, Send, answer_request
+from ayder.http.connection.asgi_requests import Receive, Scope, Send, handle_request
 from ayder.http.connection.http1 import MAX_READ_BYTES
 from ayder.http.connection.listener import ClientCounter, accept_tls, reject_client
 from ayder.http.connection.server_state import ServerState
@@ -116,7 +116,7 @@ class AsgiLaunch:
             await self._lifespan(receive, send)
         elif scope["type"] == "http":
             assert self.server is not None, "the lifespan has started"
-            await answer_request(self.server, scope, receive, send)
+            await handle_request(self.server, scope, receive, send)
         elif scope["type"] == "websocket":
             await receive()
             await send({"type": "websocket.close", "code": 1008})

@@ -26,7 +26,7 @@ from ayder.http.exposure import prefix_warnings
 from ayder.http.fan_out.keys import Watchers
 from ayder.http.fan_out.places import StreamPlaces
 from ayder.http.fan_out.records import FanOut
-from ayder.http.fronts.lending import Fronts
+from ayder.http.fronts.lending import FrontendPool
 from ayder.http.hang_up import follow_hang_ups, hang_ups, has_terminal
 from ayder.http.rate_limits import RateLimiter
 from ayder.http.renewal import ClientCertificate, PeerCertificate, Renewals, Tokens
@@ -129,7 +129,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             await nursery.start(server.serve)
             served.add_server(server.state)
             if config.http.workers and not config.http.tls_certificate:
-                server.state.fronts = fronts = Fronts(server.state, config.http.workers)
+                server.state.frontends = fronts = FrontendPool(server.state, config.http.workers)
                 nursery.start_soon(fronts.run)
             await served.wait_ready()
             nursery.start_soon(freeze_survivors)

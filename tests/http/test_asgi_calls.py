@@ -13,7 +13,7 @@ from hypercorn.utils import LifespanFailureError
 
 from ayder.config.settings import HttpConfig
 from ayder.http import asgi
-from ayder.http.connection.asgi_requests import answer_request
+from ayder.http.connection.asgi_requests import handle_request
 from ayder.http.connection.server_state import ServerState
 from ayder.http.messages import Application, ChunkSender, Response
 from tests.http.toy import Toy
@@ -46,7 +46,7 @@ async def call(
         "headers": [],
         "http_version": "2",
     }
-    await answer_request(server, base | {"client": ("192.0.2.1", 1)} | scope, receive, send)
+    await handle_request(server, base | {"client": ("192.0.2.1", 1)} | scope, receive, send)
     assert server.held_body_bytes == 0
     return sent
 

@@ -65,7 +65,7 @@ async def test_a_wrong_field_of_a_query_is_explained_in_the_same_words(body: dic
     ("method", "target", "says"),
     [
         ("GET", "/broker/topics/t/records?partition=0", "partition: belongs into the path"),
-        ("POST", "/broker/queue/t/g/receive?partition=0", "partition: cannot be chosen"),
+        ("POST", "/broker/queue/t/g/receive?partition=0", "partition: is not supported"),
     ],
 )
 async def test_a_read_is_refused_that_would_give_other_records_than_were_asked_for(method: str, target: str, says: str) -> None:

@@ -19,8 +19,8 @@ from ayder.http.fan_out.feeds import Feed, Portion, event_stream
 from ayder.http.fan_out.pacing import Pacer
 from ayder.http.fan_out.places import StreamPlaces
 from ayder.http.fronts import lent_streams, wire
-from ayder.http.fronts.lent_streams import LentStreams
-from ayder.http.fronts.wire import ToFront, ToNode
+from ayder.http.fronts.lent_streams import OffloadedStreams
+from ayder.http.fronts.wire import ToFrontend, ToNode
 from tests.http.toy import read_chunks
 
 ITEMS = 500
@@ -163,13 +163,13 @@ class SlowFront:
         async for packet, descriptor in self._to_handle:
             await trio.sleep(self._chance.choice((0, 0, 0.001, 0.02)))
             match packet[0]:
-                case ToFront.JOIN:
+                case ToFrontend.JOIN:
                     _, audience, stream = wire.JOIN.unpack(packet)
                     self._audiences.setdefault(audience, {})[stream] = descriptor
-                case ToFront.LEAVE:
+                case ToFrontend.LEAVE:
                     _, audience, stream = wire.LEAVE.unpack(packet)
                     self._audiences.get(audience, {}).pop(stream, None)
-                case ToFront.PIECE:
+                case ToFrontend.PIECE:
                     _, audience, is_last = wire.PIECE.unpack_from(packet)
                     self._piece += packet[wire.PIECE.size :]
                     if is_last:
@@ -197,7 +197,7 @@ class SlowFront:
 async def test_nothing_is_missing_or_doubled_at_any_hand_over(
     seed: int, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streamed_body, "_STAY_S", 0.0)
+    monkeypatch.setattr(streamed_body, "_OFFLOAD_COOLDOWN_S", 0.0)
     monkeypatch.setattr(lent_streams, "_PART_BYTES", 10)
     if seed == 0:
         monkeypatch.setattr(lent_streams, "_MAX_PIECE_BYTES", 20)  # so that the node takes streams back for large pieces
@@ -205,9 +205,9 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
     log, places = Log(), StreamPlaces(100)
     clients = {number: Client(number) for number in range(12)}
     fronts = [SlowFront(chance, clients) for _ in range(2)]
-    streams = [LentStreams(front) for front in fronts]  # type: ignore[arg-type]
-    lending = SimpleNamespace(lend_stream=lambda descriptor, feed: streams[descriptor % 2].lend(descriptor, feed))
-    server: Any = SimpleNamespace(fronts=lending, now=1.0)
+    streams = [OffloadedStreams(front) for front in fronts]  # type: ignore[arg-type]
+    lending = SimpleNamespace(offload_stream=lambda descriptor, feed: streams[descriptor % 2].offload(descriptor, feed))
+    server: Any = SimpleNamespace(frontends=lending, now=1.0)
 
     async def serve(client: Client) -> None:
         await trio.sleep(chance.random())
@@ -230,8 +230,8 @@ async def test_nothing_is_missing_or_doubled_at_any_hand_over(
                     chance.choice(list(clients.values())[:4]).standing.end()
                 if chance.random() < 0.05:
                     clients[chance.randrange(4, 7)].lost()
-                if seed % 2 and log.end > ITEMS // 2 and lending.lend_stream is not streams[0].lend:
-                    lending.lend_stream = streams[0].lend
+                if seed % 2 and log.end > ITEMS // 2 and lending.offload_stream is not streams[0].offload:
+                    lending.offload_stream = streams[0].offload
                     fronts[1].die()
             await trio.sleep(60)
             assert sum(one.count for one in streams) == log.hub.lent > 0, "those that are left are lent"

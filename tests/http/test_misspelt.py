@@ -42,7 +42,7 @@ def test_other_names_are_not_taken_for_slips(name: bytes) -> None:
 def test_every_parameter_of_a_call_is_known() -> None:
     """A new one that is missing in the list could be taken for another one misspelt."""
     described = {one["name"].encode() for call in DESCRIBED.values() for one in call.parameters if one["in"] == "query"}
-    read = r'\.(?:integer|flag|raw|text|refuse|demand_value)\(\s*"(\w+)"'
+    read = r'\.(?:integer|flag|raw|text|refuse|require_value)\(\s*"(\w+)"'
     source = "".join(path.read_text(encoding="utf-8") for path in Path(params.__file__).parent.rglob("*.py"))
     assert (described | {name.encode() for name in re.findall(read, source)}) - PARAMETERS == set()
 
@@ -135,4 +135,4 @@ async def test_an_unknown_path_is_answered_with_the_one_that_was_meant(path: str
     assert meant_path(TEMPLATES, path.encode()) == meant
     async with running(http__console=False) as client:
         said = (await client.get(path, ok=404))["message"]
-        assert said == f"there is no such path;{f' did you mean {meant}?' if meant else ''} GET /openapi.json lists them"
+        assert said == f"there is no such path;{f' did you mean {meant}?' if meant else ''} GET /openapi.json lists all paths"

@@ -51,7 +51,7 @@ async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> Non
         ("/broker/topics", b'{"name":"x","nmae":1}', "nmae", "nmae: there is no such field; did you mean name?"),
         ("/broker/topics", b'{"name":"x","colour":1}', "colour", "colour: there is no such field"),
         ("/broker/commit", b'[{"ofset":1}]', "[0].ofset", "[0].ofset: there is no such field; did you mean offset?"),
-        ("/broker/topics", b'{"partitions":1}', "name", "name: is needed"),
+        ("/broker/topics", b'{"partitions":1}', "name", "name: is required"),
         ("/broker/topics", b"[]", "body", "body: must be an object, not an array"),
         (
             "/broker/topics",
@@ -60,7 +60,7 @@ async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> Non
             "retention.ttl_ms: must be a whole number >= 0",
         ),
         ("/broker/topics", b'{"name":"x","retention":{"ttl":1}}', "retention.ttl", "retention.ttl: there is no such field"),
-        ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is needed"),
+        ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is required"),
     ],
 )
 async def test_a_refusal_names_the_parameter_or_the_field(target: str, body: bytes, parameter: str, said: str) -> None:
@@ -73,7 +73,7 @@ async def test_a_refusal_names_the_parameter_or_the_field(target: str, body: byt
 async def test_a_body_that_is_not_there_is_said_to_be_empty(target: str) -> None:
     async with running() as client:
         reply = await client.post(target, b"", ok=400)
-        assert (reply["error"], reply["message"]) == ("invalid_json", "the body is empty; a JSON document is needed")
+        assert (reply["error"], reply["message"]) == ("invalid_json", "the request body is empty; send a JSON document")
 
 
 @pytest.mark.parametrize(

@@ -70,7 +70,7 @@ async def test_a_large_piece_of_a_stream_is_sent_in_parts_without_a_copy(autojum
         await nursery.start(client.server.run)
         client.send(request("/stream"))
         await trio.testing.wait_all_tasks_blocked()
-        assert sum(part.obj is piece for part in client.connection._answers.unsent) == 8
+        assert sum(part.obj is piece for part in client.connection._responses.unsent) == 8
         client.transport.give_room(None)
         await trio.testing.wait_all_tasks_blocked()
         assert [answer.body for answer in client.answers()] == [piece]

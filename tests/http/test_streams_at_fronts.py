@@ -18,8 +18,8 @@ from ayder.config.loading import load_config
 from ayder.http.connection import streamed_body
 from ayder.http.connection.listener import HttpServer
 from ayder.http.fronts import lending, lent_streams
-from ayder.http.fronts.lending import Fronts, start_process
-from ayder.http.fronts.lent_streams import LentStream
+from ayder.http.fronts.lending import FrontendPool, start_process
+from ayder.http.fronts.lent_streams import OffloadedStream
 from ayder.http.serve import ServedNode
 from ayder.node.node import open_node
 from tests.http.sockets import PATIENCE_S, read_some
@@ -36,7 +36,7 @@ KEYS = b"/kv/app?watch=1&since=0"
 class Place:
     """A node with front processes, which are tasks here, and its subscribers."""
 
-    def __init__(self, client: Client, server: HttpServer, fronts: Fronts, started: list[Any]) -> None:
+    def __init__(self, client: Client, server: HttpServer, fronts: FrontendPool, started: list[Any]) -> None:
         self.client = client
         self.server = server
         self.started = started
@@ -60,9 +60,9 @@ class Place:
 async def place(
     monkeypatch: pytest.MonkeyPatch, start_one: Callable[[socket.socket], Awaitable[Any]] | None = None, fronts: int = 1
 ) -> AsyncIterator[Place]:
-    monkeypatch.setattr(lending, "_SHARED", 1)
-    monkeypatch.setattr(lending, "_PAUSE_S", 0.0)
-    monkeypatch.setattr(streamed_body, "_STAY_S", 0.0)
+    monkeypatch.setattr(lending, "_MIN_SUBSCRIBERS", 1)
+    monkeypatch.setattr(lending, "_RESTART_DELAY_S", 0.0)
+    monkeypatch.setattr(streamed_body, "_OFFLOAD_COOLDOWN_S", 0.0)
     started: list[Any] = []
 
     async def start(nursery: trio.Nursery, channel: socket.socket) -> Any:
@@ -76,7 +76,7 @@ async def place(
         await nursery.start(server.serve)
         served.add_server(server.state)
         await node.wait_ready()
-        server.state.fronts = running = Fronts(server.state, fronts, start=partial(start, nursery))
+        server.state.frontends = running = FrontendPool(server.state, fronts, start=partial(start, nursery))
         nursery.start_soon(running.run)
         client = Client(node, served.application)
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -122,8 +122,8 @@ async def test_a_stream_goes_on_at_a_front_and_ends_as_ever(path: bytes, monkeyp
 
 async def test_a_front_that_does_not_write_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its channel is full of packets then, which must not harm the node."""
-    monkeypatch.setattr(lent_streams, "_PATIENCE_S", 0.2)
-    monkeypatch.setattr(lending, "_END_S", 0.2)
+    monkeypatch.setattr(lent_streams, "_WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr(lending, "_EXIT_TIMEOUT_S", 0.2)
     async with place(monkeypatch, start_process) as p:
         one = await Subscriber.open(p.port, PARTITION)
         async with one.stream:
@@ -143,14 +143,14 @@ async def test_slow_readers_come_back_and_dead_fronts_cost_a_connection(monkeypa
     chance = random.Random(1)
     sizes = [chance.choice((1, 1000, 70_000, 200_000)) for _ in range(count)]
     broken, came_back = 0, 0
-    real = LentStream.give_back
+    real = OffloadedStream.return_to_node
 
-    def counted(stream: LentStream, audience: Any, piece: bytes = b"", sent: int = 0) -> None:
+    def counted(stream: OffloadedStream, audience: Any, piece: bytes = b"", sent: int = 0) -> None:
         nonlocal came_back
         came_back += sent < len(piece)
         real(stream, audience, piece, sent)
 
-    monkeypatch.setattr(LentStream, "give_back", counted)
+    monkeypatch.setattr(OffloadedStream, "return_to_node", counted)
     async with place(monkeypatch, fronts=2) as p, trio.open_nursery() as nursery:
         for listener in p.server._listeners:
             listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50_000)  # of those it accepts

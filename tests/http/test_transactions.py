@@ -297,7 +297,7 @@ async def test_each_operation_needs_the_scope_of_its_single_call() -> None:
     ("body", "status", "says"),
     [
         ({"operations": []}, 400, "does nothing"),
-        ({}, 400, "operations: is needed"),
+        ({}, 400, "operations: is required"),
         ({"operations": [{}]}, 400, "operation 0: exactly one of"),
         ({"operations": [{**put(), **delete("x")}]}, 400, "operation 0: exactly one of"),
         ({"operations": [produce(), {"put": {"namespace": "app", "key": "k"}}]}, 400, "operation 1: exactly one of value"),
@@ -313,7 +313,7 @@ async def test_each_operation_needs_the_scope_of_its_single_call() -> None:
         ({"operations": [commit(0, next_offset=1)]}, 400, "operation 0: next_offset: cannot be given together"),
         ({"operations": [put(cas=-1)]}, 400, "operations[0].put.cas"),
         ({"operations": [put(expected_offset=1)]}, 400, "expected_offset: there is no such field"),
-        ({"operations": [put()], "idempotency_key": "undefined"}, 400, "variable that is not set"),
+        ({"operations": [put()], "idempotency_key": "undefined"}, 400, "looks like an unset variable"),
     ],
 )
 async def test_what_is_refused_changes_nothing(body: dict[str, Any], status: int, says: str) -> None:

@@ -85,7 +85,7 @@ async def test_an_exception_while_reading_closes_only_that_connection(
         monkeypatch.undo()
         await two.send_all(GET)
         assert (await read_some(two, 1))[0].status == 200
-    assert "a connection broke" in caplog.text
+    assert "closing a connection after an unexpected error" in caplog.text
 
 
 @interpreted_only

@@ -21,7 +21,7 @@ from ayder.broker.queues.redrive import redrive as redrive_letters
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.http.calls.queues import MOST_MS, existing, target
+from ayder.http.calls.queues import MAX_DURATION_MS, existing, target
 from ayder.http.calls.spec_body import refusing
 from ayder.http.context import Context, demand_ready, linearizable
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -47,7 +47,7 @@ class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
     order: Literal["none", "key", "partition"] = "none"
     max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MOST_ATTEMPTS)] | None = None
     dead_letter: str | None = None
-    backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MOST_MS)], ...], msgspec.Meta(max_length=100)] = (
+    backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MAX_DURATION_MS)], ...], msgspec.Meta(max_length=100)] = (
         DEFAULT_QUEUE_SETTINGS.backoff_ms
     )
 

@@ -108,7 +108,7 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     _authorize(request, spec)
     demand_schemas(request, *(source.decode for source in sources_of(spec)))
     demand_ready(context)
-    query.demand_value("dry_run", "1 only tries the query, without it the query is created")
+    query.require_value("dry_run", "1 only tries the query, without it the query is created")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
     return Work(lambda: _create(context, name, spec, decoded(request)))

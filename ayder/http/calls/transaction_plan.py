@@ -21,7 +21,7 @@ from ayder.http.calls.ndjson import GivenRecord, GivenValue, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
 from ayder.http.calls.queue_answers import ranges_of
-from ayder.http.calls.queues import MOST_REASON, AckBody, Milliseconds, existing
+from ayder.http.calls.queues import MAX_REASON_LENGTH, AckBody, Milliseconds, existing
 from ayder.http.context import Context, topic_cursors
 from ayder.http.messages import Request
 from ayder.http.params import invalid
@@ -90,7 +90,7 @@ class NackOperation(AckOperation, kw_only=True):
     """Give records back; without ``delay_ms`` they wait as the queue's ``backoff_ms`` says."""
 
     delay_ms: Milliseconds | None = None
-    reason: Annotated[str, msgspec.Meta(max_length=MOST_REASON)] = ""
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
 
 
 class OperationBody(msgspec.Struct, forbid_unknown_fields=True, gc=False):

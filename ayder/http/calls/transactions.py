@@ -21,7 +21,7 @@ from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
 from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import make_room
-from ayder.http.calls.receipts import WriteReceipt, ack_options
+from ayder.http.calls.receipts import WriteAck, ack_options
 from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.context import Context, demand_ready
 from ayder.http.errors import error_response
@@ -54,7 +54,7 @@ class _Summary(NamedTuple):
     ttls_ms: Sequence[int]
 
 
-class _Receipt(WriteReceipt):
+class _Receipt(WriteAck):
     """The response to a transaction. ``detail`` is a ``_Summary``. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:
