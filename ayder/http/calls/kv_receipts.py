@@ -1,19 +1,16 @@
-"""Receipts of puts and deletes of keys.
-
-Owns: their JSON. Must not know: how a command gets into the log, when a write is answered (``receipts.py``).
-"""
+"""JSON acknowledgements of KV puts and deletes."""
 
 from __future__ import annotations
 
 from ayder.broker.state.machine import Result
-from ayder.http.calls.receipts import WriteReceipt
+from ayder.http.calls.receipts import WriteAck
 from ayder.kv.commands import KvDeleted, KvRepeated, KvStored
 
-__all__ = ["KeyReceipt"]
+__all__ = ["KvWriteAck"]
 
 
-class KeyReceipt(WriteReceipt):
-    """The receipt of a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
+class KvWriteAck(WriteAck):
+    """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:
         """Respond with the outcome. A retry reports the outcome and the log index of its first attempt."""

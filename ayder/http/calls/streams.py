@@ -105,7 +105,7 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     _authorize(request, spec)
     require_schema_access(request, *(source.decode for source in sources_of(spec)))
     require_ready(context)
-    query.demand_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
+    query.require_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
     if query.flag("dry_run"):
         return Work(lambda: _dry_run(context, spec))
     return Work(lambda: _create(context, name, spec, decode_body(request)))

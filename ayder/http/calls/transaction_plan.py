@@ -18,7 +18,7 @@ from ayder.http.calls.ndjson import JsonKeyValue, JsonRecord, typed_record
 from ayder.http.calls.produce_options import idempotency_key_of
 from ayder.http.calls.produce_submission import choose_partition
 from ayder.http.calls.queue_answers import ranges_of
-from ayder.http.calls.queues import MOST_REASON, AckBody, Milliseconds, existing
+from ayder.http.calls.queues import MAX_REASON_LENGTH, AckBody, Milliseconds, existing
 from ayder.http.context import Context, topic_cursors
 from ayder.http.messages import Request
 from ayder.http.params import invalid
@@ -87,7 +87,7 @@ class NackOperation(AckOperation, kw_only=True):
     """Release queue records for redelivery. Without ``delay_ms``, the queue's ``backoff_ms`` determines the delay."""
 
     delay_ms: Milliseconds | None = None
-    reason: Annotated[str, msgspec.Meta(max_length=MOST_REASON)] = ""
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
 
 
 class OperationBody(msgspec.Struct, forbid_unknown_fields=True, gc=False):

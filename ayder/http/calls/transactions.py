@@ -20,7 +20,7 @@ from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
 from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import group_evictions
-from ayder.http.calls.receipts import WriteReceipt, ack_options
+from ayder.http.calls.receipts import WriteAck, ack_options
 from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
@@ -53,7 +53,7 @@ class _Summary(NamedTuple):
     ttls_ms: Sequence[int]
 
 
-class _Acknowledgement(WriteReceipt):
+class _Acknowledgement(WriteAck):
     """The deferred response to a transaction. It implements ``ResultWaiter``, and its ``detail`` is a ``_Summary``."""
 
     def applied(self, result: Result, log_index: int) -> None:
