@@ -1,8 +1,8 @@
-"""The raw-bytes corpus: what a client may send, and what has to come of it, on every server.
+"""A corpus of raw HTTP requests and the outcome that every server must produce for each.
 
-One line a case: name, bytes, the statuses answered in order, whether the server then ends the connection, how many requests the
-application is asked to answer. Sources: RFC 9110 and 9112, h1spec, the kinds of
-servers that HTTP Garden compares, and what llhttp lets through.
+Each case has a name, the bytes sent, the response statuses in order, whether the server then closes the connection, and how
+many requests reach the application. The cases are based on RFC 9110 and 9112, h1spec, the server differences that HTTP Garden
+compares, and the input that llhttp accepts.
 """
 
 import attrs
@@ -12,7 +12,7 @@ ENDS, STAYS = True, False
 
 @attrs.frozen
 class Case:
-    """One client and its fate."""
+    """The bytes that one client sends, and the expected outcome."""
 
     name: str
     raw: bytes
@@ -116,7 +116,7 @@ TABLE: list[tuple[str, bytes, tuple[int, ...], bool, int]] = [
     ("unfinished body", post(b"Content-Length: 3", body=b"ab"), (), STAYS, 0),
     ("unfinished chunk", chunked(b"3\r\nab"), (), STAYS, 0),
     ("unfinished trailer", chunked(b"0\r\nX: y\r\n"), (), STAYS, 0),
-    # --- two lengths, or none that is clear
+    # --- conflicting or ambiguous body lengths
     ("length and coding", post(b"Content-Length: 3", b"Transfer-Encoding: chunked", body=b"0\r\n\r\n") + GET, *BAD),
     ("coding and length", post(b"Transfer-Encoding: chunked", b"Content-Length: 3", body=b"0\r\n\r\n") + GET, *BAD),
     ("two equal lengths", post(b"Content-Length: 3", b"Content-Length: 3", body=b"abc"), *BAD),

@@ -1,6 +1,6 @@
-"""The toy application under hypercorn's launch: ``hypercorn --worker-class trio tests.http.hypercorn_app:app``.
+"""The toy application served by hypercorn: ``hypercorn --worker-class trio tests.http.hypercorn_app:app``.
 
-``/fail`` makes the node's task fail; ``TOY_*`` in the environment are HTTP settings.
+A request to ``/fail`` crashes the node's task. ``TOY_*`` environment variables set HTTP settings.
 """
 
 import os
@@ -35,7 +35,7 @@ class Opened:
 
 
 class Counting(Toy):
-    """Adds paths that work without a test holding the strings."""
+    """Adds paths that work without a test driving the application from the same process."""
 
     def __init__(self) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""A validator for the part of JSON Schema that the description of the API uses."""
+"""A validator for the subset of JSON Schema that the OpenAPI document uses."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from typing import Any
 
 
 def matches(schema: dict[str, Any], value: Any, components: dict[str, Any]) -> bool:
-    """Enough of JSON Schema for the replies: type, properties, required, items, const, enum, references."""
+    """Validate a response against the keywords type, properties, required, items, const, enum and ``$ref``."""
     if "$ref" in schema:
         return matches(components[schema["$ref"].rpartition("/")[2]], value, components)
     kinds = {"object": dict, "array": list, "string": str, "integer": int, "boolean": bool, "null": type(None)}

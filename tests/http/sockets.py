@@ -1,4 +1,4 @@
-"""A listener that runs, and clients that speak to it in raw bytes."""
+"""Helpers that run a listener and exchange raw bytes with it over real sockets."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.http.toy import Seen, Toy, read_answers
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
 PATIENCE_S = 30.0
-"""The bound is for a test that fails."""
+"""The timeout only keeps a failing test from hanging."""
 
 
 @contextlib.asynccontextmanager
@@ -30,7 +30,7 @@ async def connect(server: HttpServer) -> trio.SocketStream:
 
 
 async def read_all(stream: trio.abc.ReceiveStream) -> bytes:
-    """Until the server closes."""
+    """Read until the server closes the connection."""
     received = b""
     with trio.fail_after(PATIENCE_S):
         async for data in stream:
@@ -39,7 +39,7 @@ async def read_all(stream: trio.abc.ReceiveStream) -> bytes:
 
 
 async def read_some(stream: trio.abc.ReceiveStream, count: int) -> list[Seen]:
-    """``count`` answers."""
+    """Read ``count`` responses."""
     received = b""
     with trio.fail_after(PATIENCE_S):
         while True:

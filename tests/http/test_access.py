@@ -112,7 +112,7 @@ async def test_every_403_names_a_narrow_scope_that_resolves_it(start: tuple[str,
     assert found["GET /streams/{name}"][-1] == "produce:out"
 
 
-async def test_a_token_without_the_action_is_refused_whatever_it_sends() -> None:
+async def test_a_token_without_the_action_is_rejected_whatever_it_sends() -> None:
     async with running(scoped_tokens(user="metrics")) as client:
         user = client.holding("user")
         for body in (b"", b"\xff", b"[]", b"[" * 5000, b'{"topic":5}', b'{"topic":"a b"}', b'{"source":[{}]}'):
@@ -174,7 +174,7 @@ def test_anonymous_scopes_are_validated_like_those_of_tokens() -> None:
         ("admin,consume,produce,kv,schemas", "*", False),
     ],
 )
-def test_which_scopes_include_others(new: str, old: str, includes: bool) -> None:
+def test_scope_inclusion(new: str, old: str, includes: bool) -> None:
     assert Principal("p", tuple(new.split(","))).includes(Principal("p", tuple(old.split(",")))) is includes
 
 
@@ -211,7 +211,7 @@ def test_the_warning_says_which_names_are_exposed() -> None:
     assert "matches no endpoint" in nothing
 
 
-async def test_start_up_and_the_checkup_warn_of_a_prefix(caplog: pytest.LogCaptureFixture) -> None:
+async def test_startup_and_the_checkup_warn_about_a_prefix(caplog: pytest.LogCaptureFixture) -> None:
     (warning,) = prefix_warnings(["/broker/topics/gh"], table())
     with caplog.at_level(logging.WARNING):
         async with running(auth__skip_prefixes="/broker/topics/gh", auth__anonymous_scopes="admin") as client:

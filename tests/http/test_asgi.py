@@ -1,4 +1,4 @@
-"""The launch by hypercorn: a real process, the corpus again, the packets that end a bare hypercorn, HTTP/2, TLS, how it stops."""
+"""The ASGI application in a real hypercorn process: the request corpus, malformed packets, HTTP/2, TLS and shutdown."""
 
 import contextlib
 import os
@@ -94,14 +94,14 @@ def shared(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Launched]:
         yield running
 
 
-def test_the_guard_took() -> None:
-    """Importing the module is enough; a hypercorn it does not fit is left alone with a warning."""
+def test_importing_the_module_installs_the_hypercorn_guard() -> None:
+    """The guard is installed on import. An incompatible hypercorn is left unpatched, with a warning."""
     assert hypercorn.trio.run.TCPServer is asgi.GuardedServer  # type: ignore[attr-defined]
     assert issubclass(asgi.GuardedServer, TCPServer)
     assert asgi.install()
 
 
-def test_a_hypercorn_that_changed_is_left_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_incompatible_hypercorn_is_not_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     class Changed:
         pass
 
@@ -129,7 +129,7 @@ async def test_the_corpus_under_hypercorn(shared: Launched) -> None:
 
 
 @pytest.mark.parametrize("packet", KILLERS.values(), ids=KILLERS)
-async def test_the_packets_that_end_a_bare_hypercorn(shared: Launched, packet: bytes) -> None:
+async def test_packets_that_crash_an_unpatched_hypercorn_are_harmless(shared: Launched, packet: bytes) -> None:
     for _ in range(3):
         async with await shared.connect() as stream:
             await stream.send_all(packet)
@@ -147,13 +147,13 @@ async def test_the_fast_connection_serves_http11(shared: Launched) -> None:
 
 
 async def until_waiting(shared: Launched, count: bytes) -> None:
-    """Until that many requests wait in the application."""
+    """Wait until the given number of requests are pending in the application."""
     with trio.fail_after(30):
         while (await shared.ask(b"GET /count HTTP/1.1\r\nHost: a\r\n\r\n"))[0].body.split()[1] != count:
             await trio.sleep(0.05)
 
 
-async def test_a_hang_up_cancels_what_waits(shared: Launched) -> None:
+async def test_a_disconnect_cancels_pending_requests(shared: Launched) -> None:
     stream = await shared.connect()
     await stream.send_all(b"GET /wait HTTP/1.1\r\nHost: a\r\n\r\n")
     await until_waiting(shared, b"1")
@@ -176,7 +176,7 @@ class H2Client:
     def __init__(self, stream: trio.abc.Stream) -> None:
         self.stream = stream
         self.events: list[h2.events.Event] = []
-        """Received while sending."""
+        """Events received while sending."""
         self.machine = h2.connection.H2Connection(h2.config.H2Configuration(client_side=True, header_encoding="utf-8"))
 
     async def open(self) -> None:
@@ -191,7 +191,7 @@ class H2Client:
         await self.stream.send_all(self.machine.data_to_send())
 
     async def begin(self, number: int, method: str, path: str, piece: bytes = b"") -> None:
-        """Send a request whose body goes on."""
+        """Send a request without ending its body."""
         fields = [(":method", method), (":path", path), (":authority", "a"), (":scheme", "http")]
         self.machine.send_headers(number, fields)
         await self.go_on(number, piece)
@@ -252,8 +252,8 @@ async def test_http2_by_prior_knowledge(shared: Launched) -> None:
         await check_http2(client)
 
 
-async def test_http2_refusing_a_request_before_its_body_came_leaves_the_others_alone(shared: Launched) -> None:
-    """Hypercorn looked for the stream of a late piece of body, found none, and ended the connection with all its streams."""
+async def test_http2_rejecting_a_request_before_its_body_arrives_does_not_affect_other_streams(shared: Launched) -> None:
+    """Unpatched, hypercorn closes the whole connection when body data arrives for a stream that it has already removed."""
     async with h2_over(await shared.connect()) as client:
         await client.begin(1, "POST", "/", b"wri")
         await client.send(3, "GET", "/wait")
@@ -262,7 +262,7 @@ async def test_http2_refusing_a_request_before_its_body_came_leaves_the_others_a
             await client.begin(number, "POST", path, piece)
             if path != "/none":
                 assert (await client.read(1))[number][0][":status"] in ("403", "413")
-            for _ in range(20):  # more than the connection's window: what is thrown away is acknowledged too
+            for _ in range(20):  # exceeds the connection's flow-control window, so discarded data must be acknowledged too
                 await client.go_on(number, b"y" * 4000)
             await client.go_on(number, b"z", end=True)
         await client.go_on(1, b"tten", end=True)
@@ -280,7 +280,7 @@ async def test_http2_cancelling_a_stream_cancels_its_work(shared: Launched) -> N
         await until_waiting(shared, b"0")
 
 
-async def test_a_refused_body_without_end_is_stopped() -> None:
+async def test_the_stream_of_an_endless_rejected_body_is_reset() -> None:
     resets: list[int] = []
     streams = AnsweredStreams(resets.append)
     streams[1] = "alive"
@@ -290,18 +290,18 @@ async def test_a_refused_body_without_end_is_stopped() -> None:
     assert resets == [3]
     for number in range(5, 105, 2):
         await streams[number].handle(piece)
-        await streams[number].handle(object())  # its end
+        await streams[number].handle(object())  # the end-of-body event
     assert resets == [3] and dict(streams) == {1: "alive"}
 
 
-async def test_rubbish_behind_an_http2_preface_is_harmless(shared: Launched) -> None:
+async def test_garbage_after_an_http2_preface_is_harmless(shared: Launched) -> None:
     async with await shared.connect() as stream:
         await stream.send_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\xff" * 100)
         await read_all(stream)
     assert (await shared.ask(GET))[0].status == 200
 
 
-async def test_tls_chooses_by_alpn(tmp_path: Path) -> None:
+async def test_tls_selects_the_protocol_by_alpn(tmp_path: Path) -> None:
     authority = trustme.CA()
     issued = authority.issue_cert("127.0.0.1")
     chain, key = tmp_path / "chain.pem", tmp_path / "key.pem"
@@ -331,17 +331,18 @@ async def test_tls_chooses_by_alpn(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
-async def test_a_failing_node_ends_the_process(tmp_path: Path, workers: str) -> None:
+async def test_a_node_failure_exits_the_process(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         with contextlib.suppress(trio.BrokenResourceError, AssertionError):
             await running.ask(b"GET /fail HTTP/1.1\r\nHost: a\r\n\r\n")
         status = running.wait(30)
-        assert status != 0 or workers == "1"  # with a child, hypercorn 0.18 forgets its status (`run` joins the children twice)
+        # with a worker process, hypercorn 0.18 loses the exit status (`run` joins the children twice)
+        assert status != 0 or workers == "1"
         assert "No space left on device" in running.log.read_text()
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
-def test_a_node_that_refuses_to_start_says_why_in_one_line(tmp_path: Path, workers: str) -> None:
+def test_a_node_that_refuses_to_start_prints_the_reason_in_one_line(tmp_path: Path, workers: str) -> None:
     command = [
         str(Path(sys.executable).parent / "hypercorn"),
         "--worker-class",
@@ -362,7 +363,7 @@ def test_a_node_that_refuses_to_start_says_why_in_one_line(tmp_path: Path, worke
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
-async def test_a_stop_lets_requests_finish(tmp_path: Path, workers: str) -> None:
+async def test_shutdown_lets_requests_finish(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         async with await running.connect() as idle, await running.connect() as busy:
             await idle.send_all(GET)
@@ -378,7 +379,7 @@ async def test_a_stop_lets_requests_finish(tmp_path: Path, workers: str) -> None
         assert running.wait(30) == 0
 
 
-async def test_hypercorn_cuts_nothing_off_before_the_node_has_drained(tmp_path: Path) -> None:
+async def test_hypercorn_closes_no_connection_before_the_node_has_drained(tmp_path: Path) -> None:
     with launched(tmp_path, "--graceful-timeout", "0") as running:
         async with await running.connect() as busy:
             await busy.send_all(b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 2\r\n\r\n")
@@ -391,7 +392,7 @@ async def test_hypercorn_cuts_nothing_off_before_the_node_has_drained(tmp_path: 
 
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
-async def test_a_stop_has_a_hard_deadline_whatever_clients_do(tmp_path: Path, version: str) -> None:
+async def test_shutdown_has_a_hard_deadline_whatever_clients_do(tmp_path: Path, version: str) -> None:
     with launched(tmp_path, TOY_DRAIN_TIMEOUT_MS="500") as running:
         async with await running.connect() as stalled:
             if version == "2":

@@ -1,4 +1,4 @@
-"""The ASGI application without a server: statuses, bodies, streams, and the start of a node that fails."""
+"""The ASGI application called directly, without a server: statuses, bodies, streams and start-up failures."""
 
 import contextlib
 import gzip
@@ -92,7 +92,7 @@ async def test_asgi_body_is_joined_and_limited() -> None:
     assert sent[0]["status"] == 413
 
 
-async def test_asgi_bodies_are_unpacked_by_the_node() -> None:
+async def test_asgi_bodies_are_decompressed_by_the_node() -> None:
     lines = b'{"n":1}\n{"n":2}\n'
     async with in_process.running() as node:
         for coding, status in ((b"gzip", 200), (b"br", 415)):
@@ -110,7 +110,7 @@ async def test_asgi_body_has_a_deadline(autojump_clock: trio.testing.MockClock) 
     assert 5 <= trio.current_time() <= 6
 
 
-async def test_asgi_deferred_and_hang_up(autojump_clock: trio.testing.MockClock) -> None:
+async def test_asgi_deferred_response_and_disconnect(autojump_clock: trio.testing.MockClock) -> None:
     application = Toy()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(call, application, {"method": "POST", "raw_path": b"/later"}, body(b""))
@@ -120,7 +120,7 @@ async def test_asgi_deferred_and_hang_up(autojump_clock: trio.testing.MockClock)
     assert application.deferred[1].abandoned
 
 
-async def test_asgi_stream_ends_with_the_client(autojump_clock: trio.testing.MockClock) -> None:
+async def test_asgi_stream_ends_when_the_client_disconnects(autojump_clock: trio.testing.MockClock) -> None:
     application = Toy()
 
     async def stream(send: ChunkSender) -> None:
@@ -133,7 +133,7 @@ async def test_asgi_stream_ends_with_the_client(autojump_clock: trio.testing.Moc
     assert all(message.get("more_body", True) for message in sent)
 
 
-async def test_a_node_that_does_not_start_is_a_failed_lifespan(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_startup_failure_fails_the_lifespan(caplog: pytest.LogCaptureFixture) -> None:
     @contextlib.asynccontextmanager
     async def broken() -> AsyncIterator[Any]:
         raise RuntimeError("the data directory is locked")
@@ -149,11 +149,11 @@ async def test_a_node_that_does_not_start_is_a_failed_lifespan(caplog: pytest.Lo
         await asgi.AsgiLaunch(broken)({"type": "lifespan"}, receive, send)
 
 
-async def test_it_is_said_where_the_token_is_when_none_is_configured(
+async def test_startup_reports_where_to_find_the_token_when_none_is_configured(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("AYDER_STORAGE__DATA_DIR", str(tmp_path))
-    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the launch puts its own there
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the ASGI launcher installs its own
     async with asgi._open_real_node():
         token = (tmp_path / "token").read_text().strip()
     said = capfd.readouterr().err

@@ -1,4 +1,4 @@
-"""Tokens and scopes: who is accepted, what a scope covers, what a stranger learns."""
+"""Authentication and authorisation: accepted tokens, scope matching, and what an unauthenticated client can learn."""
 
 from typing import Any
 
@@ -18,14 +18,14 @@ def authenticator(*tokens: str, **settings: Any) -> Authenticator:
 
 
 @pytest.mark.parametrize("header", [b"Bearer two", b"bearer two", b"BEARER two", b"Bearertwo", b"Bearer  two ", b"bEaReR\ttwo"])
-def test_the_scheme_is_read_in_any_case_and_the_space_is_optional(header: bytes) -> None:
+def test_the_scheme_is_case_insensitive_and_the_space_is_optional(header: bytes) -> None:
     assert authenticator("one", "two").authenticate(header).name == "name-two"
 
 
 @pytest.mark.parametrize(
     "header", [None, b"", b"Bearer", b"Bearer ", b"Basic two", b"Bearer tw", b"Bearer twoo", b"Bearer TWO", b"two", b"\xff\x00"]
 )
-def test_everything_else_is_refused_in_the_same_words(header: bytes | None) -> None:
+def test_all_invalid_credentials_get_the_same_error(header: bytes | None) -> None:
     with pytest.raises(AyderError) as caught:
         authenticator("one", "two").authenticate(header)
     assert (caught.value.code, caught.value.message, caught.value.facts) == (
@@ -33,13 +33,13 @@ def test_everything_else_is_refused_in_the_same_words(header: bytes | None) -> N
     )  # fmt: skip
 
 
-def test_without_tokens_nobody_is_accepted() -> None:
+def test_without_configured_tokens_every_request_is_rejected() -> None:
     for header in (None, b"", b"Bearer ", b"Bearer dev"):
         with pytest.raises(AyderError):
             authenticator().authenticate(header)
 
 
-def test_the_last_header_accepted_does_not_let_another_one_in() -> None:
+def test_the_cached_header_does_not_authenticate_a_different_one() -> None:
     both = authenticator("one", "two")
     for _ in range(2):
         assert both.authenticate(b"Bearer one").name == "name-one"
@@ -48,7 +48,7 @@ def test_the_last_header_accepted_does_not_let_another_one_in() -> None:
             both.authenticate(b"Bearer tw")
 
 
-def test_old_tokens_have_full_rights_and_their_limits() -> None:
+def test_legacy_tokens_have_full_access_and_keep_their_rate_limits() -> None:
     config = load_config({}, {"RF_BEARER_TOKENS": "dev@55555555555555:7:9,plain"}, None)
     one = Authenticator(config.auth).authenticate(b"Bearer dev")
     assert one.everything and one.allows("admin") and one.allows("kv", "any")
@@ -91,13 +91,13 @@ def test_old_tokens_have_full_rights_and_their_limits() -> None:
         ("kv:app", "kv", "app", True),
     ],
 )
-def test_what_a_scope_covers(scopes: str, action: str, resource: str | None, allowed: bool) -> None:
+def test_scope_matching(scopes: str, action: str, resource: str | None, allowed: bool) -> None:
     principal = Principal("p", tuple(scopes.split(",")))
     assert [principal.allows(action, resource) for _ in range(2)] == [allowed, allowed]
 
 
-def test_many_stars_take_as_long_as_one() -> None:
-    """A pattern that backtracks would need longer than the universe has existed."""
+def test_a_pattern_with_many_wildcards_matches_quickly() -> None:
+    """A backtracking matcher would never finish."""
     principal = Principal("p", ("produce:" + "*a" * 60 + "*b",))
     assert not principal.allows("produce", "a" * 127)
     assert principal.allows("produce", "a" * 126 + "b")
@@ -110,14 +110,14 @@ def test_a_missing_scope_is_named_as_it_would_be_configured() -> None:
         assert caught.value.code is ErrorCode.FORBIDDEN and caught.value.facts == {"scope": scope}
 
 
-def test_answers_about_scopes_are_not_kept_without_bound() -> None:
+def test_the_scope_cache_is_bounded() -> None:
     principal = Principal("p", ("produce:a*",))
     for number in range(20_000):
         assert principal.allows("produce", f"a{number}")
     assert not principal.allows("produce", "b")
 
 
-async def test_a_wrong_token_learns_nothing_about_what_exists() -> None:
+async def test_an_invalid_token_cannot_discover_which_resources_exist() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "secret"})
         stranger = client.holding("wrong")
@@ -145,7 +145,7 @@ async def test_open_prefixes_need_no_token() -> None:
         assert (await nobody.call("POST", "/broker/topics/shut/produce", b"x")).status == 401
 
 
-async def test_scopes_close_routes_and_hide_the_topics_of_others() -> None:
+async def test_scopes_restrict_routes_and_hide_other_topics() -> None:
     async with running(scoped_tokens(reader="consume:a", writer="produce:a", boss="admin")) as client:
         await client.produce("a", b"1")
         await client.produce("b", b"1")
@@ -160,7 +160,7 @@ async def test_scopes_close_routes_and_hide_the_topics_of_others() -> None:
         assert (await boss.call("DELETE", "/broker/topics/a")).status == 200
 
 
-async def test_a_commit_needs_the_right_to_read_the_topic_its_body_names() -> None:
+async def test_a_commit_needs_read_access_to_the_topic_in_its_body() -> None:
     async with running(scoped_tokens(reader="consume:a")) as client:
         await client.produce("a", b"1")
         await client.produce("b", b"1")

@@ -61,7 +61,7 @@ async def test_a_long_poll_does_not_keep_a_large_body(memory_peak):
     ],
     ids=["gzip", "csv", "typed", "transaction"],
 )
-async def test_expansion_is_refused_while_others_hold_the_budget_and_succeeds_later(target, body, headers):
+async def test_expansion_is_rejected_while_others_hold_the_budget_and_succeeds_later(target, body, headers):
     async with running(**SMALL_BUDGET) as client:
         budget = client.application.bodies
         budget.add(MIB // 2)
@@ -97,7 +97,7 @@ async def test_connections_and_handlers_share_one_budget():
 
 async def test_csv_conversion_stops_at_the_size_that_can_be_stored(memory_peak):
     async with running(raft__max_queued_bytes=8 * MIB) as client:
-        gc.disable()  # what a refused request built must be freed at once, not by a later collection
+        gc.disable()  # memory allocated by a rejected request must be freed immediately, not by a later garbage collection
         try:
             with memory_peak(16 * MIB):
                 for _ in range(3):

@@ -1,10 +1,10 @@
-"""``GET /admin/checkup``: what a member hears of the others, and which tokens are in force."""
+"""``GET /admin/checkup``: the status of a node's peers, and where the ``dev`` token is accepted."""
 
 from tests.support.in_process import running, scoped_tokens
 from tests.support.three_nodes import three_nodes, until
 
 
-async def test_a_member_says_what_it_hears_of_the_others() -> None:
+async def test_a_member_reports_the_status_of_its_peers() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         await until(lambda: all(one.clocks for one in follower.node.peer_status().values()))
@@ -15,7 +15,7 @@ async def test_a_member_says_what_it_hears_of_the_others() -> None:
             assert one["connected"] and not one["older_release"] and abs(one["clock_ahead_ms"]) < 60_000
 
 
-async def test_it_tells_who_may_use_the_token_of_the_manual() -> None:
+async def test_the_checkup_reports_where_the_dev_token_is_accepted() -> None:
     async with running() as client:
         assert (await client.get("/admin/checkup"))["dev_token"] == "this machine"
     async with running(scoped_tokens(reader="consume:*")) as client:

@@ -1,4 +1,4 @@
-"""Who belongs to the cluster and who leads it, over HTTP, on three nodes."""
+"""The membership and leadership endpoints on a three-node cluster."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def change(cluster: Cluster, what: str, name: str) -> Any:
     return reply
 
 
-async def test_everybody_says_who_belongs_and_who_leads() -> None:
+async def test_every_node_reports_the_members_and_the_leader() -> None:
     async with three_nodes() as cluster:
         leader = name_of(cluster.leader)
         for client in cluster.clients.values():
@@ -45,7 +45,7 @@ async def test_everybody_says_who_belongs_and_who_leads() -> None:
             assert [node["http_url"] for node in said["nodes"]] == [f"http://{node['http_addr']}" for node in said["nodes"]]
 
 
-async def test_the_leader_says_who_is_behind_and_who_is_gone() -> None:
+async def test_the_leader_reports_lagging_and_unreachable_members() -> None:
     async with three_nodes() as cluster:
         leader = await cluster.settle()
         behind, gone = map(name_of, cluster.followers)
@@ -60,7 +60,7 @@ async def test_the_leader_says_who_is_behind_and_who_is_gone() -> None:
         assert (refused.status, refused.json()["error"]) == (503, "not_leader")
         hanging = leader.node.driver.consensus.leadership.progress[behind]
         while (await states())[behind] != "unreachable":
-            hanging.last_contact = -1_000_000  # until it answers the next heartbeat
+            hanging.last_contact = -1_000_000  # until the follower responds to the next heartbeat
         while (await states())[behind] != "ready":
             await trio.sleep(0.01)
         await cluster.stop(gone)
@@ -75,13 +75,13 @@ async def test_the_leader_says_who_is_behind_and_who_is_gone() -> None:
 
 
 @pytest.mark.parametrize(("host", "url"), [("127.0.0.1", "http://127.0.0.1:1109"), ("::1", "http://[::1]:1109")])
-async def test_a_node_alone_says_where_clients_reach_it(host: str, url: str) -> None:
+async def test_a_standalone_node_reports_its_client_url(host: str, url: str) -> None:
     async with running(http__host=host) as client:
         (node,) = (await members(client))["nodes"]
         assert (node["http_url"], node["http_addr"]) == (url, url.removeprefix("http://"))
 
 
-async def test_a_node_that_was_added_has_a_url_and_may_be_added_again_by_it() -> None:
+async def test_an_added_node_has_a_url_and_can_be_added_again_by_that_url() -> None:
     async with three_nodes() as cluster:
         where = {"advertise_addr": "127.0.0.1:7000", "http_addr": "https://127.0.0.1:7443"}
         await cluster.leader.post("/ha/membership/add", {"node_id": "n4", **where})
@@ -92,7 +92,7 @@ async def test_a_node_that_was_added_has_a_url_and_may_be_added_again_by_it() ->
             assert added["role"] == "voter"
 
 
-async def test_a_follower_goes_and_comes_back_as_learner_then_as_voter(tmp_path: Path) -> None:
+async def test_a_removed_follower_rejoins_as_learner_then_as_voter(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         gone = name_of(cluster.followers[0])
         bit = 1 << ("n1", "n2", "n3").index(gone)
@@ -117,8 +117,8 @@ async def test_a_follower_goes_and_comes_back_as_learner_then_as_voter(tmp_path:
         assert page["high_watermark"] >= 1
 
 
-async def test_a_change_that_is_asked_for_again_is_answered_only_when_it_is_committed() -> None:
-    """What is the case already needs no change; but what is only in the leader's own log is not the case yet."""
+async def test_a_retried_membership_change_succeeds_only_once_it_is_committed() -> None:
+    """A change that is already in effect is a no-op, but one that is only in the leader's log is not in effect yet."""
     async with three_nodes(http__default_produce_timeout_ms=300) as cluster:
         leader, followers = cluster.leader, cluster.followers
         gone = name_of(followers[0])
@@ -139,7 +139,7 @@ async def test_a_change_that_is_asked_for_again_is_answered_only_when_it_is_comm
             assert reply.status in (409, 504), (what, reply.body)
 
 
-async def test_a_node_whose_disk_was_replaced_comes_back_with_everything(tmp_path: Path) -> None:
+async def test_a_node_whose_disk_was_replaced_recovers_all_data(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         await cluster.leader.produce("t", b"before")
         gone = name_of(cluster.followers[0])
@@ -156,7 +156,7 @@ async def test_a_node_whose_disk_was_replaced_comes_back_with_everything(tmp_pat
         assert [message["value"] for message in page["messages"]] == ["before", "after"]
 
 
-async def test_the_leader_removes_itself_and_another_leads() -> None:
+async def test_the_leader_removes_itself_and_another_node_is_elected() -> None:
     async with three_nodes() as cluster:
         first = name_of(cluster.leader)
         assert (await change(cluster, "remove", first))["removed"] is True
@@ -168,8 +168,8 @@ async def test_the_leader_removes_itself_and_another_leads() -> None:
         assert first not in leader.node.driver.consensus.voters
 
 
-async def test_a_node_that_starts_again_knows_the_newest_membership(tmp_path: Path) -> None:
-    """From the log, and from a checkpoint once the log is cut."""
+async def test_a_restarted_node_knows_the_latest_membership(tmp_path: Path) -> None:
+    """The membership comes from the log, or from a checkpoint once the log has been compacted."""
     async with three_nodes(tmp_path, storage__segment_bytes=65536, storage__preallocate_bytes=0) as cluster:
         gone = name_of(cluster.followers[0])
         await change(cluster, "remove", gone)
@@ -213,14 +213,16 @@ async def test_a_node_that_starts_again_knows_the_newest_membership(tmp_path: Pa
         ("/ha/transfer", {"node_id": "n9"}, 400, "invalid_request"),
     ],
 )
-async def test_what_cannot_be_is_refused_and_changes_nothing(path: str, body: object, status: int, error: str) -> None:
+async def test_invalid_membership_changes_are_rejected_and_change_nothing(
+    path: str, body: object, status: int, error: str
+) -> None:
     async with three_nodes() as cluster:
         refused = await cluster.leader.post(path, body, ok=status)
         assert refused["error"] == error and refused["outcome"] == "not_applied"
         assert (await members(cluster.leader))["epoch"] == 1
 
 
-async def test_one_change_at_a_time_and_a_learner_must_be_there_to_be_promoted() -> None:
+async def test_changes_run_one_at_a_time_and_only_a_reachable_learner_can_be_promoted() -> None:
     async with three_nodes(http__default_produce_timeout_ms=2000) as cluster:
         gone = name_of(cluster.followers[0])
         await change(cluster, "remove", gone)
@@ -231,7 +233,7 @@ async def test_one_change_at_a_time_and_a_learner_must_be_there_to_be_promoted()
         assert gone not in cluster.leader.node.driver.consensus.voters
 
 
-async def test_a_change_that_finds_no_majority_has_an_unknown_outcome_and_blocks_the_next() -> None:
+async def test_a_change_without_a_majority_has_an_unknown_outcome_and_blocks_the_next() -> None:
     async with three_nodes(raft__election_timeout_ms=2000, http__default_produce_timeout_ms=200) as cluster:
         leader = cluster.leader
         for follower in list(cluster.followers):
@@ -244,7 +246,7 @@ async def test_a_change_that_finds_no_majority_has_an_unknown_outcome_and_blocks
 
 
 @pytest.mark.parametrize("named", [True, False])
-async def test_leadership_is_handed_over(named: bool) -> None:
+async def test_leadership_transfer(named: bool) -> None:
     async with three_nodes() as cluster:
         first = cluster.leader
         target = name_of(cluster.followers[0])
@@ -256,7 +258,7 @@ async def test_leadership_is_handed_over(named: bool) -> None:
         assert kept == {"ok": True, "node_id": reply["node_id"], "term": reply["term"]}
 
 
-async def test_a_follower_sends_changes_to_the_leader() -> None:
+async def test_a_follower_redirects_changes_to_the_leader() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         for path, body in (("/ha/membership/remove", {"node_id": "n1"}), ("/ha/transfer", {})):
@@ -271,7 +273,7 @@ def _value(text: str, name: str, labels: str = "") -> float:
     return float(line.rpartition(" ")[2])
 
 
-async def test_metrics_say_how_each_node_stands() -> None:
+async def test_metrics_report_the_state_of_each_node() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"x")
         await cluster.settle()
@@ -296,7 +298,7 @@ async def test_metrics_say_how_each_node_stands() -> None:
         assert _value(text, "ayder_raft_peer_lag_entries", f'{{peer="{name_of(first)}"}}') >= 3
 
 
-async def test_a_learner_says_so_and_a_node_without_a_leader_is_not_ready() -> None:
+async def test_a_learner_reports_its_role_and_a_node_without_a_leader_is_not_ready() -> None:
     async with three_nodes() as cluster:
         learner = cluster.followers[0]
         await change(cluster, "remove", name_of(learner))
@@ -311,8 +313,8 @@ async def test_a_learner_says_so_and_a_node_without_a_leader_is_not_ready() -> N
         assert (await learner.get("/ready", ok=503))["role"] == "follower"
 
 
-async def test_a_node_that_was_removed_learns_it_and_says_so() -> None:
-    """Nobody sends it the entry that removes it: it asks, when no leader calls any more."""
+async def test_a_removed_node_discovers_and_reports_its_removal() -> None:
+    """The node never receives the entry that removes it, so it asks its peers once the heartbeats stop."""
     async with three_nodes() as cluster:
         gone = cluster.followers[0]
         node = gone.node
@@ -332,8 +334,8 @@ async def test_a_node_that_was_removed_learns_it_and_says_so() -> None:
         await until(lambda: not node.starting_reasons)
 
 
-async def test_nobody_is_called_where_no_node_can_be() -> None:
-    """What another node tells of members opens connections: never beyond this machine without TLS, and never to nonsense."""
+async def test_invalid_or_insecure_peer_addresses_are_never_dialled() -> None:
+    """Addresses learned from a peer cause connections, so they must be well-formed and, without TLS, on loopback."""
     async with three_nodes() as cluster:
         directory, peers = cluster.leader.node.directory, {"n1", "n2", "n3"} - {name_of(cluster.leader)}
         assert directory.network is not None and set(directory.network.peers) == peers
@@ -349,8 +351,8 @@ async def test_nobody_is_called_where_no_node_can_be() -> None:
         assert set(directory.network.peers) == {*peers, "n9"}, "old news"
 
 
-async def test_a_follower_is_ready_while_it_is_a_little_behind_and_not_when_it_is_far() -> None:
-    """Under load there is always an entry that is committed and not applied here yet."""
+async def test_a_follower_is_ready_with_a_small_lag_but_not_with_a_large_one() -> None:
+    """Under load there is always a committed entry that the follower has not applied yet."""
     async with three_nodes() as cluster:
         node = cluster.followers[0].node
         applied = node.broker.applied_index

@@ -1,4 +1,4 @@
-"""The order of answers, pipelines, streams, works, hang-ups: the connection in memory."""
+"""Response order, pipelining, streams, handler tasks and disconnects, on an in-memory connection."""
 
 import itertools
 
@@ -20,7 +20,7 @@ def bodies(client: Client) -> list[bytes]:
     return [answer.body for answer in client.answers()]
 
 
-def test_a_request_carries_what_was_sent() -> None:
+def test_the_parsed_request_matches_the_bytes_sent() -> None:
     client = Client.open()
     client.send(b"POST /a%2Fb?x=1&y HTTP/1.1\r\nHost: a\r\nX-Two: 1\r\nX-TWO: 2 \r\nContent-Length: 2\r\n\r\nhi")
     (seen,) = client.application.seen
@@ -46,14 +46,14 @@ def test_head_has_the_length_of_get_and_no_body() -> None:
     assert read_answers(rest)[0].body == b"ok"
 
 
-def test_several_answers_leave_in_one_send() -> None:
+def test_several_responses_are_sent_in_one_write() -> None:
     client = Client.open()
     client.send(request("/") * 10)
     assert client.statuses() == [200] * 10
     assert len(client.transport.sends) == 1
 
 
-def test_a_deferred_answer_is_sent_when_it_is_resolved() -> None:
+def test_a_deferred_response_is_sent_when_it_is_resolved() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x"))
     assert client.transport.output == b""
@@ -61,13 +61,13 @@ def test_a_deferred_answer_is_sent_when_it_is_resolved() -> None:
     assert bodies(client) == [b"done"]
 
 
-def test_an_answer_resolved_before_it_is_returned_is_sent_at_once() -> None:
+def test_a_response_resolved_before_it_is_returned_is_sent_immediately() -> None:
     client = Client.open()
     client.send(request("/resolved"))
     assert bodies(client) == [b"resolved"]
 
 
-def test_answers_keep_the_order_of_requests_and_are_joined() -> None:
+def test_responses_keep_request_order_and_are_coalesced() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x") * 5)
     for number in (3, 1, 0, 4, 2):
@@ -106,7 +106,7 @@ def test_a_pipeline_is_at_most_as_deep_as_configured() -> None:
     assert bodies(client) == [b"%d" % number for number in range(9)]
 
 
-def test_no_more_is_buffered_than_64_kib_while_the_pipeline_is_full() -> None:
+def test_at_most_64_kib_is_buffered_while_the_pipeline_is_full() -> None:
     client = Client.open(max_pipelined_requests=1)
     client.send(request("/later", "POST", b"x"))
     client.send(request("/") * 3000)
@@ -119,7 +119,7 @@ def test_no_more_is_buffered_than_64_kib_while_the_pipeline_is_full() -> None:
     assert not client.connection.paused
 
 
-def test_a_long_pipeline_is_served_in_turns() -> None:
+def test_a_long_pipeline_is_spread_over_event_loop_iterations() -> None:
     client = Client.open()
     client.connection.data_received(request("/") * 100)
     assert len(client.application.seen) == 16
@@ -148,7 +148,7 @@ def test_a_write_waits_for_the_reads_before_it() -> None:
     assert [seen.method for seen in client.application.seen] == ["GET", "DELETE"]
 
 
-def test_an_error_in_a_pipeline_waits_for_the_answers_before_it() -> None:
+def test_an_error_in_a_pipeline_waits_for_earlier_responses() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x") + b"BAD\r\n\r\n")
     assert client.transport.output == b""
@@ -158,7 +158,7 @@ def test_an_error_in_a_pipeline_waits_for_the_answers_before_it() -> None:
     assert client.ended
 
 
-def test_expect_is_answered_once_the_head_is_accepted() -> None:
+def test_100_continue_is_sent_once_the_head_is_accepted() -> None:
     client = Client.open()
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n")
     assert client.statuses() == [100]
@@ -167,15 +167,15 @@ def test_expect_is_answered_once_the_head_is_accepted() -> None:
 
 
 @pytest.mark.parametrize("path", ["/forbidden", "/"])
-def test_expect_is_not_answered_for_a_refused_head(path: str) -> None:
+def test_100_continue_is_not_sent_for_a_rejected_head(path: str) -> None:
     client = Client.open()
     length = 10 if path == "/forbidden" else 5000
     client.send(b"POST %b HTTP/1.1\r\nHost: a\r\nContent-Length: %d\r\nExpect: 100-continue\r\n\r\n" % (path.encode(), length))
     assert client.statuses() == [403 if path == "/forbidden" else 413]
-    assert client.ended  # whether the body still comes is anybody's guess
+    assert client.ended  # the server cannot know whether the client will still send the body
 
 
-def test_a_refused_request_has_its_short_body_skipped() -> None:
+def test_the_short_body_of_a_rejected_request_is_skipped() -> None:
     client = Client.open()
     client.send(b"POST /forbidden HTTP/1.1\r\nHost: a\r\nContent-Length: 5\r\n\r\nab")
     assert client.statuses() == [403]
@@ -184,18 +184,18 @@ def test_a_refused_request_has_its_short_body_skipped() -> None:
     assert [seen.method for seen in client.application.seen] == ["GET"]
 
 
-def test_a_refused_request_with_a_long_body_ends_the_connection_after_what_the_client_sends() -> None:
+def test_a_rejected_request_with_a_long_body_closes_the_connection_after_a_linger() -> None:
     client = Client.open()
     client.send(b"POST /forbidden HTTP/1.1\r\nHost: a\r\nContent-Length: 100000\r\n\r\nab")
     assert client.statuses() == [403]
     assert client.transport.shut
     client.send(b"x" * 65536)
-    assert not client.transport.closed  # lingering: the client reads its answer instead of a reset
+    assert not client.transport.closed  # lingering lets the client read the response instead of getting a reset
     client.connection.eof_received()
     assert client.transport.closed
 
 
-def test_a_half_closed_client_still_gets_its_answers() -> None:
+def test_a_half_closed_client_still_gets_its_responses() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x") + request("/"))
     client.connection.eof_received()
@@ -207,7 +207,7 @@ def test_a_half_closed_client_still_gets_its_answers() -> None:
     assert not client.server.connections
 
 
-def test_a_client_that_is_gone_frees_everything() -> None:
+def test_a_disconnect_frees_all_resources() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x") * 3)
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 900\r\n\r\n" + b"x" * 500)
@@ -223,7 +223,7 @@ def test_a_client_that_is_gone_frees_everything() -> None:
 
 
 @pytest.mark.parametrize("chunked", [False, True])
-def test_bodies_of_all_connections_together_are_bounded(chunked: bool) -> None:
+def test_body_memory_is_bounded_across_all_connections(chunked: bool) -> None:
     server = ServerState(Toy(), HttpConfig(max_bodies_in_flight_bytes=2 << 20, max_produce_body_bytes=2 << 20))
     assert isinstance(server.application, Toy)
     server.application.body_limit = 2 << 20
@@ -238,12 +238,12 @@ def test_bodies_of_all_connections_together_are_bounded(chunked: bool) -> None:
     assert second.ended
     assert server.held_body_bytes == 1_500_000
     third.send(request("/"))
-    assert third.statuses() == [200]  # what needs no room is served
+    assert third.statuses() == [200]  # a request that needs no body memory is still served
     first.connection.lost()
     assert server.held_body_bytes == 0
 
 
-def test_the_constant_lines_of_the_server_are_in_every_answer() -> None:
+def test_the_fixed_server_headers_are_in_every_response() -> None:
     client = Client.open()
     client.server.writer.extra_headers = b"Ayder-Node: n1\r\nAyder-Term: 7\r\n"
     client.send(request("/"))
@@ -254,7 +254,7 @@ def test_the_constant_lines_of_the_server_are_in_every_answer() -> None:
 
 
 @pytest.mark.parametrize("cut", [1, 3, 7, 14, 17])
-def test_an_http2_preface_is_handed_over_with_its_bytes(cut: int) -> None:
+def test_an_http2_preface_is_handed_off_with_the_buffered_bytes(cut: int) -> None:
     raw = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\x00" * 9
     client = Client.open(takes_over=True)
     client.send(raw[:cut])
@@ -264,7 +264,7 @@ def test_an_http2_preface_is_handed_over_with_its_bytes(cut: int) -> None:
     assert client.transport.output == b""
 
 
-def test_an_upgrade_is_handed_over_only_where_somebody_takes_it() -> None:
+def test_an_upgrade_is_handed_off_only_if_there_is_a_handler_for_it() -> None:
     raw = request("/x", "GET", b"", "Connection: upgrade", "Upgrade: websocket") + b"rest"
     client = Client.open(takes_over=True)
     client.send(request("/") + raw)
@@ -276,7 +276,7 @@ def test_an_upgrade_is_handed_over_only_where_somebody_takes_it() -> None:
     assert not alone.ended
 
 
-async def test_a_work_is_awaited_and_cancelled_when_the_client_leaves(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_handler_task_is_awaited_and_is_cancelled_on_disconnect(autojump_clock: trio.testing.MockClock) -> None:
     client = Client.open()
     events: list[str] = []
 
@@ -303,7 +303,9 @@ async def test_a_work_is_awaited_and_cancelled_when_the_client_leaves(autojump_c
         nursery.cancel_scope.cancel()
 
 
-async def test_a_work_that_fails_is_a_500(autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failing_handler_task_returns_500(
+    autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
+) -> None:
     client = Client.open()
 
     async def work() -> Response:
@@ -320,7 +322,7 @@ async def test_a_work_that_fails_is_a_500(autojump_clock: trio.testing.MockClock
     assert "a bug" in caplog.text
 
 
-async def test_a_stream_is_chunked_and_waits_for_room(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_is_chunked_and_respects_backpressure(autojump_clock: trio.testing.MockClock) -> None:
     client = Client.open()
     sent: list[int] = []
 
@@ -347,7 +349,7 @@ async def test_a_stream_is_chunked_and_waits_for_room(autojump_clock: trio.testi
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stream_on_http10_ends_with_the_connection(autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_http10_stream_ends_by_closing_the_connection(autojump_clock: trio.testing.MockClock) -> None:
     client = Client.open()
 
     async def stream(send: ChunkSender) -> None:
@@ -365,7 +367,7 @@ async def test_a_stream_on_http10_ends_with_the_connection(autojump_clock: trio.
         nursery.cancel_scope.cancel()
 
 
-async def test_head_of_a_stream_runs_no_stream(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_head_request_does_not_run_the_stream(autojump_clock: trio.testing.MockClock) -> None:
     client = Client.open()
     async with trio.open_nursery() as nursery:
         await nursery.start(client.server.run)
@@ -376,7 +378,7 @@ async def test_head_of_a_stream_runs_no_stream(autojump_clock: trio.testing.Mock
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stream_that_breaks_is_not_ended_cleanly(
+async def test_a_failed_stream_is_not_terminated_cleanly(
     autojump_clock: trio.testing.MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     client = Client.open()
@@ -396,7 +398,7 @@ async def test_a_stream_that_breaks_is_not_ended_cleanly(
     assert "a bug" in caplog.text
 
 
-async def test_a_stream_ends_when_the_client_leaves(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_ends_when_the_client_disconnects(autojump_clock: trio.testing.MockClock) -> None:
     client = Client.open()
     ended = trio.Event()
 
@@ -436,7 +438,7 @@ VALUES = st.from_regex(r"[!-~]([ -~]{0,8}[!-~])?", fullmatch=True)
     st.integers(1, 60),
 )
 @drawn(150)
-def test_h11_and_we_agree_on_valid_requests(
+def test_the_parser_agrees_with_h11_on_valid_requests(
     method: str, target: str, headers: list[tuple[str, str]], pieces: list[bytes], chunked: bool, step: int
 ) -> None:
     framing = ("Transfer-Encoding", "chunked") if chunked else ("Content-Length", str(sum(map(len, pieces))))
@@ -463,7 +465,7 @@ def test_h11_and_we_agree_on_valid_requests(
 
 @given(st.binary(max_size=300), st.integers(1, 40))
 @drawn(200)
-def test_rubbish_is_refused_or_waited_for_but_never_breaks_anything(raw: bytes, step: int) -> None:
+def test_garbage_is_rejected_or_awaited_but_never_crashes_the_parser(raw: bytes, step: int) -> None:
     client = Client.open()
     for start in range(0, len(raw), step):
         client.send(raw[start : start + step])

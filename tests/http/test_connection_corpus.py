@@ -1,4 +1,4 @@
-"""Every case of the raw-bytes corpus on the connection in memory, whatever the segmentation."""
+"""The request corpus on an in-memory connection, however the bytes are segmented."""
 
 import itertools
 import logging
@@ -20,7 +20,8 @@ def run(case: Case, pieces: list[bytes]) -> Client:
 
 
 def check(case: Case, client: Client) -> None:
-    final = [answer for answer in client.answers() if answer.status != 100]  # a 100 is sent when the body came later
+    # 100 Continue is sent only if the body arrives after the head
+    final = [answer for answer in client.answers() if answer.status != 100]
     assert tuple(answer.status for answer in final) == case.statuses
     assert client.ended is case.ends
     assert len(client.application.seen) == case.requests
@@ -41,7 +42,7 @@ def test_the_corpus_is_large_and_its_names_are_unique() -> None:
 
 
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
-def test_whole_and_byte_by_byte_and_cut_anywhere(case: Case) -> None:
+def test_the_outcome_is_the_same_whole_byte_by_byte_and_split_anywhere(case: Case) -> None:
     check(case, run(case, [case.raw]))
     check(case, run(case, [case.raw[at : at + 1] for at in range(len(case.raw))]))
     dice = random.Random(case.name)

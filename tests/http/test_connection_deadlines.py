@@ -1,4 +1,4 @@
-"""Slow clients under a clock of our own: every phase of a connection has an end."""
+"""Slow clients under a mock clock: every phase of a connection has a timeout."""
 
 from collections.abc import AsyncIterator
 
@@ -11,12 +11,12 @@ from ayder.http.messages import Response
 from tests.http.toy import Client, Toy
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-SLACK = 0.6  # two ticks of the reaper and a little
+SLACK = 0.6  # slightly more than two ticks of the reaper
 
 
 @pytest.fixture
 async def client(autojump_clock: trio.testing.MockClock) -> AsyncIterator[Client]:
-    # pytest-trio finds a clock among a test's own arguments only: each test below names it too.
+    # pytest-trio only detects a clock among a test's own arguments, so each test below requests it too.
     server = ServerState(Toy(), HttpConfig())
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)
@@ -32,7 +32,9 @@ async def seconds_until_ended(client: Client, at_most: float) -> float:
     return trio.current_time() - started
 
 
-async def test_a_head_has_five_seconds_whatever_drips_in(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_head_times_out_after_five_seconds_even_if_bytes_trickle_in(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     client.send(b"G")
     for byte in b"ET / HTTP":
         await trio.sleep(0.5)
@@ -42,15 +44,13 @@ async def test_a_head_has_five_seconds_whatever_drips_in(client: Client, autojum
     assert client.statuses() == [408]
 
 
-async def test_a_blank_line_starts_no_clock_that_hangs(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_incomplete_blank_line_times_out(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"\r")
     assert await seconds_until_ended(client, 5 + SLACK) >= 5
     assert client.statuses() == [408]
 
 
-async def test_a_head_behind_another_request_has_its_own_five_seconds(
-    client: Client, autojump_clock: trio.testing.MockClock
-) -> None:
+async def test_a_pipelined_head_gets_its_own_five_seconds(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(GET)
     await trio.sleep(10)
     client.send(GET + b"GET / HT")
@@ -58,7 +58,9 @@ async def test_a_head_behind_another_request_has_its_own_five_seconds(
     assert client.statuses() == [200, 200, 408]
 
 
-async def test_a_body_may_be_late_but_not_slow(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_body_must_reach_the_minimum_rate_after_a_grace_period(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000\r\n\r\n")
     await trio.sleep(4)
     client.send(b"x" * 200)
@@ -67,7 +69,9 @@ async def test_a_body_may_be_late_but_not_slow(client: Client, autojump_clock: t
     assert client.server.held_body_bytes == 0
 
 
-async def test_a_body_that_keeps_the_rate_has_a_minute(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_body_at_the_minimum_rate_times_out_after_a_minute(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     client.application.body_limit = 1 << 20
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 1000000\r\n\r\n")
     for _ in range(59):
@@ -79,7 +83,7 @@ async def test_a_body_that_keeps_the_rate_has_a_minute(client: Client, autojump_
     assert client.statuses() == [408]
 
 
-async def test_a_chunked_body_is_judged_too(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_the_body_timeout_applies_to_chunked_bodies(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n")
     for _ in range(20):
         if not client.ended:
@@ -88,25 +92,25 @@ async def test_a_chunked_body_is_judged_too(client: Client, autojump_clock: trio
     assert client.statuses() == [408]
 
 
-async def test_a_skipped_body_is_judged_too(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_the_body_timeout_applies_to_skipped_bodies(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"POST /forbidden HTTP/1.1\r\nHost: a\r\nContent-Length: 50000\r\n\r\n")
     assert client.statuses() == [403]
     assert await seconds_until_ended(client, 5 + SLACK) >= 5
 
 
-async def test_an_idle_connection_is_closed_without_a_word(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_connection_is_closed_without_a_response(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(GET)
     assert await seconds_until_ended(client, 30 + SLACK) >= 30
     assert client.statuses() == [200]
     assert not client.server.connections
 
 
-async def test_a_client_that_never_speaks_is_closed(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_client_that_sends_nothing_is_disconnected(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     assert await seconds_until_ended(client, 30 + SLACK) >= 30
     assert client.transport.output == b""
 
 
-async def test_waiting_for_an_answer_is_not_idling(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_connection_with_a_pending_response_is_not_idle(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"POST /later HTTP/1.1\r\nHost: a\r\n\r\n")
     await trio.sleep(100)
     assert not client.ended
@@ -115,7 +119,7 @@ async def test_waiting_for_an_answer_is_not_idling(client: Client, autojump_cloc
     assert client.statuses() == [200]
 
 
-async def test_a_client_that_takes_nothing_is_cut_off(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_client_that_reads_nothing_is_disconnected(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.transport.room = 1000
     client.send(b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n")
     assert client.connection.paused
@@ -123,7 +127,7 @@ async def test_a_client_that_takes_nothing_is_cut_off(client: Client, autojump_c
     assert client.transport.closed
 
 
-async def test_a_client_that_takes_a_little_is_not(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_client_that_reads_slowly_stays_connected(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.transport.room = 1000
     client.send(b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n" + GET)
     for _ in range(5):
@@ -136,7 +140,7 @@ async def test_a_client_that_takes_a_little_is_not(client: Client, autojump_cloc
     assert client.statuses() == [200, 200]
 
 
-async def test_a_refused_client_may_linger_two_seconds(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rejected_client_may_linger_for_two_seconds(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"BAD\r\n\r\n")
     assert client.transport.shut
     await trio.sleep(1.9)
@@ -145,7 +149,7 @@ async def test_a_refused_client_may_linger_two_seconds(client: Client, autojump_
     assert client.transport.closed
 
 
-async def test_a_refused_client_may_not_send_for_ever(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_rejected_client_cannot_keep_sending_forever(client: Client, autojump_clock: trio.testing.MockClock) -> None:
     client.send(b"BAD\r\n\r\n")
     for _ in range(600):
         if not client.transport.closed:
@@ -153,10 +157,10 @@ async def test_a_refused_client_may_not_send_for_ever(client: Client, autojump_c
     assert client.transport.closed
 
 
-async def test_draining_waits_a_moment_for_the_next_request_of_a_connection_in_use(
+async def test_draining_briefly_waits_for_the_next_request_on_an_active_connection(
     client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """It may be on its way already: closing would fail it. Whoever sends none is closed soon."""
+    """The next request may already be in transit, and closing would fail it. A client that sends none is soon disconnected."""
     silent = Client.open(client.server)
     for one in (client, silent):
         one.send(b"GET / HTTP/1.1\r\nHost: a\r\n\r\n")
@@ -170,8 +174,10 @@ async def test_draining_waits_a_moment_for_the_next_request_of_a_connection_in_u
     assert silent.transport.closed
 
 
-async def test_a_busy_node_does_not_close_what_it_has_not_read(client: Client, autojump_clock: trio.testing.MockClock) -> None:
-    """By its clock the connection was idle, and a request waits in the socket."""
+async def test_a_busy_node_does_not_close_a_connection_with_unread_data(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
+    """The idle timeout has expired, but a request is waiting in the socket buffer."""
     client.transport.unread = True
     await trio.sleep(1.5)
     client.server.drain()
@@ -182,7 +188,7 @@ async def test_a_busy_node_does_not_close_what_it_has_not_read(client: Client, a
     assert client.transport.closed
 
 
-async def test_draining_closes_idle_connections_and_answers_the_others(
+async def test_draining_closes_idle_connections_and_serves_active_ones(
     client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
     busy = Client.open(client.server)

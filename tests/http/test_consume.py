@@ -1,4 +1,4 @@
-"""Consuming through the dispatch: where a reader starts, what a page says, in every format."""
+"""Consuming one partition: start positions, long polls, and page contents in every format."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def offsets(page: dict[str, Any]) -> list[int]:
     return [message["offset"] for message in page["messages"]]
 
 
-async def test_the_page() -> None:
+async def test_page_contents() -> None:
     async with running() as client:
         await filled(client, 3)
         page = await client.get("/broker/consume/t/g/0?limit=2")
@@ -49,7 +49,7 @@ async def test_the_page() -> None:
         assert (beyond["messages"], beyond["count"], beyond["next_offset"]) == ([], 0, 3)
 
 
-async def test_a_group_goes_on_behind_what_it_committed() -> None:
+async def test_a_group_resumes_after_its_committed_offset() -> None:
     async with running() as client:
         await filled(client)
         await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 4})
@@ -60,8 +60,8 @@ async def test_a_group_goes_on_behind_what_it_committed() -> None:
         assert offsets(await client.get("/broker/topics/t/0/records?limit=1")) == [0]
 
 
-async def test_groups_with_one_hash_are_two_groups() -> None:
-    """``grp68486`` and ``grp106684`` have one 32-bit hash, and a commit each."""
+async def test_groups_with_colliding_hashes_are_distinct() -> None:
+    """``grp68486`` and ``grp106684`` have the same 32-bit hash, but each keeps its own offset."""
     async with running() as client:
         await filled(client)
         await client.post("/broker/commit", {"topic": "t", "group": "grp68486", "partition": 0, "offset": 4})
@@ -97,8 +97,8 @@ async def test_text_and_base64() -> None:
         ]
 
 
-async def test_a_large_page_is_whole_json_and_passes_nothing_unsent() -> None:
-    """A reply over 32 KB ends with a whole object, and counts what it holds."""
+async def test_a_large_page_is_valid_json_and_skips_no_record() -> None:
+    """A response over 32 KB ends with a complete object, and its count matches its records."""
     async with running() as client:
         await filled(client, 0)
         sent = [bytes([65 + n]) * 65_000 for n in range(10)] + [b'"\\' * 3000, b"\xff" * 5000]
@@ -130,8 +130,8 @@ async def test_offsets_are_64_bit() -> None:
         assert (await client.post("/broker/commit", {"topic": "t", "group": "v1.2", "partition": 0, "offset": 0}))["ok"]
 
 
-# -- where to start -----------------------------------------------------------------------------------------------
-async def test_from() -> None:
+# -- start positions --------------------------------------------------------------------------------------------
+async def test_the_from_parameter() -> None:
     async with running() as client:
         await filled(client)
         read = "/broker/topics/t/0/records?limit=2&from="
@@ -144,7 +144,7 @@ async def test_from() -> None:
         assert offsets(await client.get("/broker/consume/t/g/0?limit=1&offset=-1")) == [0]
 
 
-async def test_from_a_time() -> None:
+async def test_starting_from_a_timestamp() -> None:
     async with running() as client:
         await filled(client, 1)
         await trio.sleep(0.005)
@@ -179,7 +179,7 @@ async def test_retention_moves_the_start() -> None:
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 @pytest.mark.parametrize("offset", [0, 1, 5])
-async def test_a_consumer_that_keeps_its_own_offset_gets_on_behind_retention(offset: int, storage: str) -> None:
+async def test_a_consumer_that_tracks_its_own_offset_continues_after_retention(offset: int, storage: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2, "storage": storage})
         await filled(client)
@@ -193,7 +193,7 @@ async def test_a_consumer_that_keeps_its_own_offset_gets_on_behind_retention(off
 
 
 async def test_an_explicit_offset_that_retention_overtakes_is_never_skipped_silently(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The records go between the check and the read: said as always (C-3)."""
+    """The records are deleted between the bounds check and the read. The gap is reported as usual (C-3)."""
     fetch = Fetcher.fetch
     async with running() as client:
         await filled(client)
@@ -209,8 +209,8 @@ async def test_an_explicit_offset_that_retention_overtakes_is_never_skipped_sile
         assert (await client.get("/broker/consume/t/g/0?offset=3"))["skipped_to"] == 6
 
 
-# -- waiting ------------------------------------------------------------------------------------------------------
-async def test_long_poll_answers_with_the_first_record() -> None:
+# -- long polls -------------------------------------------------------------------------------------------------
+async def test_a_long_poll_returns_with_the_first_record() -> None:
     async with running() as client:
         await filled(client, 1)
         pages: list[Any] = []
@@ -226,7 +226,7 @@ async def test_long_poll_answers_with_the_first_record() -> None:
         assert offsets(pages[0]) == [1]
 
 
-async def test_long_poll_ends() -> None:
+async def test_a_long_poll_times_out() -> None:
     async with running(http__max_long_poll_ms=30) as client:
         await filled(client, 1)
         for wait in ("1", "999999"):
@@ -235,7 +235,7 @@ async def test_long_poll_ends() -> None:
         assert offsets(await client.get("/broker/consume/t/g/0?wait_ms=60000")) == [0]
 
 
-async def test_a_reader_that_hangs_up_leaves_nothing_behind() -> None:
+async def test_a_reader_that_disconnects_leaks_nothing() -> None:
     async with running() as client:
         await filled(client, 1)
         for _ in range(20):
@@ -244,7 +244,7 @@ async def test_a_reader_that_hangs_up_leaves_nothing_behind() -> None:
         assert len(client.node.broker._grown) <= 1
 
 
-async def test_a_deleted_topic_ends_the_wait() -> None:
+async def test_deleting_the_topic_ends_a_long_poll() -> None:
     async with running() as client:
         await filled(client, 1)
         statuses: list[int] = []
@@ -261,7 +261,7 @@ async def test_a_deleted_topic_ends_the_wait() -> None:
 
 # -- formats ------------------------------------------------------------------------------------------------------
 def decode_frames(body: bytes) -> list[dict[str, Any]]:
-    """A client of the binary page, written from the module doc of ``ayder/http/page_formats.py`` alone."""
+    """Decode a binary page. Written only from the docstring of ``ayder/http/page_formats.py``."""
     found = []
     at = 0
     while at < len(body):
@@ -298,7 +298,7 @@ def decode_frames(body: bytes) -> list[dict[str, Any]]:
 
 
 async def mixed(client: Client) -> None:
-    """Runs of every kind in partition 0."""
+    """Produce runs of every kind to partition 0."""
     await filled(client, 3)
     await client.post("/broker/topics/t/produce?partition=0&key=k", b"\xff")
     body = b'{"value":"a","headers":{"h":"v"}}\n{"value":"bb","key":"kk","timestamp_ms":9}\n{"value":"","key":"k"}'
@@ -309,7 +309,7 @@ async def mixed(client: Client) -> None:
 
 
 @pytest.mark.parametrize("tail_bytes", [1 << 20, 0])
-async def test_the_binary_page_says_what_the_json_page_does(tail_bytes: int) -> None:
+async def test_the_binary_page_matches_the_json_page(tail_bytes: int) -> None:
     async with running(storage__tail_cache_bytes=tail_bytes) as client:
         await mixed(client)
         for query in ("", "&limit=2", "&offset=1&limit=4", "&offset=5&limit=1", "&max_bytes=3", "&offset=8&limit=3"):
@@ -351,7 +351,7 @@ def assert_headers_say(headers: dict[bytes, bytes], page: dict[str, Any]) -> Non
         (b"text/html", b""),
     ],
 )
-async def test_accept_decides_the_format(accept: bytes, kind: bytes) -> None:
+async def test_accept_selects_the_format(accept: bytes, kind: bytes) -> None:
     async with running() as client:
         await filled(client, 1)
         response = await client.ask("GET", "/broker/topics/t/0/records", headers={b"accept": accept})
@@ -361,7 +361,7 @@ async def test_accept_decides_the_format(accept: bytes, kind: bytes) -> None:
             assert (response.status, json.loads(response.body)["error"]) == (406, "not_acceptable")
 
 
-async def test_a_local_read_says_how_far_it_is() -> None:
+async def test_a_local_read_reports_its_applied_index() -> None:
     async with running() as client:
         await filled(client, 1)
         index = client.node.broker.applied_index
@@ -375,8 +375,8 @@ async def test_a_local_read_says_how_far_it_is() -> None:
 @pytest.mark.parametrize(
     ("limit", "count"), [("0", 1), ("-5", 1), ("1", 1), ("10001", 12), ("9" * 30, 12), ("", 12), ("0010", 10)]
 )
-async def test_a_limit_out_of_range_counts_as_the_nearest_one(limit: str, count: int) -> None:
-    """On every call that takes one, as old clients expect."""
+async def test_an_out_of_range_limit_is_clamped(limit: str, count: int) -> None:
+    """Legacy clients expect this of every endpoint that takes a limit."""
     async with running() as client:
         await filled(client, 12)
         for path in ("/broker/consume/t/g/0", "/broker/topics/t/0/records"):
@@ -390,7 +390,7 @@ async def test_a_limit_out_of_range_counts_as_the_nearest_one(limit: str, count:
         assert len((await client.get(f"/kv?limit={limit}"))["namespaces"]) == count
 
 
-# -- refusals -----------------------------------------------------------------------------------------------------
+# -- errors -----------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("target", "status", "code"),
     [
@@ -419,7 +419,7 @@ async def test_a_limit_out_of_range_counts_as_the_nearest_one(limit: str, count:
         ("/broker/consume/t/g/0?consistency=none", 400, "invalid_request"),
     ],
 )
-async def test_bad_input_is_refused(target: str, status: int, code: str) -> None:
+async def test_bad_input_is_rejected(target: str, status: int, code: str) -> None:
     async with running() as client:
         await filled(client, 1)
         answer = await client.get(target, ok=status)
@@ -433,7 +433,7 @@ async def test_unknown_parameters_are_ignored() -> None:
 
 
 async def test_names_are_decoded_once() -> None:
-    """A topic that was named in JSON is reached by URL."""
+    """A topic created through a JSON body is reachable by its percent-encoded URL."""
     async with running() as client:
         await filled(client, 1)
         assert (await client.get("/broker/consume/%74/%67.%2D/%30"))["count"] == 1
@@ -441,7 +441,7 @@ async def test_names_are_decoded_once() -> None:
         assert (await client.get("//broker//consume/t/g/0/"))["count"] == 1
 
 
-def test_the_router_does_not_keep_what_strangers_ask_for() -> None:
+def test_the_router_does_not_cache_unauthenticated_paths() -> None:
     router = Router(table())
     for n in range(5000):
         router.match("GET", b"/nothing/%d" % n)
@@ -449,7 +449,7 @@ def test_the_router_does_not_keep_what_strangers_ask_for() -> None:
     assert sum(len(path) for _, path in router._matched) < 1 << 20
 
 
-async def test_headers_in_latin_1_are_read_as_such() -> None:
+async def test_latin_1_headers_are_decoded_as_latin_1() -> None:
     async with running() as client:
         for city in ("Zürich".encode("latin-1"), "Zürich".encode()):
             await client.call("POST", "/broker/topics/t/produce?partition=0", b"x", headers={b"ayder-header-city": city}, ok=200)

@@ -1,4 +1,4 @@
-"""Reading a whole topic with one cursor: pages, long-polls and streams of all partitions, and the commit of what was read."""
+"""Consuming all partitions of a topic with one cursor: pages, long polls, streams and commits."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ RECORDS = "/broker/topics/t/records"
 
 
 async def filled(client: Client, *counts: int, storage: str = "sealed") -> None:
-    """A topic whose partitions have so many records, each value naming its partition and offset."""
+    """Create a topic with the given record count per partition. Each value names its partition and offset."""
     await client.post("/broker/topics", {"name": "t", "partitions": len(counts), "storage": storage})
     for partition, count in enumerate(counts):
         if count:
@@ -40,7 +40,7 @@ async def commit(client: Client, cursor: str, *, ok: int = 200, **more: object) 
 
 
 # -- pages --------------------------------------------------------------------------------------------------------
-async def test_the_page() -> None:
+async def test_page_contents() -> None:
     async with running() as client:
         await filled(client, 1, 0, 2)
         page = await client.get(f"{RECORDS}?limit=2")
@@ -59,7 +59,7 @@ async def test_the_page() -> None:
         assert (end["messages"], end["count"], end["next_cursor"]) == ([], 0, rest["next_cursor"])
 
 
-async def test_what_is_sent_without_a_partition_is_found_in_one_read() -> None:
+async def test_records_produced_without_a_partition_are_returned_by_one_read() -> None:
     async with running() as client:
         for number in range(20):
             await client.post("/broker/topics/t/produce", b"%d" % number)
@@ -96,7 +96,7 @@ async def test_every_format_has_the_records_and_the_cursor() -> None:
         assert (await client.call("GET", RECORDS, headers={b"accept": b"text/html"})).status == 406
 
 
-async def test_a_page_that_a_worker_encodes_is_the_same(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_page_encoded_in_a_worker_thread_is_identical(monkeypatch: pytest.MonkeyPatch) -> None:
     async with running() as client:
         await filled(client, 150, 40, 1)
         forms = ({}, {b"accept": b"application/x-ndjson"}, {b"accept": b"application/octet-stream"})
@@ -107,7 +107,7 @@ async def test_a_page_that_a_worker_encodes_is_the_same(monkeypatch: pytest.Monk
         assert slow == quick and quick[1].count(b"\n") == 191
 
 
-async def test_where_it_may_begin() -> None:
+async def test_start_positions() -> None:
     async with running() as client:
         await filled(client, 3, 2)
         assert (await client.get(f"{RECORDS}?from=latest"))["count"] == 0
@@ -119,7 +119,7 @@ async def test_where_it_may_begin() -> None:
         assert local["count"] == 5 and local["as_of_index"] == client.node.broker.applied_index
 
 
-async def test_mistakes_are_refused_with_the_parameter() -> None:
+async def test_errors_name_the_invalid_parameter() -> None:
     async with running() as client:
         await filled(client, 1, 1)
         cursor = (await client.get(RECORDS))["next_cursor"]
@@ -138,7 +138,7 @@ async def test_mistakes_are_refused_with_the_parameter() -> None:
         assert (await client.call("GET", "/broker/topics/none/records")).json()["error"] == "topic_not_found"
 
 
-async def test_a_cursor_of_a_topic_that_was_created_again_is_refused() -> None:
+async def test_a_cursor_of_a_recreated_topic_is_rejected() -> None:
     async with running() as client:
         await filled(client, 2)
         cursor = (await client.get(RECORDS))["next_cursor"]
@@ -150,8 +150,8 @@ async def test_a_cursor_of_a_topic_that_was_created_again_is_refused() -> None:
         assert (await commit(client, cursor, ok=400))["parameter"] == "cursor"
 
 
-async def test_a_cursor_beyond_the_end_is_refused_not_waited_for() -> None:
-    """As after a restore from an older backup."""
+async def test_a_cursor_beyond_the_end_is_rejected_without_waiting() -> None:
+    """This happens after a restore from an older backup."""
     async with running() as client:
         await filled(client, 1, 3)
         cursor = (await client.get(RECORDS))["next_cursor"]
@@ -161,7 +161,7 @@ async def test_a_cursor_beyond_the_end_is_refused_not_waited_for() -> None:
         assert (await client.get(f"{RECORDS}?consistency=local&cursor={cursor}"))["count"] == 0, "a node that lags catches up"
 
 
-async def test_what_retention_took_is_reported_once() -> None:
+async def test_records_deleted_by_retention_are_reported_once() -> None:
     async with running() as client:
         await filled(client, 5, 5)
         cursor = (await client.get(f"{RECORDS}?limit=2"))["next_cursor"]
@@ -187,7 +187,7 @@ async def test_partitions_that_were_added_are_read_from_their_start() -> None:
         assert (await client.get(f"{RECORDS}?cursor={page['next_cursor']}"))["count"] == 0
 
 
-async def test_it_needs_the_scope_of_the_topic() -> None:
+async def test_reading_needs_the_topic_scope() -> None:
     async with running(scoped_tokens(own="consume:t", other="consume:u")) as client:
         await filled(client, 1)
         assert (await client.holding("own").call("GET", RECORDS)).status == 200
@@ -196,7 +196,7 @@ async def test_it_needs_the_scope_of_the_topic() -> None:
 
 # -- groups -------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-async def test_a_group_commits_what_it_read_in_one_call(storage: str) -> None:
+async def test_a_group_commits_all_partitions_in_one_request(storage: str) -> None:
     async with running() as client:
         await filled(client, 4, 0, 3, storage=storage)
         page = await client.get(f"{RECORDS}?group=g&limit=5")
@@ -215,8 +215,8 @@ async def test_a_group_commits_what_it_read_in_one_call(storage: str) -> None:
         assert values(await client.get(f"{RECORDS}?group=g")) == values(rest)
 
 
-async def test_a_cursor_moves_only_the_partitions_that_are_behind_it() -> None:
-    """Two workers of one group: neither takes back what the other has committed."""
+async def test_committing_a_cursor_never_moves_an_offset_backwards() -> None:
+    """With two consumers in one group, neither undoes the other's commit."""
     async with running() as client:
         await filled(client, 4, 4)
         early = (await client.get(f"{RECORDS}?limit=4"))["next_cursor"]
@@ -237,7 +237,7 @@ async def test_the_cursor_of_an_empty_page_commits_nothing() -> None:
         assert (await client.get("/broker/groups"))["groups"] == []
 
 
-async def test_a_commit_says_either_cursor_or_partition() -> None:
+async def test_a_commit_takes_either_a_cursor_or_a_partition() -> None:
     async with running() as client:
         await filled(client, 1)
         cursor = (await client.get(RECORDS))["next_cursor"]
@@ -249,8 +249,8 @@ async def test_a_commit_says_either_cursor_or_partition() -> None:
             assert (refused["error"], refused["parameter"]) == (error, "partition")
 
 
-# -- waiting ------------------------------------------------------------------------------------------------------
-async def test_a_long_poll_wakes_for_any_partition_and_ends_on_time(autojump_clock: trio.testing.MockClock) -> None:
+# -- long polls -------------------------------------------------------------------------------------------------
+async def test_a_long_poll_wakes_for_any_partition_and_times_out_on_schedule(autojump_clock: trio.testing.MockClock) -> None:
     async with running() as client:
         await filled(client, 1, 1, 1)
         cursor = (await client.get(RECORDS))["next_cursor"]
@@ -269,8 +269,8 @@ async def test_a_long_poll_wakes_for_any_partition_and_ends_on_time(autojump_clo
         assert not client.node.broker._grown
 
 
-async def test_a_long_poll_ends_with_its_topic(mock_clock: trio.testing.MockClock) -> None:
-    """The clock stands still, so nothing but the deletion ends it."""
+async def test_deleting_the_topic_ends_a_long_poll(mock_clock: trio.testing.MockClock) -> None:
+    """The clock is frozen, so only the deletion can end the poll."""
     async with running() as client, trio.open_nursery() as nursery:
         await filled(client, 0, 0)
 
@@ -286,13 +286,13 @@ async def test_a_long_poll_ends_with_its_topic(mock_clock: trio.testing.MockCloc
 
 # -- streams ------------------------------------------------------------------------------------------------------
 def received(subscriber: Subscriber) -> list[tuple[str, str]]:
-    """Id and value of each record."""
+    """Return the event ID and value of each record."""
     return [
         (event["id"], msgspec.json.decode(event["data"])["value"]) for event in subscriber.events if set(event) == {"id", "data"}
     ]
 
 
-async def test_a_stream_has_all_partitions_and_resumes_behind_any_event(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_covers_all_partitions_and_resumes_after_any_event(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", b"a", b"b", b"c")
         await t.client.produce("t", b"x", b"y", partition=1)
@@ -310,7 +310,7 @@ async def test_a_stream_has_all_partitions_and_resumes_behind_any_event(mock_clo
             again.scope.cancel()
 
 
-async def test_a_stream_begins_where_a_page_would(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_starts_at_the_same_position_as_a_page(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", b"a", b"b")
         await t.client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 0})
@@ -320,7 +320,7 @@ async def test_a_stream_begins_where_a_page_would(mock_clock: trio.testing.MockC
         assert (refused.status, refused.json()["parameter"]) == (400, "Last-Event-ID")
 
 
-async def test_subscribers_of_a_topic_share_encodings_and_a_quiet_one_does_nothing(mock_clock: trio.testing.MockClock) -> None:
+async def test_topic_subscribers_share_encodings_and_an_idle_one_does_no_work(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         readers = [await t.subscribe(RECORDS) for _ in range(20)]
         other = await t.subscribe("/broker/topics/t/1/records")
@@ -335,7 +335,7 @@ async def test_subscribers_of_a_topic_share_encodings_and_a_quiet_one_does_nothi
         assert reads == [] and 4 <= readers[0].heartbeats <= 7
 
 
-async def test_a_stream_announces_what_retention_took(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_reports_records_deleted_by_retention(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", *(b"%d" % number for number in range(5)), partition=1)
         cursor = (await t.client.get(f"{RECORDS}?limit=1"))["next_cursor"]
@@ -348,7 +348,7 @@ async def test_a_stream_announces_what_retention_took(mock_clock: trio.testing.M
         assert len(again.events) == 3
 
 
-async def test_a_stream_ends_with_its_topic(mock_clock: trio.testing.MockClock) -> None:
+async def test_deleting_the_topic_ends_a_stream(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         reader = await t.subscribe(RECORDS)
         await t.client.call("DELETE", "/broker/topics/t", ok=200)
@@ -357,7 +357,7 @@ async def test_a_stream_ends_with_its_topic(mock_clock: trio.testing.MockClock) 
 
 
 # -- rocket topics ------------------------------------------------------------------------------------------------
-async def test_a_cursor_of_a_rocket_topic_holds_for_its_epoch(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_rocket_topic_cursor_is_valid_only_in_its_epoch(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         client = t.client
         await client.post("/broker/topics", {"name": "r", "partitions": 3, "storage": "rocket"})
@@ -377,7 +377,7 @@ async def test_a_cursor_of_a_rocket_topic_holds_for_its_epoch(mock_clock: trio.t
 
 
 # -- clusters -----------------------------------------------------------------------------------------------------
-async def test_a_cursor_holds_on_every_node_and_with_the_next_leader() -> None:
+async def test_a_cursor_is_valid_on_every_node_and_after_a_leader_change() -> None:
     async with three_nodes() as cluster:
         await filled(cluster.leader, 3, 3)
         await cluster.settle()

@@ -1,4 +1,4 @@
-"""Packed bodies: stored as what they hold, or refused; and never unpacked without end."""
+"""Compressed request bodies are decompressed before they are stored, within size limits, or are rejected."""
 
 from __future__ import annotations
 
@@ -33,24 +33,24 @@ def bare(data: bytes) -> bytes:
 PACKERS = {"gzip": gzip.compress, "deflate": zlib.compress, "deflate without header": bare}
 
 
-# -- what is unpacked ---------------------------------------------------------------------------------------------
+# -- decompression ----------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("packer", PACKERS)
 @given(data=st.binary(max_size=200))
-def test_what_was_packed_comes_out(packer: str, data: bytes) -> None:
+def test_compressed_bodies_round_trip(packer: str, data: bytes) -> None:
     coding, packed = packer.split(maxsplit=1)[0], PACKERS[packer](data)
     assert unpack(coding, packed, LIMIT) == data
     assert unpack_small(coding, packed) == data
 
 
 @pytest.mark.parametrize("packer", PACKERS)
-def test_a_large_body_is_left_to_a_thread(packer: str) -> None:
+def test_a_large_body_is_decompressed_in_a_thread(packer: str) -> None:
     coding = packer.split(maxsplit=1)[0]
     for data in (LARGE, bytes(MAX_SMALL_BYTES + 1)):
         assert unpack_small(coding, PACKERS[packer](data)) is None
         assert unpack(coding, PACKERS[packer](data), LIMIT) == data
 
 
-def test_files_packed_one_behind_the_other_are_one_body() -> None:
+def test_concatenated_compressed_files_form_one_body() -> None:
     members = [b"one\n", b"", LARGE, b"two\n", b""]
     packed = b"".join(map(gzip.compress, members))
     assert unpack("gzip", packed, LIMIT) == b"".join(members)
@@ -58,7 +58,7 @@ def test_files_packed_one_behind_the_other_are_one_body() -> None:
 
 
 @pytest.mark.parametrize("packer", PACKERS)
-def test_a_torn_or_lengthened_body_is_refused(packer: str) -> None:
+def test_a_truncated_body_or_trailing_data_is_rejected(packer: str) -> None:
     coding, packed = packer.split(maxsplit=1)[0], PACKERS[packer](LINES)
     for broken in (*(packed[:cut] for cut in range(len(packed))), packed + b"\0", packed + b"{}", packed + packed[:5]):
         assert unpack_small(coding, broken) is None
@@ -68,7 +68,7 @@ def test_a_torn_or_lengthened_body_is_refused(packer: str) -> None:
 
 
 @pytest.mark.parametrize("coding", ["gzip", "deflate"])
-def test_a_wrong_checksum_or_other_bytes_are_refused(coding: str) -> None:
+def test_a_wrong_checksum_or_corrupt_data_is_rejected(coding: str) -> None:
     packed = bytearray(PACKERS[coding](LINES))
     packed[-6 if coding == "gzip" else -1] ^= 1
     for broken in (bytes(packed), LINES, b"\x1f\x8b", b"\xff" * 50):
@@ -76,7 +76,7 @@ def test_a_wrong_checksum_or_other_bytes_are_refused(coding: str) -> None:
             unpack(coding, broken, LIMIT)
 
 
-def test_a_bomb_is_given_up_at_the_limit() -> None:
+def test_a_decompression_bomb_is_aborted_at_the_limit() -> None:
     machine = zlib.compressobj(9, wbits=31)
     bomb = b"".join(machine.compress(bytes(1 << 20)) for _ in range(200)) + machine.flush()
     tracemalloc.start()
@@ -93,14 +93,14 @@ def test_a_bomb_is_given_up_at_the_limit() -> None:
         unpack("gzip", gzip.compress(bytes(LIMIT + 1)), LIMIT)
 
 
-def test_endless_empty_members_are_refused() -> None:
+def test_endless_empty_members_are_rejected() -> None:
     empty = gzip.compress(b"")
     assert unpack("gzip", empty * 10_000, LIMIT) == b""
     with pytest.raises(AyderError, match="members"):
         unpack("gzip", empty * 10_001, LIMIT)
 
 
-# -- the header ---------------------------------------------------------------------------------------------------
+# -- Content-Encoding -------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("header", "coding"),
     [
@@ -108,7 +108,7 @@ def test_endless_empty_members_are_refused() -> None:
         (b"identity", ""), (b"", ""), (b"IDENTITY, gzip", "gzip"), (b"gzip,", "gzip"),
     ],
 )  # fmt: skip
-def test_codings_that_are_known(header: bytes, coding: str) -> None:
+def test_supported_content_codings(header: bytes, coding: str) -> None:
     assert coding_of(header) == coding
 
 
@@ -118,7 +118,7 @@ def test_codings_that_are_known(header: bytes, coding: str) -> None:
 @pytest.mark.parametrize(
     "call", ["/broker/topics/t/produce", "/broker/topics/t/produce-ndjson", "/kv/app/k", "/broker/retention"]
 )
-async def test_other_codings_are_refused_on_the_head(call: str, header: bytes) -> None:
+async def test_unsupported_codings_are_rejected_before_the_body_is_read(call: str, header: bytes) -> None:
     async with running() as client:
         refused = await client.call("POST", call, b"\x0b\x02\x80", headers={b"content-encoding": header}, ok=415)
         assert refused.headers[b"accept-encoding"] == b"gzip, deflate"
@@ -126,7 +126,7 @@ async def test_other_codings_are_refused_on_the_head(call: str, header: bytes) -
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-# -- every call ---------------------------------------------------------------------------------------------------
+# -- endpoints --------------------------------------------------------------------------------------------------
 async def packed(client: Client, method: str, target: str, body: object, packer: str = "gzip", **headers: bytes) -> Reply:
     data = body if isinstance(body, bytes) else msgspec.json.encode(body)
     sent = {
@@ -137,7 +137,7 @@ async def packed(client: Client, method: str, target: str, body: object, packer:
 
 
 @pytest.mark.parametrize("packer", PACKERS)
-async def test_every_call_with_a_body_takes_it_packed(packer: str) -> None:
+async def test_every_endpoint_with_a_body_accepts_it_compressed(packer: str) -> None:
     async with running() as client:
 
         async def ask(method: str, target: str, body: object, **headers: bytes) -> None:
@@ -165,7 +165,7 @@ async def test_every_call_with_a_body_takes_it_packed(packer: str) -> None:
         assert (await client.call("GET", "/kv/app/large", headers=RAW)).body == LARGE
 
 
-async def test_the_limit_of_the_call_holds_for_what_comes_out() -> None:
+async def test_the_body_limit_applies_to_the_decompressed_size() -> None:
     async with running() as client:
         config = client.node.config
         for target, limit in (
@@ -178,7 +178,7 @@ async def test_the_limit_of_the_call_holds_for_what_comes_out() -> None:
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_nothing_of_a_broken_body_is_stored_not_even_an_empty_record() -> None:
+async def test_a_corrupt_body_stores_nothing_not_even_an_empty_record() -> None:
     async with running() as client:
         for target in ("/broker/topics/t/produce", "/broker/topics/t/produce-ndjson", "/kv/app/k"):
             for body in (b"", LINES, gzip.compress(LINES)[:-3], gzip.compress(LINES) + b"x"):
@@ -187,23 +187,23 @@ async def test_nothing_of_a_broken_body_is_stored_not_even_an_empty_record() -> 
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_a_packed_file_sent_as_lines_without_saying_so_is_refused() -> None:
-    """It would be cut at every byte that happens to be a line feed."""
+async def test_a_compressed_file_sent_as_ndjson_without_content_encoding_is_rejected() -> None:
+    """Otherwise it would be split at every byte that happens to be a line feed."""
     async with running() as client:
         refused = await client.post("/broker/topics/t/produce-ndjson", gzip.compress(LINES), ok=400)
         assert "Content-Encoding: gzip" in refused["message"]
         await client.post("/broker/topics/t/produce", gzip.compress(LINES))
 
 
-async def test_the_header_without_a_body_is_no_obstacle() -> None:
-    """Some clients send it with every request."""
+async def test_content_encoding_without_a_body_is_accepted() -> None:
+    """Some clients send the header with every request."""
     async with running() as client:
         await client.call("PUT", "/kv/app/k", b"v", ok=200)
         for method, target in (("POST", "/admin/compact"), ("GET", "/kv/app/k"), ("DELETE", "/kv/app/k")):
             await client.call(method, target, headers={b"content-encoding": b"gzip"}, ok=200)
 
 
-async def test_a_retry_may_be_packed_differently() -> None:
+async def test_a_retry_may_be_compressed_differently() -> None:
     async with running() as client:
         target = "/broker/topics/t/produce?idempotency_key=a"
         first = await client.post(target, LINES)
@@ -211,7 +211,7 @@ async def test_a_retry_may_be_packed_differently() -> None:
         assert (again.json()["duplicate"], again.json()["offset"]) == (True, first["offset"])
 
 
-async def test_a_follower_forwards_what_was_meant() -> None:
+async def test_a_follower_forwards_a_compressed_body_correctly() -> None:
     async with three_nodes(cluster__forward=True) as cluster:
         for number, data in enumerate((LINES, LARGE)):
             reply = await packed(cluster.followers[0], "PUT", f"/kv/app/{number}", data)
@@ -219,7 +219,7 @@ async def test_a_follower_forwards_what_was_meant() -> None:
             assert (await cluster.leader.call("GET", f"/kv/app/{number}", headers=RAW)).body == data
 
 
-async def test_bodies_that_wait_for_a_thread_have_a_limit() -> None:
+async def test_the_number_of_bodies_waiting_for_a_thread_is_limited() -> None:
     async with running(http__max_bodies_in_flight_bytes=8 << 20) as client:
         body, statuses = random.Random(3).randbytes(3 << 20), []
 
@@ -237,7 +237,7 @@ FORM = b'--x\r\nContent-Disposition: form-data; name="file"; filename="a.json"\r
 
 
 @pytest.mark.parametrize("kind", [b"multipart/form-data; boundary=x", b"Multipart/Form-Data;boundary=x"])
-async def test_a_form_is_refused_where_it_would_be_stored(kind: bytes) -> None:
+async def test_a_form_is_rejected_by_endpoints_that_would_store_it(kind: bytes) -> None:
     async with running() as client:
         for method, target in (
             ("POST", "/broker/topics/t/produce"), ("POST", "/broker/topics/t/produce-ndjson"),
@@ -249,7 +249,7 @@ async def test_a_form_is_refused_where_it_would_be_stored(kind: bytes) -> None:
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_what_curl_declares_by_itself_is_taken() -> None:
+async def test_the_default_content_type_of_curl_and_other_non_form_types_are_accepted() -> None:
     async with running() as client:
         for kind in (b"application/x-www-form-urlencoded", b"multipart/mixed; boundary=x", b"text/plain"):
             await client.call("POST", "/broker/topics/t/produce?partition=0", FORM, headers={b"content-type": kind}, ok=200)

@@ -1,4 +1,4 @@
-"""Cursors: they come back as the position they were made of, and nothing else is taken for one."""
+"""Cursors decode to the position that they encode, and invalid cursors are rejected."""
 
 from __future__ import annotations
 
@@ -42,12 +42,12 @@ def refusal(of: TopicCursors, text: bytes) -> AyderError:
 
 @drawn(200)
 @given(st.lists(st.integers(0, 1 << 40), min_size=1, max_size=8), st.integers(0, 7), st.sampled_from(["", "0123456789abcdef"]))
-def test_a_cursor_is_its_position(offsets: list[int], turn: int, epoch: str) -> None:
+def test_a_cursor_round_trips(offsets: list[int], turn: int, epoch: str) -> None:
     position = TopicPosition(tuple(offsets), turn)
     assert cursors(epoch=epoch).position(cursors(epoch=epoch).cursor(position)) == position
 
 
-def test_it_is_short() -> None:
+def test_a_cursor_is_short() -> None:
     assert len(cursors().cursor(TopicPosition(tuple(range(10**6, 10**6 + 800, 100))))) <= 42
     many = TopicPosition(tuple(range(10**6, 10**6 + 1024 * 10, 10)))
     assert len(cursors(1024).cursor(many)) < 2800, "it must fit into a request line of 4 KiB"
@@ -55,14 +55,14 @@ def test_it_is_short() -> None:
 
 @drawn(100)
 @given(st.lists(st.integers(0, 1 << 20), min_size=3, max_size=3), st.integers(0, 2), st.integers(1, 5))
-def test_the_cursor_behind_each_record(offsets: list[int], number: int, count: int) -> None:
+def test_the_cursor_after_each_record(offsets: list[int], number: int, count: int) -> None:
     made = cursors(3)
     start = offsets[number]
     behind = [made.position(text).offsets for text in made.behind_each(offsets, number, range(start, start + count))]
     assert behind == [(*offsets[:number], start + i, *offsets[number + 1 :]) for i in range(1, count + 1)]
 
 
-def test_one_that_was_changed_or_cut_is_refused() -> None:
+def test_a_modified_or_truncated_cursor_is_rejected() -> None:
     made = cursors()
     text = made.cursor(TopicPosition((300, 0, 70_000, 1, 2, 3, 4, 5), 3))
     for end in range(len(text)):
@@ -74,7 +74,7 @@ def test_one_that_was_changed_or_cut_is_refused() -> None:
         assert refusal(made, odd).code is ErrorCode.INVALID_REQUEST
 
 
-def test_one_of_another_topic_or_release_is_refused_with_the_reason() -> None:
+def test_a_cursor_of_another_topic_or_release_is_rejected_with_the_reason() -> None:
     text = cursors().cursor(TopicPosition((1,)))
     again = refusal(cursors(index=9), text)
     assert again.facts["topic_id"] == topic(index=9).identity(CLUSTER)
@@ -84,12 +84,12 @@ def test_one_of_another_topic_or_release_is_refused_with_the_reason() -> None:
     assert "format 2" in refusal(cursors(), later).message
 
 
-def test_one_with_more_partitions_than_there_are_is_refused() -> None:
-    """They share an id in this test only: a topic never has fewer partitions than it had."""
+def test_a_cursor_with_too_many_partitions_is_rejected() -> None:
+    """The two topics share an ID only in this test: a real topic never loses partitions."""
     assert refusal(cursors(2), cursors().cursor(TopicPosition((1, 2, 3)))).code is ErrorCode.INVALID_REQUEST
     assert refusal(cursors(2), cursors().cursor(TopicPosition((1, 2), 2))).code is ErrorCode.INVALID_REQUEST
 
 
-def test_one_of_another_epoch_is_refused() -> None:
+def test_a_cursor_of_another_epoch_is_rejected() -> None:
     text = cursors(epoch="0123456789abcdef").cursor(TopicPosition((1,)))
     assert refusal(cursors(epoch="fedcba9876543210"), text).code is ErrorCode.EPOCH_CHANGED

@@ -1,4 +1,4 @@
-"""The gates every request passes, and how queries, paths and JSON bodies are read."""
+"""The checks that every request passes, and the parsing of query strings, paths and JSON bodies."""
 
 from __future__ import annotations
 
@@ -28,8 +28,8 @@ BAD_JSON = [
 ]  # fmt: skip
 
 
-# -- gates --------------------------------------------------------------------------------------------------------
-async def test_a_wrong_token_learns_nothing_about_what_exists() -> None:
+# -- request checks ---------------------------------------------------------------------------------------------
+async def test_an_invalid_token_cannot_discover_which_resources_exist() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         stranger = client.holding("wrong")
@@ -46,7 +46,7 @@ async def test_a_wrong_token_learns_nothing_about_what_exists() -> None:
         assert client.node.broker.topic("t").partitions[0].next_offset == 0
 
 
-async def test_a_scope_is_judged_before_the_body_and_names_what_is_missing() -> None:
+async def test_the_scope_is_checked_before_the_body_and_the_error_names_it() -> None:
     async with running(scoped_tokens(writer="produce:orders.*")) as client:
         writer = client.holding("writer")
         await writer.call("POST", "/broker/topics/orders.new/produce", b"x", ok=200)
@@ -58,7 +58,7 @@ async def test_a_scope_is_judged_before_the_body_and_names_what_is_missing() -> 
 
 
 async def test_paths_and_methods() -> None:
-    """Neither 500 for a method that is not there, nor 404 for bad JSON."""
+    """An unsupported method must not return 500, and malformed JSON must not return 404."""
     async with running() as client:
         assert (await client.call("GET", "/no/such", ok=404)).json()["error"] == "not_found"
         wrong = await client.call("PUT", "/broker/topics/t/produce", ok=405)
@@ -69,7 +69,7 @@ async def test_paths_and_methods() -> None:
 
 @pytest.mark.parametrize("path", ["/broker/commit", "/broker/topics", "/broker/delete-before", "/broker/retention"])
 @pytest.mark.parametrize("body", BAD_JSON, ids=lambda body: body[:12].decode("latin-1"))
-async def test_no_body_hurts(path: str, body: bytes) -> None:
+async def test_a_malformed_body_is_rejected_and_changes_nothing(path: str, body: bytes) -> None:
     """Sixty thousand brackets must not exhaust the parser's stack."""
     async with running() as client:
         before = client.node.broker.applied_index
@@ -79,7 +79,7 @@ async def test_no_body_hurts(path: str, body: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [DEEP, b'"' * 60_000, b"\\" * 60_000, b"\x00" * 60_000, b"{\n" * 5000])
-async def test_a_value_may_be_anything(body: bytes) -> None:
+async def test_a_record_value_may_contain_anything(body: bytes) -> None:
     async with running() as client:
         await client.post("/broker/topics/t/produce?partition=0", body)
         await client.post("/broker/topics/t/produce-ndjson?partition=0", body)
@@ -102,8 +102,8 @@ async def test_a_value_may_be_anything(body: bytes) -> None:
         ("/broker/commit", {"topic": "t", "group": "g h", "partition": 0, "offset": 0}, 400),
     ],
 )
-async def test_destructive_input_is_refused(path: str, body: dict[str, object], status: int) -> None:
-    """A floor of 2^64-1 would hide all records to come; a malformed partition must not mean all of them."""
+async def test_destructive_input_is_rejected(path: str, body: dict[str, object], status: int) -> None:
+    """A start offset of 2^64-1 would hide all future records, and a malformed partition must not select all partitions."""
     async with running() as client:
         await client.post("/broker/topics/t/produce?partition=0", b"x")
         before = client.node.broker.applied_index
@@ -112,7 +112,7 @@ async def test_destructive_input_is_refused(path: str, body: dict[str, object], 
         assert (await client.get("/broker/topics/t/0/records"))["count"] == 1
 
 
-async def test_a_bug_in_a_handler_is_an_answer_with_an_id_and_its_outcome_unknown(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_handler_bug_returns_an_error_with_an_id_and_an_unknown_outcome(caplog: pytest.LogCaptureFixture) -> None:
     def broken(*_: object) -> Response:
         raise KeyError("secret")
 
@@ -131,7 +131,7 @@ async def test_a_bug_in_a_handler_is_an_answer_with_an_id_and_its_outcome_unknow
             assert answer["error_id"] in [getattr(record, "error_id", None) for record in caplog.records]
 
 
-async def test_what_a_server_refuses_has_the_one_format() -> None:
+async def test_server_level_errors_use_the_standard_error_format() -> None:
     async with running() as client:
         for code in ErrorCode:
             answer = msgspec.json.decode(client.application.refuse(code, "m").body)
@@ -143,10 +143,10 @@ async def test_what_a_server_refuses_has_the_one_format() -> None:
             )
 
 
-# -- queries ------------------------------------------------------------------------------------------------------
+# -- query strings ----------------------------------------------------------------------------------------------
 @drawn(100)
 @given(st.lists(st.tuples(st.text(min_size=1, max_size=5), st.text(max_size=5)), max_size=5))
-def test_a_query_is_read_as_browsers_write_it(pairs: list[tuple[str, str]]) -> None:
+def test_a_query_string_is_parsed_as_browsers_encode_it(pairs: list[tuple[str, str]]) -> None:
     raw = urlencode(pairs).encode()
     expected: dict[bytes, bytes] = {}
     for name, value in parse_qsl(raw.decode(), keep_blank_values=True):
@@ -164,7 +164,7 @@ def test_a_segment_is_decoded_once(data: bytes) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"%", b"%1", b"%zz", b"a%2", b"%%41"])
-def test_a_broken_escape_is_refused(raw: bytes) -> None:
+def test_a_broken_escape_is_rejected(raw: bytes) -> None:
     for read in (lambda: parse_query(b"a=" + raw), lambda: parse_query(raw + b"=1"), lambda: decode_segment(raw)):
         with pytest.raises(AyderError):
             read()
@@ -182,12 +182,12 @@ def test_integers_are_exact_and_bounded(number: int) -> None:
 
 
 @pytest.mark.parametrize("text", ["+1", " 1", "1 ", "1_0", "0x1", "1.0", "1e1", "٣", "NaN", "--1", "-"])
-def test_what_is_no_integer(text: str) -> None:
+def test_non_integers_are_rejected(text: str) -> None:
     with pytest.raises(AyderError):
         Query(urlencode({"n": text}).encode()).integer("n", least=-5)
 
 
-def test_what_is_remembered_of_queries_is_bounded() -> None:
+def test_the_query_string_cache_is_bounded() -> None:
     from ayder.http import params
 
     for n in range(5000):
@@ -213,7 +213,7 @@ def depth_of(value: object) -> int:
 
 @drawn(100)
 @given(nested, st.integers(-8, 8))
-def test_only_brackets_outside_strings_nest(value: object, more: int) -> None:
+def test_only_brackets_outside_strings_count_towards_nesting(value: object, more: int) -> None:
     body = json.dumps(value)
     for n in range(levels := MAX_JSON_DEPTH + more - depth_of(value)):
         body = f"[{body}]" if n % 2 else f'{{"a":{body},"b":"]]}}"}}'
@@ -226,7 +226,7 @@ def test_only_brackets_outside_strings_nest(value: object, more: int) -> None:
 
 
 @given(st.binary(max_size=40))
-def test_any_bytes_are_a_value_or_a_refusal(body: bytes) -> None:
+def test_arbitrary_bytes_are_either_parsed_or_rejected(body: bytes) -> None:
     try:
         decode_json(msgspec.json.decode, body)
     except AyderError as error:
@@ -269,7 +269,7 @@ _PIECES = st.sampled_from([b"kv", b"other", b"app", b"a", b"b%2Fc", b"%zz", b"%6
 
 
 @given(paths=st.lists(st.tuples(st.sampled_from(["GET", "PUT", "HEAD"]), st.lists(_PIECES, max_size=6)), min_size=1, max_size=8))
-def test_what_the_router_remembers_never_changes_what_it_finds(paths: list[tuple[str, list[bytes]]]) -> None:
+def test_the_router_cache_never_changes_a_match(paths: list[tuple[str, list[bytes]]]) -> None:
     routes = [Route(method, template, lambda *_: Response(200), Scope("kv", 0)) for method in ("GET", "PUT") for template in (
         "/kv/{ns}/{key*}", "/kv/{ns}", "/other/{ns}/{key*}", "/other/{ns}/meta", "/other/{ns}/meta/{key*}",
     )]  # fmt: skip
@@ -288,7 +288,7 @@ def test_what_the_router_remembers_never_changes_what_it_finds(paths: list[tuple
 
 
 def test_the_application_never_raises() -> None:
-    """A server relies on it: whatever the head, there is an answer."""
+    """The servers rely on getting a response for every request head."""
 
     async def main() -> None:
         async with running() as client:

@@ -59,7 +59,7 @@ def test_decoding_in_steps_gives_the_same_values_and_errors(operation, indent, m
     ],
     ids=["operations", "receipts", "headers"],
 )
-async def test_oversized_collections_are_refused_before_they_are_built(target, body, status, memory_peak):
+async def test_oversized_collections_are_rejected_before_they_are_built(target, body, status, memory_peak):
     async with running(topics__max_batch_records=100) as client:
         await client.produce("t", b"x")
         with memory_peak(6 * len(body)):

@@ -1,4 +1,4 @@
-"""A follower that calls the leader for its client, and what it says when it cannot."""
+"""Forwarding from a follower to the leader, and the errors returned when forwarding fails."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.support.three_nodes import name_of, three_nodes
 PRODUCE = "/broker/topics/t/produce?partition=0"
 
 
-async def test_a_follower_answers_with_what_the_leader_said() -> None:
+async def test_a_follower_relays_the_response_of_the_leader() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         assert (await follower.call("POST", PRODUCE, b"x")).status == 307
@@ -34,7 +34,7 @@ async def test_a_follower_answers_with_what_the_leader_said() -> None:
         assert names == [], "this node's own server says these"
 
 
-async def test_the_configuration_may_ask_for_it_and_a_request_may_not_want_it() -> None:
+async def test_forwarding_can_be_enabled_by_configuration_and_declined_by_a_request() -> None:
     async with three_nodes(cluster__forward=True) as cluster:
         follower = cluster.followers[0]
         assert (await follower.call("POST", PRODUCE, b"x")).status == 200
@@ -58,7 +58,7 @@ def forwarder() -> Forwarder:
 
 
 async def failing(method: str, serve: object, query: bytes = b"") -> AyderError:
-    """What a call says when the other side does this with its connection."""
+    """Return the error of a request forwarded to a leader that treats its connection in the given way."""
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
         nursery.start_soon(trio.serve_listeners, serve, [listener])  # type: ignore[arg-type]
@@ -93,7 +93,9 @@ async def say_too_much(stream: trio.SocketStream) -> None:
 
 
 @pytest.mark.parametrize("serve", [hang_up, say_rubbish, stop_in_the_middle, say_too_much])
-async def test_a_leader_that_answers_badly_leaves_a_write_unknown(serve: object, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_malformed_leader_response_leaves_the_write_outcome_unknown(
+    serve: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(forwarding, "MAX_ANSWER_BYTES", 50)
     assert (await failing("POST", serve)).code is ErrorCode.COMMIT_TIMEOUT
     assert (await failing("GET", serve)).code is ErrorCode.NO_QUORUM
@@ -117,13 +119,13 @@ async def say_that_another_leads(stream: trio.SocketStream) -> None:
     await stream.aclose()
 
 
-async def test_a_leader_that_leads_no_more_did_surely_nothing() -> None:
-    """Its client does not follow redirects: this node waits until it knows who leads, and asks there."""
+async def test_a_write_forwarded_to_a_former_leader_is_reported_as_not_applied() -> None:
+    """The forwarder does not follow redirects. It waits until this node knows the new leader and retries there."""
     error = await failing("POST", say_that_another_leads)
     assert error.code is ErrorCode.NO_QUORUM and error.facts["leader_url"]
 
 
-async def test_a_leader_that_cannot_be_reached_did_surely_nothing() -> None:
+async def test_a_write_to_an_unreachable_leader_is_reported_as_not_applied() -> None:
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listener.socket.getsockname()[1]
     await listener.aclose()
@@ -133,7 +135,7 @@ async def test_a_leader_that_cannot_be_reached_did_surely_nothing() -> None:
     assert raised.value.code is ErrorCode.NO_QUORUM and calls.calls == 0
 
 
-async def test_a_leader_that_says_nothing_is_waited_for_as_long_as_the_caller_waits(
+async def test_a_silent_leader_is_awaited_until_the_timeout_of_the_request(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     calls, begun = forwarder(), trio.current_time()
@@ -151,7 +153,7 @@ async def test_a_leader_that_says_nothing_is_waited_for_as_long_as_the_caller_wa
     assert trio.current_time() - begun == pytest.approx(4.5)
 
 
-async def test_only_so_many_calls_at_once() -> None:
+async def test_concurrent_forwarded_requests_are_limited() -> None:
     calls = forwarder()
     calls.calls = forwarding.MAX_CALLS
     with pytest.raises(AyderError) as raised:
@@ -159,14 +161,14 @@ async def test_only_so_many_calls_at_once() -> None:
     assert raised.value.code is ErrorCode.OVERLOADED
 
 
-def test_what_belongs_to_one_connection_is_not_sent_on() -> None:
+def test_hop_by_hop_headers_are_not_forwarded() -> None:
     head, data, _ = forwarder()._events(request(query=b"a=1&b=%20"), "http://127.0.0.1:8001")
     names = [name for name, _ in head.headers]  # type: ignore[attr-defined]
     assert sorted(names) == [b"accept", b"ayder-forwarded-by", b"connection", b"content-length", b"host", b"via"]
     assert head.target == b"/x?a=1&b=%20" and data.data == b"body"  # type: ignore[attr-defined]
 
 
-def test_headers_that_connection_names_stay_and_via_grows() -> None:
+def test_headers_named_in_connection_are_dropped_and_via_is_extended() -> None:
     asked = request()
     asked.headers |= {b"connection": b"close, X-Hop ,te", b"x-hop": b"1", b"x-end": b"2", b"via": b"1.1 edge"}
     head, *_ = forwarder()._events(asked, "http://127.0.0.1:8001")
@@ -175,7 +177,7 @@ def test_headers_that_connection_names_stay_and_via_grows() -> None:
     assert sent[b"via"].startswith(b"1.1 edge, 1.1 ")
 
 
-async def test_a_forwarded_head_says_how_long_the_answer_is() -> None:
+async def test_a_forwarded_head_request_reports_the_content_length() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         await follower.call("POST", PRODUCE + "&forward=1", b"value", ok=200)

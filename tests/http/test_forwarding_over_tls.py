@@ -1,4 +1,4 @@
-"""A follower asks a leader that speaks TLS: it trusts the authorities of its own cluster, and says so when it does not trust."""
+"""Forwarding to a leader over TLS: the follower trusts its cluster's CAs and reports an untrusted certificate."""
 
 from __future__ import annotations
 
@@ -25,11 +25,11 @@ async def answer(stream: trio.SSLStream[trio.SocketStream]) -> None:
         await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
         await stream.aclose()
     except trio.BrokenResourceError:
-        pass  # it was not trusted
+        pass  # the client did not trust the certificate
 
 
 async def ask(settings: dict[str, str]) -> int:
-    """The status of a forwarded call; the leader's certificate is one of ``AUTHORITY``."""
+    """Return the status of a request forwarded to a leader whose certificate is signed by ``AUTHORITY``."""
     context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
     AUTHORITY.issue_cert(HOST).configure_cert(context)
     config = load_config({"storage.log": "memory", "http.default_produce_timeout_ms": "5000", **settings}, {}, None)
@@ -45,14 +45,14 @@ async def ask(settings: dict[str, str]) -> int:
 
 
 @pytest.mark.parametrize("setting", ["cluster.tls_ca", "http.tls_certificate"])
-async def test_the_authority_of_the_cluster_is_trusted(setting: str, tmp_path: Path) -> None:
+async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
     file = tmp_path / "trusted.pem"
     AUTHORITY.cert_pem.write_to_path(file)
     others = ("http.tls_key",) if setting.startswith("http") else ("cluster.tls_certificate", "cluster.tls_key")
     assert await ask({setting: str(file), **dict.fromkeys(others, str(file))}) == 200
 
 
-async def test_another_one_is_named_as_the_reason() -> None:
+async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
     with pytest.raises((AyderError, ExceptionGroup)) as raised:
         await ask({})
     error = raised.value.exceptions[0] if isinstance(raised.value, ExceptionGroup) else raised.value

@@ -1,6 +1,6 @@
-"""Every route with parameters, headers and bodies drawn from what hurts: never a 500, always the one error format.
+"""Fuzz every route with malformed parameters, headers and bodies. No response is a 500, and all errors have the standard format.
 
-The seeds are fixed; ``python -m tests.http.test_fuzzed_requests SEED COUNT`` draws others.
+The seeds are fixed. Run ``python -m tests.http.test_fuzzed_requests SEED COUNT`` to try others.
 """
 
 from __future__ import annotations
@@ -96,7 +96,7 @@ SLOW = ("wait_ms", "timeout_ms")
 
 
 class Drawn:
-    """One request after the other from a seed."""
+    """Generates a sequence of requests from a seed."""
 
     def __init__(self, seed: int) -> None:
         self._dice = random.Random(seed)
@@ -141,11 +141,12 @@ class Drawn:
 
 
 async def ask(client: Client, request: tuple[str, str, bytes, dict[bytes, bytes]]) -> int:
-    """Returns the status; the answer is what an answer must be."""
+    """Send one request, check that the response is well-formed, and return its status."""
     method, target, body, headers = request
     with trio.fail_after(20):
         response = await client.ask(method, target, body, headers)
-    if response.status >= 300 and response.status not in (304, 308) and method != "HEAD":  # 308: the console with its slash
+    # 308 redirects to the console's path with a trailing slash
+    if response.status >= 300 and response.status not in (304, 308) and method != "HEAD":
         said = msgspec.json.decode(response.body)
         assert said["ok"] is False and said["error"] and said["message"], (request, said)
         assert said["outcome"] == ("unknown" if response.status in (500, 504) else "not_applied"), (request, said)
@@ -154,7 +155,7 @@ async def ask(client: Client, request: tuple[str, str, bytes, dict[bytes, bytes]
 
 
 async def run(seed: int, count: int) -> dict[int, int]:
-    """How often each status was answered."""
+    """Return the number of responses with each status."""
     found: dict[int, int] = {}
     async with running(http__max_long_poll_ms=10, http__default_produce_timeout_ms=5_000) as client:
         for name, storage in (("t", "sealed"), ("r", "rocket")):
@@ -174,7 +175,7 @@ async def test_no_request_breaks_the_node(seed: int) -> None:
 
 
 def main(arguments: Sequence[str]) -> None:
-    """Draw ``COUNT`` requests from ``SEED``."""
+    """Send ``COUNT`` requests generated from ``SEED``."""
     print(trio.run(run, int(arguments[0]), int(arguments[1])))
 
 

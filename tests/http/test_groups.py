@@ -1,4 +1,4 @@
-"""Commits and groups over HTTP."""
+"""The offset commit and consumer group endpoints."""
 
 import pytest
 
@@ -15,7 +15,7 @@ def commit(**fields: object) -> dict[str, object]:
     return {"topic": "t", "group": "g", "partition": 0, **fields}
 
 
-async def test_reading_resumes_behind_what_was_processed() -> None:
+async def test_reading_resumes_after_the_committed_offset() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2", b"3")
         assert await resume(client) == (None, [0, 1, 2, 3])
@@ -28,7 +28,7 @@ async def test_reading_resumes_behind_what_was_processed() -> None:
         assert await resume(client) == (3, [])
 
 
-async def test_a_backward_commit_is_ignored_and_says_so_unless_reset() -> None:
+async def test_a_backward_commit_is_reported_as_ignored_unless_reset_is_set() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         await client.post("/broker/commit", commit(offset=2))
@@ -40,8 +40,8 @@ async def test_a_backward_commit_is_ignored_and_says_so_unless_reset() -> None:
 
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-async def test_who_commits_the_next_offset_may_do_so_after_an_empty_page(storage: str) -> None:
-    """``next_offset`` 0 is where everybody begins: nothing to move, nothing to refuse, and no number to keep."""
+async def test_next_offset_can_be_committed_after_an_empty_page(storage: str) -> None:
+    """Every group starts at ``next_offset`` 0, so that commit succeeds without moving or storing an offset."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2, "storage": storage})
         page = await client.get("/broker/consume/t/g/0")
@@ -56,10 +56,10 @@ async def test_who_commits_the_next_offset_may_do_so_after_an_empty_page(storage
 
 
 @pytest.mark.parametrize("nothing", [{"offset": -1}, {"next_offset": 0}])
-async def test_nothing_processed_is_no_number_and_needs_reset(nothing: dict[str, int]) -> None:
+async def test_clearing_the_committed_offset_needs_reset(nothing: dict[str, int]) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
-        if "offset" in nothing:  # must not be taken for the highest number there is
+        if "offset" in nothing:  # must not be read as the maximum offset
             assert (await client.post("/broker/commit", commit(**nothing), ok=400))["error"] == "invalid_request"
         await client.post("/broker/commit", commit(offset=1))
         await client.post("/broker/commit", commit(**nothing, reset=True))
@@ -73,7 +73,7 @@ async def test_nothing_processed_is_no_number_and_needs_reset(nothing: dict[str,
         assert (await client.call("GET", "/broker/groups/g")).status == 404, "reset twice, it is forgotten"
 
 
-async def test_a_group_is_removed_wherever_it_stands() -> None:
+async def test_a_deleted_group_loses_its_offsets_everywhere() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         await client.produce("t", b"0", b"1")
@@ -83,8 +83,8 @@ async def test_a_group_is_removed_wherever_it_stands() -> None:
         assert (await client.call("GET", "/broker/groups/g")).status == 404
 
 
-async def test_groups_are_bounded_and_make_room_when_they_forget() -> None:
-    """Each stays in memory, and in every checkpoint, for ever: consumers that make up a name a run must not fill the node."""
+async def test_the_number_of_groups_is_limited_and_clearing_one_frees_capacity() -> None:
+    """Groups stay in memory and in every checkpoint, so consumers that invent a name for each run must not fill the node."""
     async with running(topics__max_groups=2) as client:
         await client.produce("t", b"0", b"1")
         await client.post("/broker/commit", [commit(group="a", offset=0), commit(group="b", offset=0)])
@@ -96,7 +96,7 @@ async def test_groups_are_bounded_and_make_room_when_they_forget() -> None:
         await client.post("/broker/commit", commit(group="c", offset=0))
 
 
-async def test_a_commit_beyond_the_end_is_refused_and_changes_nothing() -> None:
+async def test_a_commit_beyond_the_end_is_rejected_and_changes_nothing() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         for fields in ({"offset": 3}, {"next_offset": 3}, {"offset": 9223372036854775807}, {"offset": 3, "reset": True}):
@@ -105,7 +105,7 @@ async def test_a_commit_beyond_the_end_is_refused_and_changes_nothing() -> None:
         assert await resume(client) == (None, [0, 1])
 
 
-async def test_a_commit_to_what_is_not_there_is_404() -> None:
+async def test_a_commit_to_a_missing_topic_or_partition_is_404() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         assert (await client.post("/broker/commit", commit(offset=0, topic="none"), ok=404))["error"] == "topic_not_found"
@@ -135,7 +135,7 @@ async def test_a_commit_to_what_is_not_there_is_404() -> None:
         (b'{"topic":"\xff"}', "invalid_json"),
     ],
 )  # fmt: skip
-async def test_a_malformed_commit_is_400_stores_nothing_and_the_node_lives(body: bytes, error: str) -> None:
+async def test_a_malformed_commit_is_400_stores_nothing_and_does_not_crash_the_node(body: bytes, error: str) -> None:
     async with running() as client:
         await client.produce("t", b"0")
         reply = await client.call("POST", "/broker/commit", body)
@@ -143,7 +143,7 @@ async def test_a_malformed_commit_is_400_stores_nothing_and_the_node_lives(body:
         assert (await client.get("/broker/groups"))["groups"] == []
 
 
-async def test_offsets_above_31_bits_and_dots_in_names_are_read_exactly() -> None:
+async def test_offsets_above_31_bits_and_dots_in_names_are_parsed_exactly() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         body = b'{"partition":0,"offset":1,"group":"v1.2","topic":"t"}'
@@ -153,7 +153,7 @@ async def test_offsets_above_31_bits_and_dots_in_names_are_read_exactly() -> Non
         assert refused["offset"] == (1 << 53) + 1
 
 
-async def test_several_commits_are_one_and_all_or_nothing() -> None:
+async def test_a_batch_of_commits_is_atomic() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.produce("t", b"0", b"1", partition=0)
@@ -168,7 +168,7 @@ async def test_several_commits_are_one_and_all_or_nothing() -> None:
         assert (await client.call("GET", "/broker/groups/x")).status == 404
 
 
-async def test_groups_are_not_hashed() -> None:
+async def test_groups_with_colliding_hashes_are_distinct() -> None:
     """Two names with the same 32-bit hash."""
     async with running() as client:
         await client.produce("t", *(b"%d" % number for number in range(5)))
@@ -178,7 +178,7 @@ async def test_groups_are_not_hashed() -> None:
         assert (await resume(client, "grp68486"))[0] == 4
 
 
-async def test_nothing_is_lost_when_there_are_many_groups() -> None:
+async def test_no_offset_is_lost_with_many_groups() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         for first in range(0, 3000, 500):
@@ -192,7 +192,7 @@ async def test_nothing_is_lost_when_there_are_many_groups() -> None:
         assert await resume(client, "g1234") == (0, [1])
 
 
-async def test_a_group_shows_what_is_left_for_it() -> None:
+async def test_a_group_reports_its_lag() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "a", "partitions": 2})
         await client.produce("a", *(b"%d" % number for number in range(6)), partition=1)
@@ -216,8 +216,8 @@ async def test_a_group_shows_what_is_left_for_it() -> None:
         assert (await client.call("GET", "/broker/groups/a%20b")).status == 400
 
 
-async def test_a_commit_of_the_end_means_that_all_is_processed(caplog: pytest.LogCaptureFixture) -> None:
-    """Clients of the C program send the ``next_offset`` of the last page as ``offset``."""
+async def test_committing_the_end_offset_marks_all_records_as_processed(caplog: pytest.LogCaptureFixture) -> None:
+    """Clients of the C implementation send the last page's ``next_offset`` as ``offset``."""
     async with running() as client:
         await client.produce("t", b"0", b"1")
         for _ in range(2):
@@ -234,7 +234,7 @@ async def test_a_commit_of_the_end_means_that_all_is_processed(caplog: pytest.Lo
 @pytest.mark.parametrize(
     ("to", "goes_on"), [("earliest", [0, 0]), ("latest", [3, 1]), ("tail:1", [2, 0]), ("time:2020-01-01T00:00:00Z", [0, 0])]
 )
-async def test_one_call_moves_a_group_in_all_partitions_of_a_topic(to: str, goes_on: list[int]) -> None:
+async def test_one_request_resets_a_group_in_all_partitions_of_a_topic(to: str, goes_on: list[int]) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.produce("t", b"0", b"1", b"2", partition=0)
@@ -251,7 +251,7 @@ async def test_one_call_moves_a_group_in_all_partitions_of_a_topic(to: str, goes
         await client.post("/broker/groups/g/reset", {"topic": "t", "to": "latest", "partition": 2}, ok=404)
 
 
-async def test_a_group_is_removed_in_one_call() -> None:
+async def test_a_group_is_deleted_in_one_request() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await client.post("/broker/commit", commit(offset=0))
@@ -261,7 +261,7 @@ async def test_a_group_is_removed_in_one_call() -> None:
         assert await resume(client) == (None, [0])
 
 
-async def test_groups_that_read_like_new_ones_make_room_for_others() -> None:
+async def test_groups_whose_offsets_were_overtaken_by_retention_are_evicted_at_the_limit() -> None:
     async with running(topics__max_groups=2) as client:
         await client.produce("t", b"0", b"1", b"2")
         await client.post("/broker/commit", [commit(group="job-1", offset=0), commit(group="job-2", offset=1)])
@@ -272,7 +272,7 @@ async def test_groups_that_read_like_new_ones_make_room_for_others() -> None:
         assert [group["group"] for group in (await client.get("/broker/groups"))["groups"]] == ["job-2", "job-3"]
 
 
-async def test_idle_groups_go_after_the_time_that_is_set(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idle_groups_expire_after_the_configured_time(monkeypatch: pytest.MonkeyPatch) -> None:
     clocks = Clocks().use(monkeypatch)
     async with running(topics__group_idle_ms=60_000) as client:
         await client.produce("t", b"0", b"1")
@@ -294,7 +294,7 @@ async def test_a_group_committed_by_json_is_read_by_its_escaped_path() -> None:
         assert (await client.get("/broker/groups/my%2egroup"))["group"] == "my.group"
 
 
-async def test_the_groups_of_a_topic_have_their_lag_there() -> None:
+async def test_the_groups_of_a_topic_are_listed_with_their_lag() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.post("/broker/topics/t/produce-ndjson?partition=0", b"a\nb\nc")

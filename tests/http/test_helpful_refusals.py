@@ -1,4 +1,4 @@
-"""Refusals that say what to write instead: the topic that was meant, the values of a field, the token of this machine."""
+"""Error messages that suggest a fix: a similar topic name, the valid values of a field, or the local token."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from tests.support.in_process import running, scoped_tokens
 
 
-async def test_a_topic_that_does_not_exist_is_followed_by_the_one_that_was_meant() -> None:
+async def test_an_unknown_topic_error_suggests_a_similar_name() -> None:
     async with running(scoped_tokens(reader="consume:orders.*")) as client:
         for name in ("orders.eu", "purchases"):
             await client.post("/broker/topics", {"name": name, "partitions": 1})
@@ -20,7 +20,7 @@ async def test_a_topic_that_does_not_exist_is_followed_by_the_one_that_was_meant
         assert (await client.get("/broker/topics/sales/records", ok=404))["message"] == "there is no topic 'sales'"
 
 
-async def test_a_topic_that_a_token_may_not_see_is_not_proposed_to_it() -> None:
+async def test_a_topic_that_the_token_cannot_access_is_not_suggested() -> None:
     async with running(scoped_tokens(reader="consume:orders*")) as client:
         await client.post("/broker/topics", {"name": "orders", "partitions": 1})
         await client.post("/broker/topics", {"name": "borders", "partitions": 1})
@@ -40,7 +40,7 @@ async def test_a_topic_that_a_token_may_not_see_is_not_proposed_to_it() -> None:
         ({"name": 5}, "name: must be a text, not a whole number"),
     ],
 )
-async def test_a_wrong_field_is_explained_in_the_words_of_json(body: dict[str, Any], says: str) -> None:
+async def test_an_invalid_field_is_explained_in_json_terms(body: dict[str, Any], says: str) -> None:
     async with running() as client:
         assert (await client.post("/broker/topics", body, ok=400))["message"] == says
         assert (await client.get("/broker/topics"))["topics"] == []
@@ -54,7 +54,7 @@ async def test_a_wrong_field_is_explained_in_the_words_of_json(body: dict[str, A
         ({"source": {"topic": "t"}, "aggregate": {"group_by": "n"}}, "aggregate.group_by: must be an array, not a text"),
     ],
 )
-async def test_a_wrong_field_of_a_query_is_explained_in_the_same_words(body: dict[str, Any], says: str) -> None:
+async def test_an_invalid_query_field_is_explained_in_the_same_terms(body: dict[str, Any], says: str) -> None:
     async with running() as client:
         refused = await client.post("/broker/query", body, ok=400)
         assert refused["message"] == says
@@ -68,17 +68,17 @@ async def test_a_wrong_field_of_a_query_is_explained_in_the_same_words(body: dic
         ("POST", "/broker/queue/t/g/receive?partition=0", "partition: cannot be chosen"),
     ],
 )
-async def test_a_read_is_refused_that_would_give_other_records_than_were_asked_for(method: str, target: str, says: str) -> None:
+async def test_a_read_is_rejected_if_it_would_return_other_records_than_requested(method: str, target: str, says: str) -> None:
     async with running() as client:
         await client.produce("t", b"x", partition=1)
         assert (await client.call(method, target, ok=400)).json()["message"].startswith(says)
         await client.call(method, target.replace("partition=0", "partition=-1"), ok=200)
 
 
-async def test_whoever_forgets_the_token_on_a_new_node_is_told_it() -> None:
+async def test_a_request_without_a_token_to_a_new_node_is_told_the_default_token() -> None:
     async with running() as client:
         refused = await client.holding("").get("/broker/topics", ok=401)
         assert refused["message"].endswith("'Authorization: Bearer TOKEN'; this node takes 'dev' from its own machine")
-    async with running(scoped_tokens()) as client:  # tokens of its own: the same words for everybody
+    async with running(scoped_tokens()) as client:  # with configured tokens, every client gets the same generic message
         refused = await client.holding("").get("/broker/topics", ok=401)
         assert refused["message"].endswith("'Authorization: Bearer TOKEN'")

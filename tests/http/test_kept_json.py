@@ -1,4 +1,4 @@
-"""JSON that is kept for several readers: always, byte for byte, what a reader who is alone gets."""
+"""JSON cached for several readers is byte for byte identical to the JSON that a single reader gets."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ FORMATS: tuple[Callable[..., object], ...] = (
 
 
 def alone(page: Page) -> Page:
-    """The same page of runs that are in no cache, so that nothing is kept beside them."""
+    """Return the same page built from uncached runs, which have no cached JSON."""
 
     def copy(piece: Slice) -> Slice:
         old = piece.cached
@@ -53,8 +53,8 @@ steps = st.lists(
 @pytest.mark.parametrize("budget", [0, 4000, 1 << 20])
 @drawn(60)
 @given(first=blocks, steps=steps)
-def test_no_reader_sees_a_difference(budget: int, first: Any, steps: Any) -> None:
-    """Among new records, corrected clocks and evictions. What was said of a record once is said for ever."""
+def test_cached_json_is_identical_for_every_reader(budget: int, first: Any, steps: Any) -> None:
+    """A record's JSON never changes, despite new records, clock corrections and evictions."""
     log = Log(tail_bytes=budget, read_bytes=budget)
     said: dict[tuple[int, bool], bytes] = {}
     for step in [first, *steps]:
@@ -73,7 +73,7 @@ def test_no_reader_sees_a_difference(budget: int, first: Any, steps: Any) -> Non
 
 
 async def fill(client: Client) -> None:
-    """Records with and without each part, in text and not, in runs of one and of many."""
+    """Produce text and binary records, with and without each optional field, in runs of one and of many."""
     await client.post("/broker/topics", {"name": "t", "partitions": 1})
     await client.produce("t", *(b'{"n":%d}' % n for n in range(250)))
     await client.produce("t", b'"},{"offset":\\n"', b"\xff\xfe", b"plain")
@@ -114,7 +114,7 @@ async def test_groups_that_read_the_same_records_share_their_json(monkeypatch: p
         assert tail.size_bytes == before + kept, "nothing is encoded twice"
 
 
-async def test_a_record_that_a_new_leader_replaced_is_never_read() -> None:
+async def test_a_record_replaced_by_a_new_leader_is_never_read() -> None:
     async with three_nodes() as cluster:
         old = cluster.leader
         await fill(old)
@@ -127,7 +127,7 @@ async def test_a_record_that_a_new_leader_replaced_is_never_read() -> None:
         for client in cluster.clients.values():
             for encoding in ("text", "b64") * 3:
                 await read(client, encoding)
-        network = old.node.directory.network  # nothing that the old leader says will arrive
+        network = old.node.directory.network  # no message from the old leader will arrive
         assert network is not None
 
         network.send = network.wake = lambda *_: None  # type: ignore[method-assign]

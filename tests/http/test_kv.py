@@ -1,4 +1,4 @@
-"""The key-value calls: shapes, keys, conditions, expiry, lists, who may."""
+"""The KV endpoints: response formats, keys, conditional writes, expiry, listing and authorisation."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
 
 
 async def put(client: Client, key: str, value: bytes = b"v", query: str = "") -> int:
-    """Put in namespace ``app``; returns the version."""
+    """Put a key in the namespace ``app`` and return its version."""
     reply = await client.call("PUT", f"/kv/app/{key}{query}", value, ok=200)
     version: int = reply.json()["cas"]
     return version
@@ -34,7 +34,7 @@ async def value(client: Client, key: str) -> bytes:
 
 
 async def refused(client: Client, method: str, target: str, body: bytes = b"", **headers: bytes) -> dict[str, Any]:
-    """The error of a call that must surely not have happened, and its status."""
+    """Send a request that must fail with the outcome ``not_applied``, and return its error and status."""
     named = {name.replace("_", "-").encode(): content for name, content in headers.items()}
     reply = await client.call(method, target, body, headers=named)
     said = reply.json()
@@ -42,7 +42,7 @@ async def refused(client: Client, method: str, target: str, body: bytes = b"", *
     return {"status": reply.status, **{name: fact for name, fact in said.items() if name not in ("ok", "outcome", "message")}}
 
 
-# -- shapes -------------------------------------------------------------------------------------------------------
+# -- response formats -------------------------------------------------------------------------------------------
 async def test_put_get_meta_delete(clocks: Clocks) -> None:
     in_memory = {"sealed": False, "durable": False, "mode": "memory", "synced": None}
     async with running() as client:
@@ -63,7 +63,7 @@ async def test_put_get_meta_delete(clocks: Clocks) -> None:
             assert await refused(client, "GET", target) == {"status": 404, "error": "not_found"}
 
 
-async def test_receipts_of_a_disk_say_what_the_disk_has(tmp_path: Path) -> None:
+async def test_write_responses_report_durability_on_disk(tmp_path: Path) -> None:
     async with running(storage__log="aof", storage__data_dir=tmp_path) as client:
         said = await client.post("/kv/app/k?receipt=1&timing=1", b"v")
         assert (said["sealed"], said["durable"], said["mode"], said["synced"]) == (True, True, "sealed", True)
@@ -73,7 +73,7 @@ async def test_receipts_of_a_disk_say_what_the_disk_has(tmp_path: Path) -> None:
         assert status["last_synced_batch_id"] >= said["batch_id"]
 
 
-async def test_raw_values_by_accept() -> None:
+async def test_accept_selects_raw_values() -> None:
     async with running() as client:
         await put(client, "k", b"\x00raw\xff")
         raw = await client.call("GET", "/kv/app/k", headers=RAW, ok=200)
@@ -86,7 +86,7 @@ async def test_raw_values_by_accept() -> None:
         assert (await refused(client, "GET", "/kv/app/k", accept=b"text/html"))["error"] == "not_acceptable"
 
 
-async def test_an_unchanged_key_is_not_sent_again() -> None:
+async def test_an_unchanged_key_returns_304() -> None:
     async with running() as client:
         await put(client, "k")
         for etag in (b'"1"', b'"7", "1"', b"*"):
@@ -97,8 +97,10 @@ async def test_an_unchanged_key_is_not_sent_again() -> None:
         assert (await client.call("GET", "/kv/app/k", headers={b"if-none-match": b'"1"'}, ok=200)).json()["cas"] == 2
 
 
-async def test_no_cache_gives_the_bytes_to_who_asks_for_json() -> None:
-    """A cache that kept the bytes asks with their tag for JSON too (RFC 9111 section 4.3.1), and takes a 304 for theirs."""
+async def test_a_cache_cannot_serve_the_raw_value_to_a_json_client() -> None:
+    """A cache that holds the raw value also sends its ETag with JSON requests (RFC 9111 section 4.3.1), and would serve it on a
+    304.
+    """
     async with running() as client:
         await put(client, "k")
         raw = await client.call("GET", "/kv/app/k", headers=RAW, ok=200)
@@ -122,7 +124,7 @@ async def test_a_key_is_bytes_decoded_once() -> None:
         assert (await refused(client, "GET", "/kv/app/a%2"))["error"] == "invalid_request"
 
 
-async def test_511_bytes_with_the_namespace_and_no_more() -> None:
+async def test_key_and_namespace_together_are_limited_to_511_bytes() -> None:
     async with running() as client:
         longest = "k" * (511 - len("app"))
         await put(client, longest, b"fits")
@@ -133,7 +135,7 @@ async def test_511_bytes_with_the_namespace_and_no_more() -> None:
         assert (await refused(client, "GET", f"/kv/app/{longest}k"))["status"] == 400
 
 
-async def test_namespaces_are_apart() -> None:
+async def test_namespaces_are_isolated() -> None:
     async with running() as client:
         for space, key in (("a", "bc"), ("ab", "c"), ("abc", "x")):
             await client.post(f"/kv/{space}/{key}", f"{space}:{key}".encode())
@@ -185,7 +187,7 @@ async def test_compare_and_set() -> None:
         assert await put(client, "k", b"5", "?cas=0") == 4, "absent is 0; the version goes on (K-2)"
 
 
-async def test_conditions_by_header() -> None:
+async def test_conditional_headers() -> None:
     async with running() as client:
 
         async def write(method: str = "PUT", query: str = "", **headers: bytes) -> Reply:
@@ -204,7 +206,7 @@ async def test_conditions_by_header() -> None:
             ("", {"if_match": b'W/"3"'}),
             ("", {"if_match": b'"1", "2"'}),
             ("", {"if_match": b"3"}),
-            ("", {"if_match": b'"0"'}),  # no key ever had that version, least of all one that is not there
+            ("", {"if_match": b'"0"'}),  # no key ever had this version, including a missing key
             ("", {"if_none_match": b'"3"'}),
             ("?cas=1", {"if_match": b'"2"'}),
             ("", {"if_match": b'"2"', "if_none_match": b"*"}),
@@ -229,7 +231,7 @@ async def test_conditions_by_header() -> None:
         ("GET", "raw_key=yes", "raw_key"),
     ],
 )
-async def test_parameters_that_cannot_be_used_are_named(method: str, query: str, parameter: str) -> None:
+async def test_errors_name_the_invalid_parameter(method: str, query: str, parameter: str) -> None:
     async with running() as client:
         said = await refused(client, method, f"/kv/app/k?{query}", b"v" if method == "PUT" else b"")
         assert said == {"status": 400, "error": "invalid_request", "parameter": parameter}
@@ -237,7 +239,7 @@ async def test_parameters_that_cannot_be_used_are_named(method: str, query: str,
 
 
 # -- expiry -------------------------------------------------------------------------------------------------------
-async def test_a_key_expires_by_the_logs_time_alone(clocks: Clocks) -> None:
+async def test_a_key_expires_by_log_time_only(clocks: Clocks) -> None:
     async with running() as client:
         await put(client, "k", b"v", "?ttl_ms=100")
         clocks.pass_ms(500)
@@ -254,7 +256,7 @@ async def test_a_key_expires_by_the_logs_time_alone(clocks: Clocks) -> None:
         assert version > 1 and await value(client, "k") == b"again"
 
 
-async def test_a_put_without_ttl_ends_it_and_zero_is_none(clocks: Clocks) -> None:
+async def test_a_put_without_a_ttl_or_with_zero_clears_the_expiry(clocks: Clocks) -> None:
     async with running() as client:
         await put(client, "k", b"v", "?ttl_ms=100")
         await put(client, "k", b"w")
@@ -269,7 +271,7 @@ async def test_a_put_without_ttl_ends_it_and_zero_is_none(clocks: Clocks) -> Non
 
 # -- list ---------------------------------------------------------------------------------------------------------
 async def pages(client: Client, query: str) -> list[str]:
-    """All keys, by following ``next_after``; those that are not UTF-8 in base64, marked."""
+    """Return all keys by following ``next_after``. Keys that are not UTF-8 are base64-encoded and marked."""
     found: list[str] = []
     after = ""
     for _ in range(50):
@@ -304,7 +306,7 @@ async def test_a_list_has_every_key_once_in_order() -> None:
         assert "value" not in (await client.get("/kv/app?prefix=b"))["items"][0]
 
 
-async def test_a_list_says_when_keys_expire_and_where_to_watch_from(clocks: Clocks) -> None:
+async def test_a_list_reports_expiry_times_and_the_revision_to_watch_from(clocks: Clocks) -> None:
     async with running() as client:
         await put(client, "lease", b"v", "?ttl_ms=500")
         await put(client, "k")
@@ -315,7 +317,7 @@ async def test_a_list_says_when_keys_expire_and_where_to_watch_from(clocks: Cloc
 
 
 @pytest.mark.parametrize("query", ["limit=x", "after_b64=%25", "values=2", "watch=maybe", "prefix=" + "p" * 1025])
-async def test_a_list_refuses_what_it_cannot_use(query: str) -> None:
+async def test_a_list_rejects_invalid_parameters(query: str) -> None:
     async with running() as client:
         said = await refused(client, "GET", f"/kv/app?{query}")
         assert (said["status"], said["parameter"]) == (400, query.partition("=")[0])
@@ -323,7 +325,7 @@ async def test_a_list_refuses_what_it_cannot_use(query: str) -> None:
 
 # -- namespaces -----------------------------------------------------------------------------------------------------
 async def namespaces(client: Client, limit: int = 100) -> list[str]:
-    """All pages of the list."""
+    """Return the namespaces from all pages of the listing."""
     names: list[str] = []
     after = ""
     for _ in range(100):
@@ -335,7 +337,7 @@ async def namespaces(client: Client, limit: int = 100) -> list[str]:
     raise AssertionError("the list has no end")
 
 
-async def test_namespaces_are_those_that_hold_keys() -> None:
+async def test_only_namespaces_with_keys_are_listed() -> None:
     async with running() as client:
         assert await namespaces(client) == []
         names = {"a", "ab", "abc", "app", "Z", "z.9", "n" * 128}
@@ -344,7 +346,7 @@ async def test_namespaces_are_those_that_hold_keys() -> None:
                 await client.call("PUT", f"/kv/{name}/{key}", b"v", ok=200)
         await client.call("PUT", "/schemas/order", {"type": "avro", "schema": '"string"'}, ok=200)
         await client.call("PUT", "/kv/app/once", b"v", headers={b"idempotency-key": b"1"}, ok=200)
-        for limit in (1, 2, 7, 100):  # what the node keeps for itself is not among them
+        for limit in (1, 2, 7, 100):  # the node's internal namespaces are not listed
             found = await namespaces(client, limit)
             assert len(found) == len(names) and set(found) == names
         for key in ("%00", "k", "%FF%FF%FF"):
@@ -352,7 +354,7 @@ async def test_namespaces_are_those_that_hold_keys() -> None:
         assert set(await namespaces(client)) == names - {"ab"}
 
 
-async def test_a_page_of_namespaces_is_found_behind_many_that_the_token_may_not_use() -> None:
+async def test_a_namespace_page_skips_many_namespaces_that_the_token_cannot_access() -> None:
     async with running(scoped_tokens(team="kv:team.*")) as client:
         for name in (*(f"app{n:03}" for n in range(210)), "team.blue", "team.red"):
             await client.call("PUT", f"/kv/{name}/k", b"v", ok=200)
@@ -376,7 +378,7 @@ async def test_a_token_lists_the_namespaces_it_may_use() -> None:
             assert (said["status"], said["parameter"]) == (400, parameter)
 
 
-# -- who may, how much ----------------------------------------------------------------------------------------------
+# -- authorisation and limits -----------------------------------------------------------------------------------
 async def test_scopes_name_the_namespace() -> None:
     async with running(scoped_tokens(app="kv:app", team="kv:team.*", all="kv", writer="produce:*")) as client:
         app, team, everyone, writer = (client.holding(token) for token in ("app", "team", "all", "writer"))
@@ -390,15 +392,15 @@ async def test_scopes_name_the_namespace() -> None:
                         assert (reply.status, reply.json()["scope"]) == (403, f"kv:{namespace}")
 
 
-async def test_a_value_over_the_limit_is_refused_on_its_head() -> None:
+async def test_an_oversized_value_is_rejected_before_its_body_is_read() -> None:
     async with running(kv__max_value_bytes=100) as client:
         request = await client.ask("PUT", "/kv/app/k", b"x" * 100)
         assert request.status == 200
-        with pytest.raises(AssertionError):  # what the application admits of a body is 100 bytes; the server holds it to that
+        with pytest.raises(AssertionError):  # the application sets a body limit of 100 bytes, which the server enforces
             await client.ask("PUT", "/kv/app/k", b"x" * 101)
 
 
-async def test_a_full_store_takes_deletes_and_reads_only() -> None:
+async def test_a_full_store_accepts_only_deletes_and_reads() -> None:
     async with running(kv__map_bytes=16 << 20, kv__max_overlay_bytes=64 << 20) as client:
         written = 0
         for number in range(40):
@@ -406,15 +408,15 @@ async def test_a_full_store_takes_deletes_and_reads_only() -> None:
             if reply.status != 200:
                 break
             written += 1
-        assert 7 <= written < 40  # the history holds each value once more
+        assert 7 <= written < 40  # the history holds a second copy of each value
         assert (reply.status, reply.json()["error"], reply.json()["outcome"]) == (507, "kv_full", "not_applied")
         assert len(await value(client, "0")) == 1 << 20
         assert (await client.call("DELETE", "/kv/app/0", ok=200)).json()["deleted"] is True
 
 
-# -- what may be counted ----------------------------------------------------------------------------------------------
-async def test_no_two_keys_share_a_place() -> None:
-    """Keys with equal hashes, and all around them: put, then every one read, then every other one deleted."""
+# -- hash collisions and concurrency ----------------------------------------------------------------------------
+async def test_keys_with_colliding_hashes_are_distinct() -> None:
+    """Put colliding keys and many others, read them all, then delete every second one."""
     async with running() as client:
         known = ["user:38164", "user:79000", *(f"user:{n}" for n in range(500))]
         known = list(dict.fromkeys(known))
@@ -429,7 +431,7 @@ async def test_no_two_keys_share_a_place() -> None:
         assert await pages(client, "limit=1000") == left
 
 
-async def test_of_many_at_once_one_wins() -> None:
+async def test_exactly_one_of_many_concurrent_conditional_writes_wins() -> None:
     async with running() as client:
         for round_ in range(20):
             current = (await client.get("/kv/app/k"))["cas"] if round_ else 0

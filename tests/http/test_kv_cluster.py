@@ -1,4 +1,4 @@
-"""The key-value calls in a cluster: who answers, how old an answer may be, and what no majority holds."""
+"""The KV endpoints in a cluster: redirects, stale reads, and writes without a majority."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.three_nodes import end_wait_for_copies, name_of, three_nodes,
 RAW = {b"accept": b"application/octet-stream"}
 
 
-async def test_a_follower_sends_writes_and_reads_to_the_leader() -> None:
+async def test_a_follower_redirects_writes_and_reads_to_the_leader() -> None:
     async with three_nodes() as cluster:
         follower = cluster.followers[0]
         for method in ("PUT", "POST", "DELETE"):
@@ -30,7 +30,7 @@ async def test_a_follower_sends_writes_and_reads_to_the_leader() -> None:
         assert [item["key"] for item in (await follower.get("/kv/app?forward=1"))["items"]] == ["a/b"]
 
 
-async def test_local_reads_say_how_old_they_may_be() -> None:
+async def test_local_reads_report_their_staleness() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.post("/kv/app/k", b"v")
         await cluster.settle()
@@ -47,7 +47,7 @@ async def test_local_reads_say_how_old_they_may_be() -> None:
 
 
 async def test_a_write_without_a_majority_is_not_acknowledged(tmp_path: Path) -> None:
-    """Both followers dead: unknown, and once they are back the outcome is one or the other, not both."""
+    """With both followers down the outcome is unknown. Once they return, the write has either happened everywhere or nowhere."""
     async with three_nodes(tmp_path) as cluster:
         leader = cluster.leader
         await leader.post("/kv/app/k", b"before")

@@ -1,4 +1,4 @@
-"""Puts and deletes that are sent again with their idempotency key, through the whole node and three of them (I-7)."""
+"""KV puts and deletes retried with an idempotency key, on one node and on a three-node cluster (I-7)."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ async def write(client: Client, method: str, target: str, body: bytes, key: byte
     return said
 
 
-async def test_a_retry_gets_the_first_answer() -> None:
+async def test_a_retry_gets_the_original_response() -> None:
     async with running() as client:
         first = await write(client, "PUT", "/kv/app/k?cas=0", b"mine", b"r")
         assert (first["cas"], first["duplicate"]) == (1, False)
@@ -34,7 +34,7 @@ async def test_a_retry_gets_the_first_answer() -> None:
         assert "duplicate" not in await client.post("/kv/app/k", b"plain")
 
 
-async def test_another_request_is_refused_and_a_refusal_repeated() -> None:
+async def test_a_reused_key_is_rejected_and_a_failed_request_fails_again_on_retry() -> None:
     async with running() as client:
         first = await write(client, "PUT", "/kv/app/k", b"v", b"r")
         for method, target, body in (("PUT", "/kv/app/k", b"w"), ("PUT", "/kv/app/l", b"v"), ("DELETE", "/kv/app/k", b"")):
@@ -51,7 +51,7 @@ async def test_another_request_is_refused_and_a_refusal_repeated() -> None:
 
 
 @pytest.mark.parametrize("how", ["header", "query"])
-async def test_a_key_that_is_too_long_is_refused(how: str) -> None:
+async def test_an_oversized_idempotency_key_is_rejected(how: str) -> None:
     async with running(topics__max_idempotency_key_bytes=8) as client:
         for size, status in ((8, 200), (9, 400)):
             query, headers = (
@@ -62,12 +62,12 @@ async def test_a_key_that_is_too_long_is_refused(how: str) -> None:
         assert reply.json()["error"] == "invalid_request"
 
 
-async def test_a_full_store_answers_retries_and_remembers_no_more() -> None:
+async def test_a_full_store_serves_retries_but_stores_no_new_idempotency_keys() -> None:
     async with running(kv__map_bytes=16 << 20, kv__max_overlay_bytes=64 << 20) as client:
         first = await write(client, "PUT", "/kv/app/first", b"v", b"r")
         for number in range(64):
             if (await client.call("PUT", f"/kv/app/{number}", b"x" * (1 << 20))).status == 507:
-                await client.node.kv_flusher.flush()  # what waits in memory counts too, but not for long
+                await client.node.kv_flusher.flush()  # unflushed writes count too, but only briefly
                 if client.application._context.kv.fill_ratio() >= 0.9:
                     break
         else:
@@ -77,7 +77,7 @@ async def test_a_full_store_answers_retries_and_remembers_no_more() -> None:
         assert (await client.call("DELETE", "/kv/app/first", ok=200)).json()["deleted"] is True
 
 
-async def test_what_nobody_can_name_is_not_shown() -> None:
+async def test_stored_idempotency_keys_are_hidden_from_lists_and_watches() -> None:
     async with running() as client:
         await write(client, "PUT", "/kv/app/k", b"v", b"r")
         assert [item["key"] for item in (await client.get("/kv/app"))["items"]] == ["k"]
@@ -86,7 +86,7 @@ async def test_what_nobody_can_name_is_not_shown() -> None:
 
 
 async def test_a_retry_after_a_restart_and_under_another_leader(tmp_path: Path) -> None:
-    """The first answer was lost: unknown. Whoever leads next knows what became of it."""
+    """The first response was lost, so the outcome is unknown. The next leader knows the result."""
     async with three_nodes(tmp_path) as cluster:
         leader = cluster.leader
         first = await write(leader, "PUT", "/kv/app/k?cas=0", b"mine", b"r")
@@ -115,8 +115,8 @@ async def test_a_retry_after_a_restart_and_under_another_leader(tmp_path: Path) 
         assert len(hashes) == 1
 
 
-async def test_a_retry_of_ack_all_waits_for_every_copy_too(tmp_path: Path) -> None:
-    """I-3: a duplicate is answered at the durability it asks for."""
+async def test_a_retry_with_ack_all_also_waits_for_every_replica(tmp_path: Path) -> None:
+    """I-3: the response to a duplicate waits for the durability that the duplicate requests."""
     async with three_nodes(tmp_path) as cluster:
         leader = cluster.leader
         withhold_copies(cluster.followers[0].node)

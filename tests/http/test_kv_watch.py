@@ -1,4 +1,4 @@
-"""Watching keys: every change once and in order, by stream and by long-poll, on any node, as far back as there is."""
+"""KV watches deliver every retained change once and in order, by stream or long poll, on any node."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ async def test_a_poll_has_every_change_in_order() -> None:
         assert (await client.get("/kv/app?watch=1"))["next_since"] == 4, "without since: from now on"
 
 
-async def test_a_poll_goes_on_where_the_last_one_ended() -> None:
+async def test_a_poll_resumes_where_the_last_one_ended() -> None:
     async with running() as client:
         for number in range(25):
             await put(client, f"{'even' if number % 2 == 0 else 'odd'}/{number}", b"x" * 100)
@@ -76,7 +76,7 @@ async def test_a_poll_goes_on_where_the_last_one_ended() -> None:
         assert since == 25, "what was looked at in vain is not looked at again"
 
 
-async def test_a_poll_waits_for_a_change_of_its_own(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_poll_waits_for_a_matching_change(mock_clock: trio.testing.MockClock) -> None:
     async with running() as client:
         pages: list[dict[str, Any]] = []
 
@@ -107,7 +107,7 @@ async def test_an_expiry_is_a_change(monkeypatch: pytest.MonkeyPatch, mock_clock
         page = await client.get("/kv/app?watch=1&since=0")
         assert page["changes"][0]["expires_at_ms"] == clocks.wall_ms + 100
         clocks.pass_ms(500)
-        for _ in range(1000):  # the log's writer is a thread: its answer comes when it comes
+        for _ in range(1000):  # the log writer is a thread, so the mock clock does not control when it finishes
             if client.node.broker.state.kv.revision == 2:
                 break
             await trio.testing.wait_all_tasks_blocked(0.001)
@@ -115,7 +115,7 @@ async def test_an_expiry_is_a_change(monkeypatch: pytest.MonkeyPatch, mock_clock
         assert told((await client.get("/kv/app?watch=1&since=1"))["changes"]) == [(2, "expire", "lease")]
 
 
-async def test_changes_that_are_gone_are_410_with_the_oldest_there_is() -> None:
+async def test_a_compacted_revision_is_410_with_the_oldest_available_one() -> None:
     async with running(kv__history_revisions=10, kv__history_memory_bytes=0) as client:
         for number in range(40):
             await put(client, f"k{number % 3}", b"x" * 50)
@@ -136,7 +136,7 @@ async def test_changes_that_are_gone_are_410_with_the_oldest_there_is() -> None:
         assert stream.status == 410
 
 
-async def test_a_revision_the_store_never_had_is_refused_by_who_knows() -> None:
+async def test_the_leader_rejects_a_future_revision() -> None:
     async with running() as client:
         await put(client, "k")
         for headers in ({}, STREAM):
@@ -231,7 +231,7 @@ async def streams(clock: trio.testing.MockClock, **settings: Any) -> AsyncIterat
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stream_has_the_past_and_goes_on(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_replays_the_history_and_then_follows_new_changes(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         await put(client, "a")
         await put(client, "b/1")
@@ -248,7 +248,7 @@ async def test_a_stream_has_the_past_and_goes_on(mock_clock: trio.testing.MockCl
         assert not everything.ended
 
 
-async def test_last_event_id_resumes_without_a_gap_or_a_repeat(mock_clock: trio.testing.MockClock) -> None:
+async def test_last_event_id_resumes_without_gaps_or_duplicates(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         first = await s.watch(client, "&since=0")
         await put(client, "a")
@@ -261,7 +261,7 @@ async def test_last_event_id_resumes_without_a_gap_or_a_repeat(mock_clock: trio.
         assert first.changes + second.changes == [(1, "put", "a"), (2, "put", "b"), (3, "put", "c")]
 
 
-async def test_a_silent_stream_is_kept_alive_and_its_place_moves(mock_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_stream_gets_heartbeats_that_advance_its_event_id(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         quiet = await s.watch(client, "&prefix=quiet/")
         for number in range(20):
@@ -272,7 +272,7 @@ async def test_a_silent_stream_is_kept_alive_and_its_place_moves(mock_clock: tri
         assert int(quiet.last_id) > 10, "who comes back does not ask for what is long gone"
 
 
-async def test_a_large_change_is_a_piece_of_its_own(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_large_change_is_sent_in_its_own_chunk(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         for number in range(3):
             await put(client, f"{number}", b"x" * 300_000)
@@ -293,7 +293,7 @@ async def test_watchers_of_one_prefix_share_the_encoding(mock_clock: trio.testin
         assert len({id(watcher.sent[1]) for watcher in watchers}) == 1
 
 
-async def test_who_falls_too_far_behind_is_told(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_watcher_that_lags_too_far_gets_an_error_event(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock, kv__history_revisions=10, kv__history_memory_bytes=0) as (s, client):
         slow = await s.watch(client, stalled=True)
         for number in range(60):
@@ -323,7 +323,7 @@ async def test_one_key_is_watched_by_its_own_path(mock_clock: trio.testing.MockC
         assert watcher.changes == [(1, "put", "a/b"), (4, "delete", "a/b")]
 
 
-async def test_a_watch_of_one_key_waits_even_if_it_does_not_say_so(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_single_key_watch_long_polls_by_default(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         pages: list[Any] = []
 
@@ -368,7 +368,7 @@ async def test_streams_are_counted_and_bounded(mock_clock: trio.testing.MockCloc
         assert second.changes == [(1, "put", "k")]
 
 
-async def test_another_watcher_takes_over_the_pace(mock_clock: trio.testing.MockClock) -> None:
+async def test_another_watcher_takes_over_pacing(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         first, second = await s.watch(client), await s.watch(client)
         first.scope.cancel()
@@ -378,7 +378,7 @@ async def test_another_watcher_takes_over_the_pace(mock_clock: trio.testing.Mock
         assert second.changes == [(1, "put", "k")]
 
 
-async def test_the_memo_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_encoding_cache_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "CACHE_BYTES", 100_000)
     async with streams(mock_clock) as (s, client):
         for number in range(30):
@@ -389,7 +389,7 @@ async def test_the_memo_is_bounded(mock_clock: trio.testing.MockClock, monkeypat
 
 
 # -- any node -----------------------------------------------------------------------------------------------------
-async def test_a_watch_goes_on_on_another_node_and_over_a_change_of_leader() -> None:
+async def test_a_watch_resumes_on_another_node_and_survives_a_leader_change() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.post("/kv/app/k", b"1")
         await cluster.settle()
@@ -414,7 +414,7 @@ async def test_a_watch_goes_on_on_another_node_and_over_a_change_of_leader() -> 
         assert told((await other.get("/kv/app?watch=1&since=1"))["changes"]) == watcher.changes
 
 
-async def test_a_node_that_is_behind_lets_a_watcher_wait() -> None:
+async def test_a_lagging_node_makes_a_watcher_wait() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.post("/kv/app/k", b"1")
         await cluster.settle()

@@ -1,4 +1,4 @@
-"""What takes long to parse or to encode is left to a worker thread, so that the event loop serves others meanwhile."""
+"""Slow parsing and encoding run in a worker thread, so that the event loop keeps serving other requests."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ async def produce(client: Client, topic: str, body: bytes, status: int = 200, qu
 
 @pytest.fixture
 def calls(monkeypatch: pytest.MonkeyPatch) -> Counter[tuple[str, bool]]:
-    """How often something was done for one record: what, and whether on the event loop."""
+    """Counts per-record operations by kind and by whether they ran on the event loop."""
     found: Counter[tuple[str, bool]] = Counter()
 
     def count(module: Any, name: str) -> None:
@@ -72,7 +72,7 @@ async def test_a_large_typed_batch_and_its_page(storage: str, calls: Counter[tup
         assert not calls
 
 
-async def test_a_page_of_many_bytes_is_the_same_in_any_form() -> None:
+async def test_a_large_page_has_the_same_records_in_every_format() -> None:
     async with running() as client:
         values = [b"%d " % number + b"x" * 40_000 for number in range(150)]
         await client.post("/broker/topics/t/produce-ndjson?partition=0", b"\n".join(values))
@@ -84,8 +84,8 @@ async def test_a_page_of_many_bytes_is_the_same_in_any_form() -> None:
         assert pages[1]["messages"][:100] == pages[0]["messages"]
 
 
-async def test_a_large_typed_batch_goes_where_a_small_one_does() -> None:
-    """By key, into a topic that does not exist yet, all or nothing, once for each idempotency key."""
+async def test_a_large_typed_batch_behaves_like_a_small_one() -> None:
+    """Covers partitioning by key, topic auto-creation, atomicity and idempotency keys."""
     async with running(topics__default_partitions=3) as client:
         first = await produce(client, "new", body_of(1000), query="?idempotency_key=k")
         again = await produce(client, "new", body_of(1000), query="?idempotency_key=k")
@@ -98,7 +98,7 @@ async def test_a_large_typed_batch_goes_where_a_small_one_does() -> None:
         assert sum(one["high_watermark"] for one in (await client.get("/broker/topics/new"))["partitions"]) == 1000
 
 
-def test_headers_are_encoded_in_one_pass_and_refused_as_before() -> None:
+def test_headers_are_encoded_in_one_pass_and_still_validated() -> None:
     given = {"ü" * 40: "x", "a": "ü", "b": ""}
     (found,) = ndjson.parse_records(
         msgspec.json.encode({"value": "v", "headers": given}), max_records=1, max_key_bytes=1, max_headers=3

@@ -51,7 +51,7 @@ async def longest_steps(client: Client, targets: Iterable[str]) -> dict[str, flo
 
 
 async def create_topics(client: Client, count: int, partitions: int) -> list[int]:
-    """Returns the uids of all partitions."""
+    """Return the UIDs of all partitions."""
     broker = client.node.broker
     for first in range(0, count, 100):
         async with trio.open_nursery() as nursery:

@@ -92,7 +92,7 @@ def test_steps_do_not_change_a_page(runs, step):
         (Record(value=b"", headers=(("a", b"x" * 60_000),)), 3, True),
     ],
 )
-def test_which_pages_are_slow(record, count, slow):
+def test_classification_of_pages_as_slow_to_encode(record, count, slow):
     assert large_pages.is_slow([slice_of([record] * count)], b64=False) is slow
 
 
@@ -134,12 +134,12 @@ async def test_a_large_record_is_encoded_in_steps_in_a_thread(target, encoded, m
 async def test_a_small_page_does_not_encode_its_large_neighbours(encoded):
     async with running() as client:
         await client.produce("t", b"x" * MIB, b"small", b"x" * MIB)
-        for _ in range(3):  # from the second reader on, JSON is kept for others
+        for _ in range(3):  # from the second reader on, the JSON is cached
             assert (await client.get(f"{PARTITION}?offset=1&limit=1"))["messages"][0]["value"] == "small"
         assert max(size for _, size in encoded) < 1000
 
 
-async def test_tails_share_a_piece_that_is_larger_than_the_cache(monkeypatch):
+async def test_tails_share_a_chunk_that_is_larger_than_the_cache(monkeypatch):
     monkeypatch.setattr(pacing, "CACHE_BYTES", 1000)
     async with running() as client:
         await client.post("/broker/topics/t/produce?partition=0", bytes(400_000))

@@ -10,7 +10,9 @@ RECEIVE = "/broker/queue/t/g/receive?max_bytes=16000000&limit=3"
 
 
 async def conversation():
-    """The bodies of a first receive, which waits for its queue; a redelivery; and a receive that also acknowledges."""
+    """Return the response bodies of a first receive (which waits for its queue), a redelivery, and a receive that also
+    acknowledges.
+    """
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for number in range(6):

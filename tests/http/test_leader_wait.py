@@ -1,4 +1,4 @@
-"""Requests that wait until somebody leads: answered anew then, in order, within their time and within limits."""
+"""Requests that wait for a leader are retried in order once one is known, within their timeouts and the queue's limits."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ PRODUCE = "/broker/topics/t/produce?partition=0"
 NOBODY = AyderError(ErrorCode.NO_QUORUM, "no leader is known", leader_url=None)
 
 
-# -- the line -----------------------------------------------------------------------------------------------------------
+# -- the wait queue ---------------------------------------------------------------------------------------------
 class Standing:
-    """What the line sees of a node: who leads."""
+    """A fake node that exposes only its leadership state to the wait queue."""
 
     def __init__(self) -> None:
         self.driver = self.consensus = self
@@ -41,7 +41,7 @@ class Standing:
 
 @attrs.define
 class Line:
-    """A line and those who wait in it."""
+    """A wait queue and its waiting requests."""
 
     standing: Standing
     wait: LeaderWait
@@ -63,7 +63,7 @@ async def line(nursery: trio.Nursery) -> Line:
     return Line(standing, LeaderWait(standing, HttpConfig(max_bodies_in_flight_bytes=8 << 20)), nursery)
 
 
-async def test_they_go_on_in_the_order_in_which_they_came(line: Line, autojump_clock: object) -> None:
+async def test_requests_resume_in_arrival_order(line: Line, autojump_clock: object) -> None:
     names = [str(number) for number in range(40)]
     for name in names:
         line.join(name)
@@ -77,7 +77,7 @@ async def test_they_go_on_in_the_order_in_which_they_came(line: Line, autojump_c
     assert line.over == [(name, True) for name in names] and not len(line.wait)
 
 
-async def test_nobody_waits_longer_than_its_own_time(line: Line, autojump_clock: object) -> None:
+async def test_no_request_waits_beyond_its_own_timeout(line: Line, autojump_clock: object) -> None:
     for name, query in (("short", b"timeout_ms=100"), ("default", b""), ("long", b"timeout_ms=3600000")):
         line.join(name, query)
     await trio.sleep(1)
@@ -90,7 +90,7 @@ async def test_nobody_waits_longer_than_its_own_time(line: Line, autojump_clock:
     assert sorted(line.over[2:]) == [("late", False), ("long", False)], "the node stops"
 
 
-async def test_only_so_many_wait_and_only_so_many_bytes(
+async def test_waiting_requests_are_limited_in_number_and_bytes(
     line: Line, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_wait, "MAX_REQUESTS", 3)
@@ -106,7 +106,7 @@ async def test_only_so_many_wait_and_only_so_many_bytes(
     assert line.over[1:] == [("fourth", False)]
 
 
-async def test_an_error_that_no_change_of_leaders_explains_stands(line: Line, autojump_clock: object) -> None:
+async def test_an_error_is_retried_only_if_a_leader_change_explains_it(line: Line, autojump_clock: object) -> None:
     line.standing.leader_id = "b"
     request = Request("POST", b"/", b"", {}, received_ns=time.monotonic_ns())
     assert await line.wait.over(request, NOBODY, -1), "the leader became known meanwhile: once more"
@@ -125,7 +125,7 @@ async def test_an_error_that_no_change_of_leaders_explains_stands(line: Line, au
 # -- three nodes ----------------------------------------------------------------------------------------------------------
 @contextlib.asynccontextmanager
 async def leaderless(cluster: Cluster) -> AsyncIterator[Client]:
-    """A follower that knows no leader until the block ends: the others are silent."""
+    """Yield a follower that knows no leader, because the other nodes are silent until the block exits."""
     follower = cluster.followers[0]
     consensus, driver = follower.node.driver.consensus, follower.node.driver
     receive = driver.receive
@@ -139,7 +139,7 @@ async def leaderless(cluster: Cluster) -> AsyncIterator[Client]:
         driver.receive = receive  # type: ignore[method-assign]
 
 
-async def test_a_follower_holds_a_request_until_it_knows_who_leads() -> None:
+async def test_a_follower_holds_a_request_until_it_knows_the_leader() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"first")
         answers: list[Reply] = []
@@ -157,7 +157,7 @@ async def test_a_follower_holds_a_request_until_it_knows_who_leads() -> None:
         assert all(reply.headers[b"location"].decode().partition("/broker")[0] in urls for reply in answers)
 
 
-async def test_without_a_leader_in_time_the_answer_is_the_clear_error() -> None:
+async def test_a_request_fails_with_a_clear_error_if_no_leader_is_elected_in_time() -> None:
     async with three_nodes() as cluster, leaderless(cluster) as follower:
         began = trio.current_time()
         refused = await follower.post(f"{PRODUCE}&timeout_ms=150", b"x", ok=503)
@@ -166,7 +166,7 @@ async def test_without_a_leader_in_time_the_answer_is_the_clear_error() -> None:
 
 
 async def deposed(cluster: Cluster, call: Callable[[Client], Any]) -> tuple[Client, list[Reply]]:
-    """The leader gets a call, and hands over before it can write."""
+    """Make the leader transfer leadership after it receives a request but before it can write."""
     leader = cluster.leader
     answers: list[Reply] = []
 
@@ -192,7 +192,7 @@ async def deposed(cluster: Cluster, call: Callable[[Client], Any]) -> tuple[Clie
         ("/broker/queue/t/workers/receive", b""),
     ],
 )
-async def test_what_waits_in_a_leader_that_hands_over_is_redirected(target: str, body: object) -> None:
+async def test_requests_pending_during_a_leadership_transfer_are_redirected(target: str, body: object) -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"first")
         former, (answer,) = await deposed(cluster, lambda leader: leader.call("POST", target, body))
@@ -204,8 +204,8 @@ async def test_what_waits_in_a_leader_that_hands_over_is_redirected(target: str,
             assert said["leader_url"] == former.node.broker.client_urls[name_of(cluster.leader)]
 
 
-async def test_a_connection_gets_its_answers_in_order_when_its_node_hands_over() -> None:
-    """The first write takes the short way of repeated requests, the others wait behind it, and so does a read."""
+async def test_responses_stay_in_order_during_a_leadership_transfer() -> None:
+    """The first write takes the fast path. The other writes and a read are pipelined after it."""
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"first")
         leader = cluster.leader.node

@@ -1,4 +1,4 @@
-"""Event streams that go to front processes and come back: whatever happens when, a client gets all, once and in order."""
+"""Event streams offloaded to frontend processes and taken back deliver every event once and in order, whatever the timing."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from ayder.http.fronts.wire import ToFront, ToNode
 from tests.http.toy import read_chunks
 
 ITEMS = 500
-"""Events of a stream."""
+"""A batch of stream events."""
 
 
 class Log:
-    """What all follow: numbers."""
+    """A fake log of numbers that all clients follow."""
 
     def __init__(self) -> None:
         self.end = 0
@@ -43,7 +43,7 @@ class Log:
 
 
 class Numbers(Feed[int]):
-    """The numbers of a log, up to seven in a portion."""
+    """Reads the numbers of a log in batches of up to seven."""
 
     def __init__(self, log: Log) -> None:
         super().__init__(0)
@@ -62,7 +62,7 @@ class Numbers(Feed[int]):
 
     async def read(self) -> Portion[int] | None:
         if self.position % 5 == 0:
-            await trio.sleep(0.001)  # as from a disk
+            await trio.sleep(0.001)  # simulates a disk read
         reached = min(self.position + 7, self.pacer.frontier)
         data = b"".join([b"%d\n" % number for number in range(self.position, reached)])
         return Portion(data, reached, reached - self.position) if data else None
@@ -78,14 +78,14 @@ class Numbers(Feed[int]):
 
 
 class Client:
-    """A client with its connection at the node. Its number is the descriptor of its socket."""
+    """A client and its connection to the node. Its number doubles as its socket's file descriptor."""
 
     def __init__(self, number: int) -> None:
         self.descriptor = number
         self.received = b""
         self.finishing = False
         self.writer = ""
-        """Who is writing to the socket now."""
+        """The current writer of the socket."""
         self.standing = Standing()
         self.scope = trio.CancelScope()
 
@@ -93,7 +93,7 @@ class Client:
         assert not self.writer, f"{self.writer} writes at the same time"
         self.writer = "the node"
         self.received += piece[: len(piece) // 2]
-        with trio.CancelScope(shield=True):  # what does not fit is sent by another task of the connection
+        with trio.CancelScope(shield=True):  # another task of the connection sends the remainder
             await trio.sleep(0.001 * (self.descriptor % 3))
         self.received += piece[len(piece) // 2 :]
         self.writer = ""
@@ -107,7 +107,7 @@ class Client:
         self.scope.cancel()
 
     def numbers(self) -> list[bytes]:
-        """All that came; a client that was lost may have half a chunk at its end."""
+        """Return everything received. A disconnected client may end with a partial chunk."""
         if not self.finishing:
             body, rest = read_chunks(self.received + b"0\r\n\r\n")
             assert not rest
@@ -126,7 +126,7 @@ def _whole_chunks(raw: bytes) -> Iterator[bytes]:
 
 
 class SlowFront:
-    """The channel to a front, and that front: handles each packet after a while, and writes to its clients one by one."""
+    """A fake frontend and its channel. It handles each packet after a delay and writes to its clients one by one."""
 
     def __init__(self, chance: random.Random, clients: dict[int, Client]) -> None:
         self.handlers: dict[int, Any] = {}
@@ -150,7 +150,7 @@ class SlowFront:
         return True
 
     def die(self) -> None:
-        """In the middle of whatever it does."""
+        """Kill the frontend in the middle of its current operation."""
         self._scope.cancel()
         for tell in self.when_ended:
             tell()
@@ -194,13 +194,13 @@ class SlowFront:
 
 
 @pytest.mark.parametrize("seed", range(10))
-async def test_nothing_is_missing_or_doubled_at_any_hand_over(
+async def test_no_event_is_lost_or_duplicated_at_any_handoff(
     seed: int, autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(streamed_body, "_STAY_S", 0.0)
     monkeypatch.setattr(lent_streams, "_PART_BYTES", 10)
     if seed == 0:
-        monkeypatch.setattr(lent_streams, "_MAX_PIECE_BYTES", 20)  # so that the node takes streams back for large pieces
+        monkeypatch.setattr(lent_streams, "_MAX_PIECE_BYTES", 20)  # makes the node take streams back for large chunks
     chance = random.Random(seed)
     log, places = Log(), StreamPlaces(100)
     clients = {number: Client(number) for number in range(12)}

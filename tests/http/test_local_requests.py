@@ -1,4 +1,4 @@
-"""Which requests the token ``dev`` works for: those made on this machine, not those of proxies and of foreign pages."""
+"""The ``dev`` token works for requests from this machine, but not through proxies or from cross-origin pages."""
 
 import pytest
 
@@ -14,7 +14,7 @@ PRODUCE = "/broker/topics/t/produce?partition=0"
 @pytest.mark.parametrize(
     "host", [b"localhost", b"LOCALHOST:80", b"localhost.", b"127.0.0.1", b"127.0.0.1:1109", b"127.9.9.9", b"[::1]", b"[::1]:1109"]
 )
-def test_loopback_names_are_of_this_machine(host: bytes) -> None:
+def test_loopback_host_names_are_local(host: bytes) -> None:
     assert foreign_trait({b"host": host}, frozenset()) == ""
 
 
@@ -22,7 +22,7 @@ def test_loopback_names_are_of_this_machine(host: bytes) -> None:
     "host",
     [b"", b"events.example.com", b"localhost.example.com", b"0.0.0.0:1109", b"10.0.0.1", b"[::]:1109", b"127.0.0.1.nip.io"],
 )
-def test_other_names_and_none_are_not(host: bytes) -> None:
+def test_other_or_missing_host_names_are_not_local(host: bytes) -> None:
     said = f"this one is for {host.decode()!r}" if host else "this one names no host"
     assert foreign_trait({b"host": host}, frozenset()) == said
     assert foreign_trait({}, frozenset())
@@ -31,18 +31,18 @@ def test_other_names_and_none_are_not(host: bytes) -> None:
 @pytest.mark.parametrize(
     "field", [b"forwarded", b"x-forwarded-for", b"x-forwarded-host", b"x-forwarded-anything", b"x-real-ip", b"via"]
 )
-def test_the_header_of_a_proxy_is_named(field: bytes) -> None:
+def test_the_proxy_header_is_named_in_the_reason(field: bytes) -> None:
     assert repr(field.decode()) in foreign_trait({**LOCAL, field: b"10.0.0.9"}, frozenset())
 
 
-def test_the_mark_of_a_follower_counts_only_alone() -> None:
+def test_a_follower_via_entry_is_trusted_only_if_it_is_the_only_one() -> None:
     mark = follower_mark("node-2")
     assert foreign_trait({**LOCAL, b"via": mark}, frozenset()) == ""
     for behind_a_proxy in (mark + b", 1.1 nginx", b"1.1 nginx, " + mark, b"1.1 node-2"):
         assert foreign_trait({**LOCAL, b"via": behind_a_proxy}, frozenset())
 
 
-def test_pages_may_call_from_the_node_itself_and_from_named_origins() -> None:
+def test_pages_may_send_requests_from_the_same_origin_and_from_allowed_origins() -> None:
     origin = {**LOCAL, b"origin": b"http://127.0.0.1:1109"}
     assert foreign_trait(origin, frozenset()) == ""
     foreign = {**LOCAL, b"origin": b"https://evil.example"}
@@ -51,7 +51,7 @@ def test_pages_may_call_from_the_node_itself_and_from_named_origins() -> None:
     assert foreign_trait(foreign, frozenset({b"https://evil.example"})) == foreign_trait(foreign, frozenset({b"*"})) == ""
 
 
-async def test_dev_is_refused_behind_a_proxy_with_the_reason() -> None:
+async def test_dev_is_rejected_through_a_proxy_with_the_reason() -> None:
     async with running() as client:
         assert (await client.call("POST", PRODUCE, b"x")).status == 200
         for name, value, reason in (

@@ -1,4 +1,4 @@
-"""Receipts in any order cost few steps in the log, and have the same effect."""
+"""Queue receipts in any order need few log operations and have the same effect."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ async def shuffled_receipts(client, **settings):
     return receipts
 
 
-def test_only_adjacent_ranges_of_one_partition_and_lease_are_joined():
+def test_only_adjacent_ranges_of_one_partition_and_lease_are_merged():
     ranges = [(0, 3, 1, 7), (1, 5, 1, 8), (0, 0, 2, 7), (0, 4, 1, 8), (0, 2, 1, 7), (1, 5, 1, 8), (1, 7, 1, 8)]
     assert coalesced(ranges) == [(0, 0, 4, 7), (0, 4, 1, 8), (1, 5, 1, 8), (1, 5, 1, 8), (1, 7, 1, 8)]
 
 
 @pytest.mark.parametrize("verb", ["ack", "nack", "extend", "receive", "transaction"])
-async def test_shuffled_receipts_make_few_steps(monkeypatch, verb):
+async def test_shuffled_receipts_need_few_operations(monkeypatch, verb):
     async with running() as client:
         receipts = await shuffled_receipts(client)
         counts, settle = [], queues._settle

@@ -1,4 +1,4 @@
-"""What is counted, and that the text of a scrape adds up and stays bounded."""
+"""The metrics that a node collects, and the consistency and bounded size of a scrape."""
 
 import re
 
@@ -28,14 +28,14 @@ def only(series: Series, name: str, **labels: str) -> float:
 
 
 def check_histogram(series: Series, name: str, **labels: str) -> None:
-    """Buckets never fall and the last is the count."""
+    """Check that bucket counts never decrease and that the last bucket equals the total count."""
     buckets = {dict(key)["le"]: value for key, value in series[name + "_bucket"].items() if labels.items() <= dict(key).items()}
     values = [buckets[bound] for bound in sorted(buckets, key=float)]
     assert values == sorted(values)
     assert buckets["+Inf"] == only(series, name + "_count", **labels)
 
 
-def test_a_histogram_puts_a_value_on_a_bound_below_it() -> None:
+def test_histogram_upper_bounds_are_inclusive() -> None:
     histogram = Histogram((1.0, 2.0))
     for value in (0.5, 1.0, 1.5, 2.0, 2.5):
         histogram.observe(value)
@@ -52,7 +52,7 @@ def test_a_sample_is_a_copy() -> None:
     assert sample.requests["/a", 200].count == 1
 
 
-def test_infinity_counts_everything_however_slow() -> None:
+def test_the_inf_bucket_counts_every_observation() -> None:
     metrics = Metrics()
     for seconds in (0.0001, 0.4, 0.6, 30.0, 4000.0):
         metrics.observe_append(seconds, 100)
@@ -70,7 +70,7 @@ def test_infinity_counts_everything_however_slow() -> None:
     assert old == ["0.0005", "0.001", "0.002", "0.005", "0.01", "0.02", "0.05", "0.1", "0.25", "0.5", "+Inf"]
 
 
-def test_each_answer_is_counted_in_one_class() -> None:
+def test_each_response_is_counted_in_one_status_class() -> None:
     metrics = Metrics()
     for status in (200, 204, 301, 400, 401, 404, 429, 500, 503, 504):
         metrics.observe_request("/a", status, 0.001)
@@ -95,7 +95,7 @@ def test_labels_are_bounded() -> None:
     assert sum(series["ayder_topic_records_in_total"].values()) == MAX_LABELS + 50
 
 
-def test_topics_that_are_gone_are_forgotten_and_never_tracked_without_bound() -> None:
+def test_deleted_topics_are_dropped_and_tracked_topics_are_bounded() -> None:
     metrics = Metrics()
     for topic_id in range(1, 20_000):
         metrics.records_out(topic_id, 1, 1)
@@ -113,7 +113,7 @@ def test_a_supplied_gauge_is_read_at_each_scrape() -> None:
         assert only(parse(metrics.render(metrics.sample(Sample()))), "ayder_http_active_connections") == value
 
 
-async def test_a_scrape_tells_what_happened() -> None:
+async def test_a_scrape_reflects_the_requests_served() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.produce("t", b"0", b"1", b"2")
@@ -139,7 +139,7 @@ async def test_a_scrape_tells_what_happened() -> None:
         assert only(series, "process_resident_memory_bytes") > 0
 
 
-async def test_the_durable_latency_is_fed() -> None:
+async def test_durable_latency_is_recorded() -> None:
     async with running() as client:
         for _ in range(3):
             await client.call("POST", "/broker/topics/t/produce", b"x", ok=200)
@@ -151,7 +151,7 @@ async def test_the_durable_latency_is_fed() -> None:
         check_histogram(series, "ayder_fsync_duration_seconds")
 
 
-async def test_a_deleted_topic_leaves_the_scrape() -> None:
+async def test_a_deleted_topic_is_removed_from_the_scrape() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await client.get("/broker/topics/t/0/records")
@@ -160,7 +160,7 @@ async def test_a_deleted_topic_leaves_the_scrape() -> None:
         assert series.get("ayder_topic_records_in_total", {}) == {} and only(series, "ayder_topics") == 0
 
 
-async def test_many_topics_and_groups_are_summed_up() -> None:
+async def test_many_topics_and_groups_are_aggregated() -> None:
     async with running(topics__auto_create=False) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await client.produce("t", b"0", b"1")
@@ -172,7 +172,7 @@ async def test_many_topics_and_groups_are_summed_up() -> None:
         assert only(series, "ayder_group_lag_records", group=OTHER, topic=OTHER) == 5
 
 
-async def test_the_old_cluster_gauges_of_one_node() -> None:
+async def test_the_legacy_cluster_gauges_of_a_standalone_node() -> None:
     async with running() as client:
         series = await scrape(client, "/metrics_ha")
         found = {
@@ -185,7 +185,7 @@ async def test_the_old_cluster_gauges_of_one_node() -> None:
         assert only(await scrape(client, "/metrics_ha"), "ramforge_ha_state") == 3
 
 
-async def test_the_text_is_what_prometheus_reads() -> None:
+async def test_the_output_is_valid_prometheus_text() -> None:
     async with running() as client:
         reply = await client.ask("GET", "/metrics")
         assert reply.content_type == b"text/plain; version=0.0.4; charset=utf-8"
@@ -193,6 +193,6 @@ async def test_the_text_is_what_prometheus_reads() -> None:
         assert len(names) == len(set(names)) > 20
 
 
-def test_the_old_bounds_are_among_ours() -> None:
+def test_the_histograms_include_the_legacy_bucket_bounds() -> None:
     assert list(LATENCY_BOUNDS) == sorted(LATENCY_BOUNDS)
     assert {0.0005, 0.5} <= set(LATENCY_BOUNDS)

@@ -1,4 +1,4 @@
-"""Names that are empty, null or left out, as a variable that is not set leaves them: nothing else may take their place."""
+"""Empty, null or missing names, as produced by an unset variable, are never replaced by another value."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ async def test_retention_without_a_name_changes_nothing(body: dict[str, object],
         assert [await ttl_of(client, name, number) for name in ("t", "other") for number in (0, 1)] == [0] * 4
 
 
-async def test_a_topic_in_the_query_of_a_retention_call_does_not_leave_the_body_without_one() -> None:
+async def test_a_topic_in_the_retention_query_string_does_not_substitute_for_the_body_field() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         refused = await client.post("/broker/retention?topic=t", {"ttl_ms": 1_000}, ok=400)
@@ -67,7 +67,9 @@ async def test_a_topic_in_the_query_of_a_retention_call_does_not_leave_the_body_
         ("PUT", "/streams/q", {"source": {"partition": 0}, "into": {"topic": "out"}}, "source.topic"),
     ],
 )
-async def test_a_body_names_what_it_changes(method: str, path: str, body: dict[str, Any], field: str, name: str | None) -> None:
+async def test_a_body_must_name_the_resource_that_it_changes(
+    method: str, path: str, body: dict[str, Any], field: str, name: str | None
+) -> None:
     async with running() as client:
         await client.produce("t", b'{"id":1}')
         before = client.node.broker.applied_index
@@ -78,7 +80,7 @@ async def test_a_body_names_what_it_changes(method: str, path: str, body: dict[s
         assert client.node.broker.applied_index == before
 
 
-async def test_a_member_or_a_new_leader_is_named_or_left_to_the_node() -> None:
+async def test_membership_changes_and_transfers_reject_an_empty_node_id() -> None:
     async with three_nodes() as cluster:
         leader = cluster.leader
         before = leader.node.driver.consensus.membership
@@ -94,7 +96,7 @@ async def test_a_member_or_a_new_leader_is_named_or_left_to_the_node() -> None:
 @pytest.mark.parametrize(
     ("method", "path", "parameter"),
     [
-        ("PUT", "/kv//users/7", "ns"),  # else: key 7 of the namespace users
+        ("PUT", "/kv//users/7", "ns"),  # otherwise read as key 7 in the namespace users
         ("POST", "/kv//users/7?cas=1", "ns"),
         ("DELETE", "/kv//users/7", "ns"),
         ("DELETE", "//kv//users/7", "ns"),
@@ -104,7 +106,7 @@ async def test_a_member_or_a_new_leader_is_named_or_left_to_the_node() -> None:
         ("PUT", "/kv/app//name", "key"),
         ("PUT", "/kv/app//", "key"),
         ("PUT", "/kv//users/", "ns"),
-        ("DELETE", "/broker/topics//schema", "topic"),  # else: the topic schema
+        ("DELETE", "/broker/topics//schema", "topic"),  # otherwise read as the topic named schema
         ("PUT", "/broker/topics//schema", "topic"),
         ("POST", "/broker/topics//produce", "topic"),
         ("POST", "/broker/topics//produce-ndjson", "topic"),
@@ -112,7 +114,7 @@ async def test_a_member_or_a_new_leader_is_named_or_left_to_the_node() -> None:
         ("POST", "/schemas//check", "name"),
     ],
 )
-async def test_the_next_segment_does_not_take_the_place_of_an_empty_name(method: str, path: str, parameter: str) -> None:
+async def test_the_next_segment_does_not_replace_an_empty_name(method: str, path: str, parameter: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "schema", "partitions": 1})
         for key in ("users/7", "app/users", "app/name", "app/users/name"):
@@ -124,8 +126,8 @@ async def test_the_next_segment_does_not_take_the_place_of_an_empty_name(method:
 
 
 @pytest.mark.parametrize("method", ["PUT", "POST"])
-async def test_one_slash_behind_a_key_does_not_belong_to_it(method: str) -> None:
-    """As in the C program, also when the connection has written such keys before."""
+async def test_one_trailing_slash_is_not_part_of_a_key(method: str) -> None:
+    """This matches the C implementation, and holds even if the connection has written such keys before."""
     async with running() as client:
         for path in ("/kv/app/a", "/kv/app/a/", "/kv/app/b/c/", "/kv/app/%61/"):
             await client.call(method, path, path.encode(), ok=200)
@@ -135,8 +137,8 @@ async def test_one_slash_behind_a_key_does_not_belong_to_it(method: str) -> None
         await client.call("GET", "/kv/app/a", ok=404)
 
 
-async def test_slashes_where_no_name_belongs_are_ignored() -> None:
-    """An address that ends in a slash, and a path that begins with one."""
+async def test_extra_slashes_are_ignored_where_no_name_is_expected() -> None:
+    """This happens when a base URL that ends in a slash is joined to a path that begins with one."""
     async with running() as client:
         await client.post("//broker/topics", {"name": "t", "partitions": 1})
         for path in ("//broker/topics/t/produce", "/broker//topics/t/produce", "/broker/topics/t//produce/"):
@@ -147,14 +149,14 @@ async def test_slashes_where_no_name_belongs_are_ignored() -> None:
         await client.call("DELETE", "/broker/topics/t/", ok=200)
 
 
-async def test_reads_go_on_ignoring_empty_segments() -> None:
+async def test_reads_still_ignore_empty_segments() -> None:
     async with running() as client:
         await client.call("PUT", "/kv/app/a/b", b"v", ok=200)
         assert (await client.call("GET", "/kv/app/a//b/", headers=RAW, ok=200)).body == b"v"
 
 
 # -- query parameters ---------------------------------------------------------------------------------------------
-async def test_a_parameter_that_would_narrow_a_deletion_is_refused() -> None:
+async def test_a_parameter_that_would_narrow_a_deletion_is_rejected() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.call("PUT", "/schemas/s", {"type": "avro", "schema": '"string"'}, ok=200)
@@ -175,16 +177,16 @@ async def test_an_empty_dry_run_creates_no_query(query: str) -> None:
         assert (await client.get("/streams"))["streams"] == []
 
 
-async def test_an_empty_life_of_a_key_is_not_an_endless_one() -> None:
-    """A lock that was to expire after ``$TTL`` would be held for ever."""
+async def test_an_empty_ttl_does_not_mean_no_expiry() -> None:
+    """Otherwise a lock meant to expire after an unset ``$TTL`` would be held forever."""
     async with running() as client:
         refused = await client.call("PUT", "/kv/app/lock?cas=0&ttl_ms=", b"me", ok=400)
         assert refused.json()["parameter"] == "ttl_ms"
         await client.call("GET", "/kv/app/lock", ok=404)
 
 
-async def test_empty_parameters_that_clients_of_the_c_program_send_still_count_as_absent() -> None:
-    """Without an idempotency key two equal records are two; without a partition the node chooses one and says which."""
+async def test_empty_parameters_sent_by_legacy_clients_still_count_as_absent() -> None:
+    """Without an idempotency key, equal records are both stored. Without a partition, the node chooses one and reports it."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for number in range(2):
@@ -196,8 +198,10 @@ async def test_empty_parameters_that_clients_of_the_c_program_send_still_count_a
 
 
 @pytest.mark.parametrize("key", [b'""', b"undefined", b"null", b"None"])
-async def test_an_idempotency_key_that_a_client_does_not_have_is_refused(key: bytes) -> None:
-    """``"$ID"`` with its quotes, or what JavaScript and Python write: the second of two equal readings would be dropped."""
+async def test_a_placeholder_idempotency_key_is_rejected(key: bytes) -> None:
+    """With a key such as a quoted empty ``"$ID"``, or JavaScript's or Python's null value, the second of two equal records would
+    be dropped.
+    """
     async with running() as client:
         for call in ("/broker/topics/t/produce", "/broker/topics/t/produce-ndjson", "/kv/app/k"):
             refused = await client.call("POST", call, b"v", headers={b"idempotency-key": key}, ok=400)

@@ -1,4 +1,4 @@
-"""Misspelt parameters and paths: refused or pointed out, and nothing else is."""
+"""Misspelt parameters and paths get a suggestion; other unknown parameters are ignored."""
 
 from __future__ import annotations
 
@@ -19,9 +19,9 @@ TEMPLATES = tuple(route.template for route in table())
 LONG = sorted(name for name in PARAMETERS if len(name) >= 5)
 
 
-# -- slips --------------------------------------------------------------------------------------------------------
+# -- typo detection ---------------------------------------------------------------------------------------------
 @given(st.sampled_from(LONG), st.data())
-def test_one_slip_is_recognised_wherever_it_is(right: bytes, data: st.DataObject) -> None:
+def test_a_single_typo_is_recognised_at_any_position(right: bytes, data: st.DataObject) -> None:
     at = data.draw(st.integers(0, len(right) - 1))
     letter = data.draw(st.binary(min_size=1, max_size=1))
     slips = {
@@ -35,12 +35,12 @@ def test_one_slip_is_recognised_wherever_it_is(right: bytes, data: st.DataObject
 @pytest.mark.parametrize(
     "name", [b"ke", b"kye", b"fro", b"acks", b"case", b"partitons", b"limit_ms", b"project", b"_", b"", b"x" * 99]
 )
-def test_other_names_are_not_taken_for_slips(name: bytes) -> None:
+def test_unrelated_names_are_not_treated_as_typos(name: bytes) -> None:
     assert meant_parameters(name) == ()
 
 
-def test_every_parameter_of_a_call_is_known() -> None:
-    """A new one that is missing in the list could be taken for another one misspelt."""
+def test_every_endpoint_parameter_is_in_the_list_of_known_names() -> None:
+    """A new parameter that is missing from the list could be mistaken for a misspelling of another."""
     described = {one["name"].encode() for call in DESCRIBED.values() for one in call.parameters if one["in"] == "query"}
     read = r'\.(?:integer|flag|raw|text|refuse|demand_value)\(\s*"(\w+)"'
     source = "".join(path.read_text(encoding="utf-8") for path in Path(params.__file__).parent.rglob("*.py"))
@@ -75,8 +75,8 @@ def test_every_parameter_of_a_call_is_known() -> None:
         ("PUT", "/kv/app/k?CAS=0", "cas"),
     ],
 )
-async def test_a_misspelt_parameter_is_refused_with_a_hint(method: str, target: str, right: str) -> None:
-    """Each time, whatever is remembered of queries."""
+async def test_a_misspelt_parameter_is_rejected_with_a_hint(method: str, target: str, right: str) -> None:
+    """The request is rejected every time, regardless of the query string cache."""
     async with running() as client:
         await client.produce("t", b"x")
         await client.call("PUT", "/kv/app/k", b"v", ok=200)
@@ -92,7 +92,8 @@ async def test_a_misspelt_parameter_is_refused_with_a_hint(method: str, target: 
     ("method", "target"),
     [
         ("POST", "/broker/topics/t/produce?durable=1&linearizable_timeout_ms=5&offset=3&limit=1"),
-        ("POST", "/broker/topics/t/produce?offsets=3&limits=1&values=2&wacth=1"),  # this call reads none that they could be
+        # this endpoint has no parameter that they resemble
+        ("POST", "/broker/topics/t/produce?offsets=3&limits=1&values=2&wacth=1"),
         ("POST", "/broker/topics/t/produce?kee=1&_=17&utm_source=x&partition_count=9"),
         ("GET", "/broker/consume/t/g/0?ttl_ms=1&idempotency_kye=1&cas=x"),
         ("POST", "/broker/topics/t/produce?timeout=5&maxBytes=1"),
@@ -106,7 +107,7 @@ async def test_all_other_unknown_parameters_are_ignored(method: str, target: str
         await client.call(method, target, b"x" if method == "POST" else b"", ok=200)
 
 
-def test_a_query_that_was_seen_before_is_not_looked_at_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cached_query_string_is_not_checked_again(monkeypatch: pytest.MonkeyPatch) -> None:
     raw = b"limit=7&colour=red"
     first = params.parse_query(raw)
     monkeypatch.setattr(params, "meant_parameters", None)
@@ -131,7 +132,7 @@ def test_a_query_that_was_seen_before_is_not_looked_at_again(monkeypatch: pytest
         ("/a" * 500, None),
     ],
 )
-async def test_an_unknown_path_is_answered_with_the_one_that_was_meant(path: str, meant: str | None) -> None:
+async def test_an_unknown_path_error_suggests_a_similar_path(path: str, meant: str | None) -> None:
     assert meant_path(TEMPLATES, path.encode()) == meant
     async with running(http__console=False) as client:
         said = (await client.get(path, ok=404))["message"]

@@ -1,4 +1,4 @@
-"""More partitions for a topic in use: everything that reads it goes on and includes them, and no retry has a second effect."""
+"""Adding partitions to a topic in use: all readers pick them up, and retries stay idempotent."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ TOPIC = "/broker/topics/t"
 RECORDS = f"{TOPIC}/records"
 TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 MOVED = next(b"k%d" % n for n in range(99) if partition_for_key(b"k%d" % n, 2) != partition_for_key(b"k%d" % n, 5))
-"""A key, or an idempotency key, whose partition changes."""
+"""Return a record key or idempotency key that maps to a different partition after the increase."""
 
 
 async def begin(client: Client, partitions: int = 2, storage: str = "sealed") -> None:
@@ -43,8 +43,8 @@ def values(page: Any) -> list[str]:
     return [message["value"] for message in page["messages"]]
 
 
-# -- the call -----------------------------------------------------------------------------------------------------
-async def test_a_topic_gets_more_partitions_never_fewer() -> None:
+# -- the endpoint -----------------------------------------------------------------------------------------------
+async def test_the_partition_count_can_only_increase() -> None:
     async with running(topics__max_partitions=8) as client:
         await begin(client)
         grown = await grow(client, 5)
@@ -62,21 +62,21 @@ async def test_a_topic_gets_more_partitions_never_fewer() -> None:
 
 
 @pytest.mark.parametrize("body", [b"", b"{}", b'{"partitions":0}', b'{"partitions":1025}', b'{"partitions":"9"}', b'{"size":9}'])
-async def test_what_says_no_number_is_400(body: bytes) -> None:
+async def test_an_invalid_partition_count_is_400(body: bytes) -> None:
     async with running() as client:
         await begin(client)
         assert (await client.call("PUT", TOPIC, body)).status == 400
         assert (await client.get(TOPIC))["partition_count"] == 2
 
 
-async def test_it_needs_the_right_and_the_topic() -> None:
+async def test_adding_partitions_needs_the_scope_and_an_existing_topic() -> None:
     async with running(scoped_tokens(reader="consume:*,produce:*")) as client:
         await begin(client)
         assert (await client.holding("reader").call("PUT", TOPIC, {"partitions": 3})).status == 403
         assert (await client.call("PUT", "/broker/topics/other", {"partitions": 3})).status == 404
 
 
-async def test_while_an_older_node_is_a_member_nothing_enters_the_log() -> None:
+async def test_nothing_is_logged_while_a_member_runs_an_older_release() -> None:
     class Levels:
         def demand(self, level: int) -> tuple[()]:
             raise AyderError(produce_submission.ErrorCode.NOT_SUPPORTED, f"n2 does not know level {level}")
@@ -92,7 +92,7 @@ async def test_while_an_older_node_is_a_member_nothing_enters_the_log() -> None:
 
 # -- readers ------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-async def test_an_old_cursor_goes_on_and_a_waiting_reader_hears_of_the_new_partitions(storage: str) -> None:
+async def test_an_old_cursor_stays_valid_and_a_waiting_reader_sees_the_new_partitions(storage: str) -> None:
     async with running() as client:
         await begin(client, storage=storage)
         await client.produce("t", b"0", b"1")
@@ -113,7 +113,7 @@ async def test_an_old_cursor_goes_on_and_a_waiting_reader_hears_of_the_new_parti
         assert sorted(values(await client.get(f"{RECORDS}?cursor={page['next_cursor']}"))) == ["1", "new"]
 
 
-async def test_an_event_stream_of_the_topic_sends_them_too(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_topic_event_stream_includes_the_new_partitions(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe(RECORDS)
         await t.produce(b"old")
@@ -143,7 +143,7 @@ async def test_a_group_has_the_new_partitions_in_its_lag_and_commits_in_them() -
 
 
 @pytest.mark.parametrize("order", ["none", "partition", "key"])
-async def test_a_queue_spreads_them(order: str) -> None:
+async def test_a_queue_distributes_the_new_partitions(order: str) -> None:
     async with running() as client:
         await begin(client)
         await client.call("PUT", "/broker/queue/t/g", {"order": order}, ok=200)
@@ -164,7 +164,7 @@ async def test_a_queue_spreads_them(order: str) -> None:
 
 
 # -- continuous queries -------------------------------------------------------------------------------------------
-async def test_a_continuous_query_reads_them_from_the_start_also_when_another_node_takes_it_over() -> None:
+async def test_a_continuous_query_reads_new_partitions_from_the_start_even_after_failover() -> None:
     body = {"source": {"topic": "t", "partitions": "all"}, "into": {"topic": "out"}}
     async with three_nodes() as cluster:
         client = cluster.leader
@@ -185,7 +185,7 @@ async def test_a_continuous_query_reads_them_from_the_start_also_when_another_no
 
 # -- retries ------------------------------------------------------------------------------------------------------
 async def retry_one(client: Client) -> None:
-    """A record whose answer was lost is sent again after the topic has grown; so is a batch over several partitions."""
+    """Retry a record whose response was lost, and a multi-partition batch, after partitions were added."""
     once = {b"idempotency-key": MOVED}
     batch = b"\n".join(msgspec.json.encode({"key": f"k{n}", "value": "v"}) for n in range(12))
     asked: list[tuple[str, bytes, dict[bytes, bytes]]] = [
@@ -216,7 +216,7 @@ async def test_a_retry_finds_the_partition_of_its_first_attempt(storage: str) ->
 
 
 async def retry_meanwhile(client: Client) -> None:
-    """The first attempt comes when the growth is in the log and not applied, the retry when the attempt is not applied yet."""
+    """Send the first attempt while the increase is logged but not applied, and the retry before that attempt is applied."""
     broker, applied = client.node.broker, trio.Event()
     take_block, attempts = broker.proposals.take_block, list[Answer]()
 
@@ -244,14 +244,14 @@ async def retry_meanwhile(client: Client) -> None:
     assert (await client.get(RECORDS))["count"] == 1
 
 
-async def test_an_attempt_waits_while_the_topic_is_growing() -> None:
+async def test_a_produce_waits_while_partitions_are_being_added() -> None:
     async with running() as client:
         await begin(client)
         await retry_meanwhile(client)
 
 
 async def restart_with_a_queue(client: Client) -> None:
-    """A new partition has its place in a queue from the first moment."""
+    """Check that a queue tracks a new partition from the moment that it is added."""
     await client.call("PUT", "/broker/queue/t/g", {}, ok=200)
     await grow(client)
     await client.produce("t", b"v", partition=4)
@@ -268,7 +268,7 @@ async def test_records_of_new_partitions_are_kept_while_a_backup_holds_the_old_l
 
 
 class Unseen(dict[int, trio.Event]):
-    """Topics that are growing, which nobody notices."""
+    """A mutant set of growing topics that always appears empty."""
 
     def __bool__(self) -> bool:
         return False
@@ -294,7 +294,7 @@ class Unseen(dict[int, trio.Event]):
         ),
     ],
 )
-async def test_a_broken_rule_is_noticed(
+async def test_the_scenarios_detect_mutants(
     scenario: Callable[[Client], Awaitable[None]],
     patch: Callable[[pytest.MonkeyPatch, Client], None],
     monkeypatch: pytest.MonkeyPatch,

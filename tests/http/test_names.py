@@ -1,4 +1,4 @@
-"""Names with colons and underscores, as clients of the C program use them: in every call, scope and metric."""
+"""Names with colons and underscores, as used by clients of the C implementation, work in every endpoint, scope and metric."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ async def test_topics_and_groups(name: str, written: type[str]) -> None:
 
 
 @pytest.mark.parametrize("name", [":a", ".a", "-a", "a b", "a/b", "a\n", "ä", "", "n" * 129])
-async def test_names_that_are_refused(name: str) -> None:
+async def test_invalid_names_are_rejected(name: str) -> None:
     async with running() as client:
         refused = await client.post("/broker/topics", {"name": name}, ok=400)
         assert refused["parameter"] == "topic"
 
 
-async def test_namespaces_of_keys_hold_colons_and_never_begin_with_an_underscore() -> None:
-    """Those that do are the node's own: the schema registry is in one."""
+async def test_kv_namespaces_may_contain_colons_but_not_begin_with_an_underscore() -> None:
+    """Namespaces that begin with an underscore are internal. The schema registry uses one."""
     async with running() as client:
         await client.call("PUT", "/kv/a:b/k", b"v", ok=200)
         await client.call("PUT", "/kv/a/k", b"other", ok=200)
@@ -67,7 +67,7 @@ async def test_a_continuous_query_reads_and_writes_such_names() -> None:
         assert [row["count"] for row in (await table(client, "out:1")).values()] == [2]
 
 
-async def test_scopes_take_the_same_names() -> None:
+async def test_scopes_accept_the_same_names() -> None:
     async with running(scoped_tokens(one="consume:a:b", many="produce:_a:*", keys="kv:a:b")) as client:
         for topic in ("a:b", "a", "_a:x"):
             await client.produce(topic, b"x")
@@ -79,7 +79,7 @@ async def test_scopes_take_the_same_names() -> None:
         await client.holding("keys").call("PUT", "/kv/a/k", b"v", ok=403)
 
 
-async def test_a_topic_named_like_the_sum_of_the_others_is_part_of_that_sum(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_topic_named_like_the_aggregate_label_is_included_in_the_aggregate(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(operations, "MAX_LABELS", 2)
     async with running() as client:
         for topic in (OTHER, "a", "b", "c"):

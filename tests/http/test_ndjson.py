@@ -1,4 +1,4 @@
-"""Lines of a body: what counts as one, what is stored of it, what is refused and at what cost."""
+"""NDJSON bodies: how lines are split and stored, which bodies are rejected, and how cheaply."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ def split(body: bytes, most: int = 100) -> list[bytes]:
 
 
 def slowly(body: bytes) -> list[bytes]:
-    """The rule of docs/guides/producing.md, a line at a time."""
+    """A line-by-line reference implementation of the rule in docs/guides/producing.md."""
     found = []
     for raw in body.split(b"\n"):
         line = raw.removesuffix(b"\r")
@@ -49,7 +49,7 @@ pieces = st.lists(st.sampled_from(ATOMS), max_size=14)
 
 @drawn(400)
 @given(pieces)
-def test_every_body_gives_the_lines_of_the_rule(parts: list[bytes]) -> None:
+def test_line_splitting_matches_the_reference_implementation(parts: list[bytes]) -> None:
     body = b"".join(parts)
     expected = slowly(body)
     if expected:
@@ -77,13 +77,13 @@ def test_every_body_gives_the_lines_of_the_rule(parts: list[bytes]) -> None:
         (b"one", [b"one"]),
     ],
 )  # fmt: skip
-def test_lines_are_stored_as_the_rule_says(body: bytes, values: list[bytes]) -> None:
+def test_lines_are_stored_as_documented(body: bytes, values: list[bytes]) -> None:
     """A string does not end at an escaped quote, and escapes are decoded."""
     assert split(body) == values
 
 
 @pytest.mark.parametrize("line", [b"a", b"a\r", b'"a"', b" a"])
-def test_a_batch_is_never_cut(line: bytes) -> None:
+def test_a_batch_is_never_truncated(line: bytes) -> None:
     """Lines after the thousandth are stored like the first."""
     assert len(split((line + b"\n") * 10, 10)) == 10
     with pytest.raises(AyderError) as caught:
@@ -92,10 +92,10 @@ def test_a_batch_is_never_cut(line: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", [b"a\n" * 4_000_000, b'"\n' * 4_000_000, b"{}\n" * 2_700_000])
-def test_what_is_refused_is_not_taken_apart_first(
+def test_an_oversized_batch_is_rejected_before_it_is_split(
     body: bytes, memory_peak: Callable[[int], AbstractContextManager[None]]
 ) -> None:
-    """Eight megabytes of short lines cost several times their size, on the event loop, before they were refused."""
+    """Splitting 8 MB of short lines would allocate several times that size on the event loop."""
     with memory_peak(len(body) * 3 // 2):
         for read in (
             lambda: split_lines(body, 1000),
@@ -168,7 +168,7 @@ def test_typed_lines() -> None:
         b'{"value":"a","partition":"0"}',
     ],
 )
-def test_a_mistake_is_refused_with_its_line(line: bytes) -> None:
+def test_an_error_reports_its_line_number(line: bytes) -> None:
     with pytest.raises(AyderError) as caught:
         parse(b'{"value":"first"}', b"", line or b"{", b'{"value":"last"}')
     assert caught.value.code in (ErrorCode.INVALID_REQUEST, ErrorCode.INVALID_JSON)

@@ -1,4 +1,4 @@
-"""What a stranger sends by mistake or on purpose: conditions, formats, epochs, and what must not come of them."""
+"""Unusual requests: edge cases of conditions, content negotiation and epochs, and their error messages."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ RAW = b"application/octet-stream"
 
 @pytest.mark.parametrize("method", ["PUT", "POST", "DELETE"])
 @pytest.mark.parametrize("query", ["?cas=", "?cas", "?cas=&ttl_ms=5", "?ack=all&cas="])
-async def test_an_empty_condition_is_not_no_condition(method: str, query: str) -> None:
-    """``?cas=$VERSION`` with a variable that is not set must not overwrite whatever is there."""
+async def test_an_empty_condition_is_not_treated_as_absent(method: str, query: str) -> None:
+    """``?cas=$VERSION`` with an unset variable must not overwrite the current value."""
     async with running() as client:
         await client.post("/kv/app/k", b"precious")
         reply = await client.call(method, f"/kv/app/k{query}", b"", ok=400)
@@ -25,7 +25,7 @@ async def test_an_empty_condition_is_not_no_condition(method: str, query: str) -
 @pytest.mark.parametrize(
     "etag", [b'"9223372036854775808"', b'"9999999999999999999"', b'W/"1"', b"*", b'"1", "2"', b"1", b'""', b""]
 )
-async def test_a_version_that_cannot_be_is_refused(etag: bytes) -> None:
+async def test_an_impossible_version_is_rejected(etag: bytes) -> None:
     async with running() as client:
         await client.post("/kv/app/k", b"precious")
         for method in ("PUT", "DELETE"):
@@ -35,14 +35,14 @@ async def test_a_version_that_cannot_be_is_refused(etag: bytes) -> None:
         assert largest.json()["current"] == 1
 
 
-async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> None:
+async def test_an_etag_weakened_by_a_proxy_still_matches() -> None:
     async with running() as client:
         await client.post("/kv/app/k", b"v")
         for tags, status in ((b'W/"1"', 304), (b'"7", W/"1"', 304), (b'W/"7"', 200), (b'w/"1"', 200)):
             assert (await client.call("GET", "/kv/app/k", headers={b"if-none-match": tags})).status == status
 
 
-# -- what a refusal says ------------------------------------------------------------------------------------------
+# -- error messages ---------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(
     ("target", "body", "parameter", "said"),
     [
@@ -63,14 +63,14 @@ async def test_a_tag_that_a_proxy_has_weakened_still_says_what_is_known() -> Non
         ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is needed"),
     ],
 )
-async def test_a_refusal_names_the_parameter_or_the_field(target: str, body: bytes, parameter: str, said: str) -> None:
+async def test_an_error_names_the_parameter_or_field(target: str, body: bytes, parameter: str, said: str) -> None:
     async with running() as client:
         reply = await client.post(target, body, ok=400)
         assert (reply["parameter"], reply["message"]) == (parameter, said)
 
 
 @pytest.mark.parametrize("target", ["/broker/topics", "/broker/commit", "/broker/query", "/broker/retention"])
-async def test_a_body_that_is_not_there_is_said_to_be_empty(target: str) -> None:
+async def test_a_missing_body_is_reported_as_empty(target: str) -> None:
     async with running() as client:
         reply = await client.post(target, b"", ok=400)
         assert (reply["error"], reply["message"]) == ("invalid_json", "the body is empty; a JSON document is needed")
@@ -84,7 +84,7 @@ async def test_a_body_that_is_not_there_is_said_to_be_empty(target: str) -> None
         (b"nonsense", "line 2: JSON is malformed: invalid character (byte 4)"),
     ],
 )
-async def test_a_refused_line_names_its_field(line: bytes, said: str) -> None:
+async def test_a_rejected_line_names_its_field(line: bytes, said: str) -> None:
     async with running() as client:
         headers = {b"content-type": b"application/vnd.ayder.records+ndjson"}
         body = b'{"value":"fine"}\n' + line
@@ -93,13 +93,13 @@ async def test_a_refused_line_names_its_field(line: bytes, said: str) -> None:
 
 
 @pytest.mark.parametrize(("path", "name"), [("/schemas/ids/x", "id"), ("/schemas/a/versions/0", "version")])
-async def test_a_number_in_a_path_is_called_by_its_name(path: str, name: str) -> None:
+async def test_an_invalid_number_in_a_path_is_reported_by_name(path: str, name: str) -> None:
     async with running() as client:
         reply = await client.get(path, ok=400)
         assert reply["parameter"] == name and reply["message"].startswith(f"{name}: must be a number")
 
 
-async def test_a_plus_in_a_time_zone_is_said_to_need_its_escape() -> None:
+async def test_an_unescaped_plus_in_a_time_zone_gets_a_hint() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         reply = await client.get("/broker/topics/t/0/records?from=time:2020-01-01T00:00:00+01:00", ok=400)
@@ -107,7 +107,7 @@ async def test_a_plus_in_a_time_zone_is_said_to_need_its_escape() -> None:
 
 
 # -- formats ------------------------------------------------------------------------------------------------------
-def test_what_is_wanted_most_comes_first_and_what_is_refused_does_not_come() -> None:
+def test_accept_is_ordered_by_weight_and_excludes_refused_types() -> None:
     assert accepted(b"a/b, C/D") == [b"a/b", b"c/d"]
     assert accepted(b"a/b;q=0.5, c/d;level=1;Q=0.75 ,e/f; q=0, g/h;q=0.000") == [b"c/d", b"a/b"]
     assert accepted(b"a/b;q=nonsense, c/d;q=0.999") == [b"a/b", b"c/d"]
@@ -134,11 +134,11 @@ def test_what_is_wanted_most_comes_first_and_what_is_refused_does_not_come() -> 
         (b"", False),
     ],
 )
-def test_a_stream_comes_only_to_who_wants_it(accept: bytes, wanted: bool) -> None:
+def test_a_stream_is_sent_only_if_the_client_accepts_it(accept: bytes, wanted: bool) -> None:
     assert wants_stream(accept) is wanted
 
 
-async def test_weights_decide_what_a_value_and_a_page_come_as() -> None:
+async def test_accept_weights_select_the_format_of_values_and_pages() -> None:
     async with running() as client:
         await client.post("/kv/app/k", b"\xff")
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -153,10 +153,10 @@ async def test_weights_decide_what_a_value_and_a_page_come_as() -> None:
         assert refused.json()["error"] == "not_acceptable"
 
 
-# -- what must not come of a refusal ------------------------------------------------------------------------------
+# -- side effects of rejected requests --------------------------------------------------------------------------
 @pytest.mark.parametrize("call", ["produce", "produce-ndjson"])
-async def test_an_epoch_never_makes_another_topic_of_the_name(call: str) -> None:
-    """A producer of a rocket topic that was deleted would leave a sealed one behind."""
+async def test_a_produce_with_an_epoch_never_auto_creates_the_topic(call: str) -> None:
+    """Otherwise the producer of a deleted rocket topic would create a sealed topic of the same name."""
     async with running() as client:
         await client.post("/broker/topics", {"name": "gone", "partitions": 1, "storage": "rocket"})
         epoch = (await client.post(f"/broker/topics/gone/{call}?partition=0", b"v"))["epoch"]
@@ -166,8 +166,8 @@ async def test_an_epoch_never_makes_another_topic_of_the_name(call: str) -> None
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_a_tail_on_a_follower_says_who_leads() -> None:
-    """It would end before its first record, and its client come back every second for nothing."""
+async def test_a_tail_on_a_follower_reports_the_leader() -> None:
+    """Otherwise the stream would end before its first record, and the client would reconnect every second."""
     async with three_nodes() as cluster:
         leader = cluster.leader
         await leader.post("/broker/topics", {"name": "t", "partitions": 1})
@@ -182,7 +182,7 @@ async def test_a_tail_on_a_follower_says_who_leads() -> None:
 
 
 # -- browsers -----------------------------------------------------------------------------------------------------
-async def test_a_browser_may_send_conditions_and_see_what_they_need() -> None:
+async def test_cors_allows_conditional_headers_and_exposes_etag() -> None:
     """A compare-and-set from a page of another origin: its headers pass the preflight, and ``ETag`` can be read."""
     origin = {b"origin": b"https://a.example"}
     async with running(scoped_tokens(), http__cors_origins="https://a.example") as client:

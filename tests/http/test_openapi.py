@@ -1,4 +1,4 @@
-"""The OpenAPI document: whole, true to the route table, equal to its golden copy."""
+"""The OpenAPI document is complete, matches the route table and equals the checked-in copy."""
 
 import pathlib
 import re
@@ -25,17 +25,17 @@ def test_every_route_of_the_node_is_described_and_nothing_else() -> None:
 
 
 def test_the_golden_copy_is_current() -> None:
-    """`python -m ayder.http.routes docs/openapi.json` writes it."""
+    """Regenerate it with ``python -m ayder.http.routes docs/openapi.json``."""
     assert GOLDEN.read_text(encoding="utf-8") == formatted_document()
 
 
-def test_every_reference_leads_somewhere_and_every_schema_is_used() -> None:
+def test_every_reference_resolves_and_every_schema_is_used() -> None:
     text = formatted_document()
     used = set(re.findall(r'"#/components/schemas/([^"]+)"', text))
     assert used == set(msgspec.json.decode(text)["components"]["schemas"])
 
 
-def test_every_operation_has_its_statuses_and_its_own_name() -> None:
+def test_every_operation_has_statuses_and_a_unique_id() -> None:
     found = operations(document(table()))
     names = [operation["operationId"] for operation in found.values()]
     assert len(names) == len(set(names))
@@ -48,7 +48,7 @@ def test_every_operation_has_its_statuses_and_its_own_name() -> None:
         assert named == {each["name"] for each in operation["parameters"] if each["in"] == "path"}
 
 
-async def test_the_node_serves_the_document_to_anyone() -> None:
+async def test_the_document_is_served_without_authentication() -> None:
     async with running() as client:
         reply = await client.holding("").call("GET", "/openapi.json", ok=200)
         assert reply.json() == msgspec.json.decode(formatted_document())
@@ -70,7 +70,7 @@ SCHEMA = {"type": "avro", "schema": '"string"'}
 
 
 def queue_calls() -> list[tuple[str, str, str, Any]]:
-    """One worker, whose receipts are known before: offsets 1 and 2 of partition 0, by the first and the second lease."""
+    """Queue requests of one worker with predictable receipts: offsets 1 and 2 of partition 0, under the first and second lease."""
     template, path = "/broker/queue/{topic}/{group}", "/broker/queue/t/q"
     first, second = ({"receipts": [f"{offset:016x}{lease:016x}"]} for offset, lease in ((1, 1), (2, 2)))
     return [
@@ -86,8 +86,8 @@ def queue_calls() -> list[tuple[str, str, str, Any]]:
     ]
 
 
-async def test_replies_are_as_described() -> None:
-    """Fields that come back and are not in the document, or are missing, fail here."""
+async def test_responses_match_their_schemas() -> None:
+    """Fails if a response has an undocumented field or lacks a required one."""
     doc = document(table())
     found, components = operations(doc), doc["components"]["schemas"]
     calls: list[tuple[str, str, str, Any]] = [

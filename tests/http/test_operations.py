@@ -1,4 +1,4 @@
-"""Health, readiness, the log on disk, membership; that collection never takes what is kept."""
+"""The health, readiness, log status, log cleaning and membership endpoints of a standalone node."""
 
 from typing import Any
 
@@ -11,18 +11,18 @@ from tests.support.in_process import Client, running, scoped_tokens
 SMALL_SEGMENTS: dict[str, Any] = {
     "storage__segment_bytes": 65536,
     "storage__preallocate_bytes": 0,
-    "topics__retention_check_ms": 3_600_000,  # nothing is given back but what a call gives back, however slow the machine
+    "topics__retention_check_ms": 3_600_000,  # only explicit requests free disk space, however slow the machine is
 }
 
 
-async def test_health_is_one() -> None:
+async def test_the_health_response() -> None:
     async with running() as client:
         reply = await client.call("GET", "/health")
         assert (reply.status, reply.body) == (200, b'{"ok":1}')
         assert (await client.call("HEAD", "/health")).status == 200
 
 
-async def test_answers_do_not_carry_the_headers_of_others() -> None:
+async def test_headers_do_not_leak_between_responses() -> None:
     async with running(http__cors_origins="https://a.example,https://b.example") as client:
         for origin in (b"https://a.example", b"https://b.example", b"https://evil.example", None):
             reply = await client.ask("GET", "/health", headers={} if origin is None else {b"origin": origin})
@@ -30,7 +30,7 @@ async def test_answers_do_not_carry_the_headers_of_others() -> None:
             assert allowed == ([origin] if origin in (b"https://a.example", b"https://b.example") else [])
 
 
-async def test_ready_says_who_leads_and_where_the_log_is() -> None:
+async def test_ready_reports_the_leader_and_the_log_position() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         ready = await client.get("/ready")
@@ -48,7 +48,7 @@ async def test_a_node_with_a_full_disk_stays_ready_for_reads_and_warns() -> None
         assert full["warnings"] == ["the disk is full: writes are rejected until space is freed; reads and deletions still work"]
 
 
-async def test_a_node_that_stops_is_not_ready_and_says_why() -> None:
+async def test_a_stopping_node_is_not_ready_and_reports_why() -> None:
     async with running() as client:
         client.node.broker.begin_stop()
         stopping = await client.call("GET", "/ready")
@@ -57,7 +57,7 @@ async def test_a_node_that_stops_is_not_ready_and_says_why() -> None:
         assert (await client.call("GET", "/health")).status == 200
 
 
-async def test_the_status_is_a_barrier_for_receipts() -> None:
+async def test_the_status_covers_every_acknowledged_write() -> None:
     async with running() as client:
         seen = []
         for _ in range(3):
@@ -69,7 +69,7 @@ async def test_the_status_is_a_barrier_for_receipts() -> None:
 
 
 async def fill(client: Client, records: int = 60) -> None:
-    """Enough for several small segments, each with a checkpoint of its own: what lies behind the last but one may go."""
+    """Fill several small segments, each with its own checkpoint, so that those before the second-to-last one can be deleted."""
     for number in range(records):
         await client.produce("t", b"%03d" % number + b"x" * 8000)
         await client.node.cleaner.seal_ended()
@@ -85,7 +85,7 @@ async def fill(client: Client, records: int = 60) -> None:
         ("/admin/sealed/release", b""),
     ],
 )
-async def test_collection_loses_nothing_that_is_kept(path: str, body: object) -> None:
+async def test_log_cleaning_loses_no_retained_record(path: str, body: object) -> None:
     async with running(**SMALL_SEGMENTS) as client:
         await fill(client)
         await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 0})
@@ -96,8 +96,9 @@ async def test_collection_loses_nothing_that_is_kept(path: str, body: object) ->
         assert (await client.get("/broker/topics/t"))["partition_count"] == 8
 
 
-async def test_collection_gives_back_what_retention_freed(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 3600.0)  # as with retention: the node itself must not be quicker
+async def test_log_cleaning_reclaims_the_space_freed_by_retention(monkeypatch: pytest.MonkeyPatch) -> None:
+    # as with retention, the node's background task must not get there first
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 3600.0)
     async with running(**SMALL_SEGMENTS) as client:
         await fill(client)
         size = (await client.get("/admin/sealed/status"))["sealed_bytes"]
@@ -110,8 +111,10 @@ async def test_collection_gives_back_what_retention_freed(monkeypatch: pytest.Mo
         assert [message["offset"] for message in page["messages"]] == list(range(55, 60))
 
 
-async def test_a_disk_without_room_for_a_segments_number_keeps_the_segment_and_the_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    """S-9: what is dropped is written down first; where that finds no room it is tried again, and the node goes on."""
+async def test_a_full_disk_while_recording_a_dropped_segment_keeps_the_segment_and_the_node_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """S-9: a segment's removal is recorded first. If the disk is full, the node keeps running and retries later."""
 
     def full(segment_id: int) -> int:
         raise StorageFull(f"no room to write down {segment_id}")
@@ -126,7 +129,7 @@ async def test_a_disk_without_room_for_a_segments_number_keeps_the_segment_and_t
         assert (await client.post("/admin/compact", b""))["freed_bytes"] > 200_000
 
 
-async def test_a_target_that_kept_records_exceed_is_not_met_and_says_so() -> None:
+async def test_a_size_target_below_the_retained_data_is_reported_as_not_met() -> None:
     async with running(**SMALL_SEGMENTS) as client:
         await fill(client)
         assert (await client.post("/admin/sealed/gc", {"max_bytes": 1}))["targets_met"] is False
@@ -134,7 +137,7 @@ async def test_a_target_that_kept_records_exceed_is_not_met_and_says_so() -> Non
         assert (await client.get("/broker/topics/t/0/records?limit=1"))["high_watermark"] == 60
 
 
-async def test_the_old_shapes_of_collection() -> None:
+async def test_the_legacy_compaction_response_formats() -> None:
     async with running() as client:
         assert await client.post("/admin/compact") == {
             "ok": True,
@@ -149,7 +152,7 @@ async def test_the_old_shapes_of_collection() -> None:
             assert (await client.call("POST", "/admin/sealed/gc", wrong)).status == 400
 
 
-async def test_a_node_of_one_has_a_membership_of_one_and_says_what_a_change_needs() -> None:
+async def test_a_standalone_node_reports_one_member_and_what_a_membership_change_requires() -> None:
     async with running(raft__node_id="alone") as client:
         membership = (await client.get("/ha/membership"))["membership"]
         assert (membership["node_count"], membership["voters_new_mask"], membership["joint_active"]) == (1, 1, False)
@@ -162,7 +165,7 @@ async def test_a_node_of_one_has_a_membership_of_one_and_says_what_a_change_need
         assert (await client.post("/ha/membership/explode", ok=404))["error"] == "not_found"
 
 
-async def test_operators_calls_need_the_admin_scope() -> None:
+async def test_operator_endpoints_need_the_admin_scope() -> None:
     async with running(scoped_tokens(user="produce:*,consume:*")) as client:
         user = client.holding("user")
         for method, path in (

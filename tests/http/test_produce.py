@@ -1,4 +1,4 @@
-"""Producing through the dispatch: every parameter, batches, and what time and room refuse."""
+"""The produce endpoints: parameters, batches, idempotency, timeouts and overload."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ RECORDS = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 
 
 async def everything(client: Client, topic: str = "t", partitions: int = 2) -> list[list[dict[str, Any]]]:
-    """All records of a topic, by partition."""
+    """Return all records of a topic, by partition."""
     found = []
     for number in range(partitions):
         page = await client.get(f"/broker/topics/{topic}/{number}/records?encoding=b64&limit=10000&max_bytes=16000000")
@@ -40,7 +40,9 @@ SEALED = {"sealed": True, "durable": True, "mode": "sealed", "synced": True}
 
 
 @pytest.mark.parametrize(("store", "claims"), [("memory", IN_MEMORY), ("aof", SEALED)])
-async def test_a_receipt_claims_what_the_store_keeps(tmp_path: Path, store: str, claims: dict[str, object]) -> None:
+async def test_the_response_claims_only_the_durability_of_the_store(
+    tmp_path: Path, store: str, claims: dict[str, object]
+) -> None:
     async with running(storage__log=store, storage__data_dir=tmp_path) as client:
         await with_topic(client)
         one = await client.post("/broker/topics/t/produce?partition=1", b"a")
@@ -50,7 +52,7 @@ async def test_a_receipt_claims_what_the_store_keeps(tmp_path: Path, store: str,
             assert {name: receipt[name] for name in claims} == claims
 
 
-async def test_the_receipt() -> None:
+async def test_the_produce_response() -> None:
     async with running() as client:
         await with_topic(client)
         first = await client.post("/broker/topics/t/produce?partition=1", b"a")
@@ -76,8 +78,8 @@ async def test_batch_ids_increase() -> None:
         assert ids == sorted(set(ids))
 
 
-async def test_the_reply_states_the_partition_and_all_of_them_are_reached() -> None:
-    """The reply names a real partition, each one is reached, and keys are hashed."""
+async def test_the_response_reports_the_partition_and_all_partitions_are_used() -> None:
+    """The reported partition exists, every partition receives records, and keys are hashed."""
     async with running() as client:
         await with_topic(client, 3)
         seen = {(await client.post("/broker/topics/t/produce", b"x"))["partition"] for _ in range(9)}
@@ -90,7 +92,7 @@ async def test_the_reply_states_the_partition_and_all_of_them_are_reached() -> N
         assert (await values(client, 2))[-1] == b"the given one"
 
 
-async def test_keys_and_headers_come_back() -> None:
+async def test_keys_and_headers_round_trip() -> None:
     async with running() as client:
         await with_topic(client)
         headers = {b"ayder-header-trace": b"t1", b"ayder-header-x": b""}
@@ -102,7 +104,7 @@ async def test_keys_and_headers_come_back() -> None:
 TRACE = b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01"
 
 
-async def test_the_trace_context_is_stored_and_handed_on_in_every_format() -> None:
+async def test_the_trace_context_is_stored_and_returned_in_every_format() -> None:
     async with running() as client:
         await with_topic(client)
         headers = {b"traceparent": TRACE, b"tracestate": b"a=1", b"ayder-header-x": b"y"}
@@ -141,8 +143,8 @@ async def test_an_invalid_trace_context_is_ignored(trace: bytes) -> None:
         assert "headers" not in message
 
 
-async def test_a_trace_context_never_refuses_a_record() -> None:
-    """The record's own header counts more, and where there is room for one header less is stored."""
+async def test_a_trace_context_never_causes_a_record_to_be_rejected() -> None:
+    """The record's own header takes precedence, and trace headers are dropped if they would exceed the header limit."""
     async with running(topics__max_headers_per_record=1) as client:
         await with_topic(client)
         trace = {b"traceparent": TRACE, b"tracestate": b"a=1"}
@@ -159,7 +161,7 @@ async def test_a_trace_context_never_refuses_a_record() -> None:
         ]
 
 
-async def test_timing_receipt_and_ack() -> None:
+async def test_the_timing_receipt_and_ack_parameters() -> None:
     async with running() as client:
         await with_topic(client)
         receipt = await client.post("/broker/topics/t/produce?timing=1&receipt=1", b"x")
@@ -167,13 +169,13 @@ async def test_timing_receipt_and_ack() -> None:
         assert receipt["server_us"] == receipt["queue_us"] + receipt["sync_wait_us"]
         assert {"recv_parse_us", "produce_us"} <= set(receipt)
         leader = await client.post("/broker/topics/t/produce?ack=leader", b"x")
-        assert leader["ack"]["level"] == "majority"  # a node alone is one as soon as its sync has returned
+        assert leader["ack"]["level"] == "majority"  # a standalone node is a majority as soon as its fsync returns
         everyone = await client.post("/broker/topics/t/produce?ack=all", b"x")
         assert everyone["ack"]["level"] == "all"
 
 
-async def test_a_duplicate_is_the_first_answer_again() -> None:
-    """``synced:true`` is no constant on this path: a duplicate waits for its own block like the first."""
+async def test_a_duplicate_gets_the_original_response() -> None:
+    """``synced:true`` is not hard-coded for duplicates: a duplicate waits for its block to be synced, like the original."""
     async with running() as client:
         await with_topic(client)
         first = await client.post("/broker/topics/t/produce?idempotency_key=k&partition=0&receipt=1", b"x")
@@ -191,7 +193,7 @@ async def test_a_duplicate_is_the_first_answer_again() -> None:
         assert await values(client) == [b"x", b"between"]
 
 
-async def test_a_retry_without_a_partition_finds_the_one_it_went_to() -> None:
+async def test_a_retry_without_a_partition_finds_the_original_partition() -> None:
     async with running() as client:
         await with_topic(client, 5)
         for key in "abcdefg":
@@ -202,8 +204,8 @@ async def test_a_retry_without_a_partition_finds_the_one_it_went_to() -> None:
         assert sum(map(len, await everything(client, partitions=5))) == 7 * 3
 
 
-async def test_the_same_key_at_the_same_time_is_stored_once() -> None:
-    """I-3: thirty at once, half of them with another body."""
+async def test_concurrent_requests_with_one_idempotency_key_are_stored_once() -> None:
+    """I-3: thirty concurrent requests, half of them with a different body."""
     async with running() as client:
         await with_topic(client)
         statuses: list[int] = []
@@ -218,8 +220,8 @@ async def test_the_same_key_at_the_same_time_is_stored_once() -> None:
         assert len(await values(client)) == 1
 
 
-async def test_long_keys_differ_to_their_last_byte() -> None:
-    """Keys that differ only at their end are two."""
+async def test_long_idempotency_keys_are_compared_in_full() -> None:
+    """Keys that differ only in their last byte are distinct."""
     async with running() as client:
         await with_topic(client)
         for last in "ab":
@@ -231,8 +233,8 @@ async def test_long_keys_differ_to_their_last_byte() -> None:
         assert await values(client, topic="n" * 127 + "a") == [b"a"]
 
 
-async def test_keys_leave_the_window_in_order_and_nothing_else_does() -> None:
-    """No table fills up: every key is recognised, and no record is overwritten."""
+async def test_idempotency_keys_are_evicted_from_the_window_in_order() -> None:
+    """Every key in the window is recognised, and no record is overwritten."""
     async with running(topics__idempotency_window_entries=4) as client:
         await with_topic(client)
 
@@ -258,7 +260,7 @@ async def test_ndjson() -> None:
         assert await values(client) == [b'{"n":1}', b"two"]
 
 
-async def test_a_duplicate_batch_reports_what_the_first_stored() -> None:
+async def test_a_duplicate_batch_reports_what_the_original_stored() -> None:
     async with running() as client:
         await with_topic(client)
         batch = "/broker/topics/t/produce-ndjson?partition=0&idempotency_key=k"
@@ -269,7 +271,7 @@ async def test_a_duplicate_batch_reports_what_the_first_stored() -> None:
         assert len(await values(client)) == 3
 
 
-async def test_ten_thousand_lines_and_not_one_more() -> None:
+async def test_a_batch_is_limited_to_ten_thousand_lines() -> None:
     """More than a thousand lines and 64 KB in one request."""
     async with running() as client:
         await with_topic(client)
@@ -280,7 +282,7 @@ async def test_ten_thousand_lines_and_not_one_more() -> None:
         assert await values(client) == lines
 
 
-async def test_a_typed_batch_over_partitions() -> None:
+async def test_a_typed_batch_spans_partitions() -> None:
     async with running() as client:
         await with_topic(client)
         body = b"\n".join(
@@ -306,8 +308,8 @@ async def test_a_typed_batch_over_partitions() -> None:
         assert sum(map(len, await everything(client))) == 3
 
 
-async def test_partition_minus_one_is_none() -> None:
-    """The C program answers it where no partition was given, and its clients send it back."""
+async def test_partition_minus_one_means_no_partition() -> None:
+    """The C implementation returns -1 when no partition was given, and its clients send that value back."""
     async with running() as client:
         await with_topic(client)
         for query in ("partition=-1&key=k", "partition=-1&idempotency_key=i"):
@@ -321,8 +323,8 @@ async def test_partition_minus_one_is_none() -> None:
         assert len(reset["partitions"]) == 2
 
 
-# -- time and room ------------------------------------------------------------------------------------------------
-async def test_full_disk_refuses_surely_and_later_takes_again() -> None:
+# -- timeouts and capacity --------------------------------------------------------------------------------------
+async def test_a_full_disk_rejects_writes_as_not_applied_and_later_recovers() -> None:
     async with running() as client:
         await with_topic(client)
         disk = client.node.broker.store._disk  # type: ignore[attr-defined]
@@ -336,7 +338,7 @@ async def test_full_disk_refuses_surely_and_later_takes_again() -> None:
         assert await values(client) == [b"x"]
 
 
-async def test_the_wait_of_a_caller_bounds_the_creation_of_his_topic_too() -> None:
+async def test_the_request_timeout_also_covers_topic_creation() -> None:
     async with running() as client:
         waits: list[object] = []
         execute = client.node.broker.execute
@@ -352,7 +354,7 @@ async def test_the_wait_of_a_caller_bounds_the_creation_of_his_topic_too() -> No
         assert waits == [1234, 2345, None]
 
 
-async def test_overload_is_refused_before_anything_is_stored() -> None:
+async def test_overload_is_rejected_before_anything_is_stored() -> None:
     async with running(raft__max_queued_bytes=9 << 20) as client:
         await with_topic(client)
         body = b"v" * (4 << 20)
@@ -374,7 +376,7 @@ async def test_overload_is_refused_before_anything_is_stored() -> None:
         assert client.node.broker.proposals.queued_bytes == 0
 
 
-async def test_not_ready_is_refused() -> None:
+async def test_a_node_that_is_not_ready_rejects_writes() -> None:
     async with running() as client:
         await with_topic(client)
         client.node.broker.begin_stop()
@@ -382,8 +384,8 @@ async def test_not_ready_is_refused() -> None:
         assert (answer["error"], answer["outcome"]) == ("shutting_down", "not_applied")
 
 
-async def test_settings_of_one_node_are_not_those_of_the_next() -> None:
-    """The parsed query is remembered; what the configuration adds to it must not be."""
+async def test_settings_do_not_leak_between_nodes() -> None:
+    """Parsed query strings are cached, but defaults taken from the configuration must not be."""
     for timeout_ms in (1000, 7000):
         async with running(http__default_produce_timeout_ms=timeout_ms) as client:
             await with_topic(client)

@@ -1,4 +1,4 @@
-"""Produce calls that are refused, and change nothing."""
+"""Rejected produce requests change nothing."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ BAD = [
 
 
 @pytest.mark.parametrize(("target", "status", "code"), BAD, ids=[target[:60] for target, _, _ in BAD])
-async def test_bad_input_is_refused_and_changes_nothing(target: str, status: int, code: str) -> None:
+async def test_bad_input_is_rejected_and_changes_nothing(target: str, status: int, code: str) -> None:
     async with running() as client:
         await with_topic(client)
         before = client.node.broker.applied_index
@@ -50,7 +50,7 @@ async def test_bad_input_is_refused_and_changes_nothing(target: str, status: int
 
 @pytest.mark.parametrize("line", [b"", b"{", *(b'{"value":"a","partition":%d}' % n for n in (2, -2, 70_000, 1 << 70)), b"\xff"])
 @pytest.mark.parametrize("topic", ["t", "new"])
-async def test_a_bad_line_refuses_its_whole_batch(line: bytes, topic: str) -> None:
+async def test_a_bad_line_rejects_the_whole_batch(line: bytes, topic: str) -> None:
     async with running(topics__default_partitions=2) as client:
         await with_topic(client)
         before = client.node.broker.applied_index
@@ -77,13 +77,13 @@ async def test_bad_record_headers(headers: dict[bytes, bytes]) -> None:
         assert await everything(client) == [[], []]
 
 
-async def test_auto_create_can_be_off() -> None:
+async def test_auto_create_can_be_disabled() -> None:
     async with running(topics__auto_create=False) as client:
         assert (await client.post("/broker/topics/new/produce", b"x", ok=404))["error"] == "topic_not_found"
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_many_produce_to_a_topic_that_is_not_there() -> None:
+async def test_concurrent_produces_to_a_missing_topic() -> None:
     async with running() as client:
 
         async def one() -> None:
@@ -95,8 +95,8 @@ async def test_many_produce_to_a_topic_that_is_not_there() -> None:
         assert len(await values(client, topic="new")) == 20
 
 
-async def test_a_client_that_hangs_up_while_its_topic_is_created() -> None:
-    """Whatever the moment: nothing breaks, and what it sent is there once or not at all."""
+async def test_a_client_disconnects_while_its_topic_is_being_created() -> None:
+    """Whenever the client disconnects, the node keeps working and the record is stored at most once."""
     async with running() as client:
         for turn in range(12):
             request_scope = trio.CancelScope()

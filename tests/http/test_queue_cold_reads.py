@@ -17,13 +17,13 @@ MAX_PASSES_WITHOUT_RECORDS = 100
 
 @pytest.fixture(autouse=True)
 def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
-    """Log time stands still until a test moves it."""
+    """Freeze log time until the test advances it."""
     return Clocks().use(monkeypatch)
 
 
 @pytest.fixture(autouse=True)
 def fail_on_spinning(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Count passes instead of waiting for a timeout."""
+    """Detect a busy loop by counting iterations instead of waiting for a timeout."""
     hand_out, idle = Line.hand_out, 0
 
     def counted(*arguments):
@@ -104,7 +104,7 @@ async def test_max_bytes_holds_across_partitions_that_are_partly_in_memory(clock
         while messages := (await client.post(f"{QUEUE}/receive"))["messages"]:
             receipts = {"receipts": [one["receipt"] for one in messages], "delay_ms": 1000}
             await client.post(f"{QUEUE}/nack", receipts)
-        for partition in range(4):  # on disk, behind a cached record that is about to be redelivered
+        for partition in range(4):  # on disk, after a cached record that is about to be redelivered
             await client.produce("t", b"y" * 300_000, partition=partition)
         await client.produce("other", b"evicts the tail")
         clocks.pass_ms(1000)

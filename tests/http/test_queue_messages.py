@@ -1,4 +1,4 @@
-"""Records with receipts: however their JSON is put together, it says what plain reads say, and the receipts are right."""
+"""Queue messages match the records of a plain read and have correct receipts, however their JSON is assembled."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ values = st.lists(
 
 
 def page(held: list[bytes], first: int, skipped: int, *, lines: bool) -> Page:
-    """Records that were sent one by one, or as lines of one body."""
+    """Produce records individually or as lines of one body."""
     if lines:
         held = [value.replace(b"\n", b"") for value in held]
         ends, at = [], 0

@@ -1,4 +1,4 @@
-"""Workers that share a topic, over HTTP."""
+"""The work queue endpoints: receive, acknowledge, nack, delays, ordering and dead letters."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ QUEUE = "/broker/queue/t/g"
 
 @pytest.fixture(autouse=True)
 def clocks(monkeypatch: pytest.MonkeyPatch) -> Clocks:
-    """Log time stands still until a test moves it."""
+    """Freeze log time until the test advances it."""
     return Clocks().use(monkeypatch)
 
 
@@ -41,13 +41,13 @@ async def put(client: Client, ok: int | None = 200, **settings: object) -> Any:
 
 
 async def keyed(client: Client, *records: tuple[str, str], topic: str = "t") -> None:
-    """Records of partition 0, each with its key."""
+    """Produce keyed records to partition 0."""
     lines = b"\n".join(msgspec.json.encode({"key": key, "value": value, "partition": 0}) for key, value in records)
     headers = {b"content-type": b"application/vnd.ayder.records+ndjson"}
     await client.call("POST", f"/broker/topics/{topic}/produce-ndjson", lines, headers=headers, ok=200)
 
 
-# -- the life of a record -----------------------------------------------------------------------------------------
+# -- record life cycle ------------------------------------------------------------------------------------------
 async def test_two_workers_share_a_topic() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2", b"3")
@@ -63,7 +63,7 @@ async def test_two_workers_share_a_topic() -> None:
         assert [(one["value"], one["attempt"]) for one in again] == [("2", 2), ("3", 2)]
 
 
-async def test_a_late_worker_is_refused_with_the_reason(clocks: Clocks) -> None:
+async def test_an_expired_lease_is_rejected_with_the_reason(clocks: Clocks) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         late = await receive(client, "lease_ms=1000")
@@ -77,7 +77,7 @@ async def test_a_late_worker_is_refused_with_the_reason(clocks: Clocks) -> None:
         assert (await client.post(f"{QUEUE}/ack", receipts([mine])))["refused"] == []
 
 
-async def test_a_worker_that_waits_gets_a_record_at_once_whether_it_is_new_or_free_again(clocks: Clocks) -> None:
+async def test_a_waiting_worker_immediately_gets_a_new_or_released_record(clocks: Clocks) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         got: list[list[dict[str, Any]]] = []
@@ -90,7 +90,8 @@ async def test_a_worker_that_waits_gets_a_record_at_once_whether_it_is_new_or_fr
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(wait)
                     nursery.start_soon(wait)
-                    await trio.sleep(0.02)  # they wait by now; else they find it at once, which is right too
+                    # the workers are probably waiting by now; if not, they find the record immediately, which is also correct
+                    await trio.sleep(0.02)
                     if cause == "new":
                         await client.produce("t", b"a", partition=2)
                         await client.produce("t", b"b", partition=1)
@@ -101,7 +102,7 @@ async def test_a_worker_that_waits_gets_a_record_at_once_whether_it_is_new_or_fr
         assert [one["attempt"] for messages in got for one in messages] == [1, 1, 2, 2, 3, 3]
 
 
-async def test_an_empty_receive_that_waits_does_nothing() -> None:
+async def test_a_waiting_receive_on_an_empty_queue_does_no_work() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await receive(client, "lease_ms=100000")
@@ -111,8 +112,10 @@ async def test_an_empty_receive_that_waits_does_nothing() -> None:
         assert time.monotonic() - started >= 0.05 and client.node.broker.applied_index == before
 
 
-async def test_a_worker_whose_time_is_over_before_its_turn_gets_what_is_there(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a busy machine ``ayder work --drain`` could end too early."""
+async def test_a_receive_that_times_out_before_it_is_scheduled_still_gets_available_records(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise ``ayder work --drain`` could exit too early on a busy machine."""
     async with running() as client:
         await client.produce("t", b"0", b"1")
         assert values(await receive(client, "limit=1")) == ["0"]
@@ -128,7 +131,7 @@ async def test_a_worker_whose_time_is_over_before_its_turn_gets_what_is_there(mo
         assert values(got) == ["1"]
 
 
-async def test_what_is_no_receipt_is_refused() -> None:
+async def test_a_malformed_receipt_is_rejected() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         (mine,) = await receive(client)
@@ -142,7 +145,7 @@ async def test_what_is_no_receipt_is_refused() -> None:
         assert (twice["acked"], len(twice["refused"])) == (1, 1)
 
 
-async def test_limits_of_a_call_and_of_what_is_in_flight() -> None:
+async def test_request_and_in_flight_limits() -> None:
     async with running(topics__max_in_flight=3) as client:
         await client.produce("t", b"0", b"1", b"2", b"3")
         assert len(await receive(client, "limit=2")) == 2
@@ -158,7 +161,7 @@ async def test_limits_of_a_call_and_of_what_is_in_flight() -> None:
 
 
 # -- delays -------------------------------------------------------------------------------------------------------
-async def test_delayed_records_wait_and_others_go_on(clocks: Clocks) -> None:
+async def test_delayed_records_do_not_block_others(clocks: Clocks) -> None:
     async with running() as client:
         for value, query in ((b"later", "&deliver_after_ms=80"), (b"now", ""), (b"past", "&deliver_at=2001-01-01T00:00:00Z")):
             await client.post(f"/broker/topics/t/produce?partition=0{query}", value)
@@ -187,7 +190,7 @@ async def test_backoff_grows_with_the_attempts(clocks: Clocks) -> None:
         assert waits == {"partition": 0, "offset": 0, "attempt": 2, "state": "delayed", "ends_in_ms": 100_000}
 
 
-async def test_without_settings_a_record_that_always_fails_keeps_nobody_busy(clocks: Clocks) -> None:
+async def test_by_default_a_record_that_always_fails_does_not_keep_workers_busy(clocks: Clocks) -> None:
     async with running() as client:
         await client.produce("t", b"0")
         for waits_ms in (1000, 10_000, 60_000, 60_000):
@@ -199,17 +202,17 @@ async def test_without_settings_a_record_that_always_fails_keeps_nobody_busy(clo
 
 
 # -- order --------------------------------------------------------------------------------------------------------
-async def test_settings_hold_also_where_a_worker_comes_at_the_same_moment() -> None:
+async def test_settings_apply_even_if_a_worker_arrives_concurrently() -> None:
     async with running() as client:
         await client.produce("t", b"x")
-        for queue in (f"/broker/queue/t/g{number}" for number in range(8)):  # Trio draws who is first
+        for queue in (f"/broker/queue/t/g{number}" for number in range(8)):  # Trio schedules the two tasks in random order
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(client.call, "PUT", queue, {"backoff_ms": [5]})
                 nursery.start_soon(client.call, "POST", f"{queue}/receive")
             assert (await client.get(queue))["backoff_ms"] == [5]
 
 
-async def test_records_of_one_key_follow_each_other(clocks: Clocks) -> None:
+async def test_records_with_one_key_are_delivered_in_sequence(clocks: Clocks) -> None:
     async with running() as client:
         await keyed(client, ("a", "a1"), ("a", "a2"), ("b", "b1"), ("", "free"), ("", "free"), ("a", "a3"))
         await put(client, order="key")
@@ -225,7 +228,7 @@ async def test_records_of_one_key_follow_each_other(clocks: Clocks) -> None:
         assert values(await receive(client)) == ["a2"]
 
 
-async def test_a_partition_belongs_to_one_worker_while_that_is_active() -> None:
+async def test_a_partition_belongs_to_one_worker_while_that_worker_is_active() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 4})
         await put(client, order="partition")
@@ -246,7 +249,7 @@ async def test_a_partition_belongs_to_one_worker_while_that_is_active() -> None:
         assert (await client.get(QUEUE))["ready"] == 0
 
 
-async def test_a_partition_keeps_its_order_when_a_record_goes_back_or_its_worker_is_silent(clocks: Clocks) -> None:
+async def test_a_partition_keeps_its_order_after_a_nack_or_a_worker_timeout(clocks: Clocks) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await put(client, order="partition")
@@ -271,7 +274,7 @@ async def test_a_partition_keeps_its_order_when_a_record_goes_back_or_its_worker
 
 
 # -- dead letters -------------------------------------------------------------------------------------------------
-async def test_the_last_attempt_makes_a_dead_letter_that_can_come_back() -> None:
+async def test_the_last_failed_attempt_creates_a_dead_letter_that_can_be_redriven() -> None:
     async with running() as client:
         await keyed(client, ("k", "bad"), ("k", "worse"), ("k", "good"))
         reply = await put(client, max_attempts=2, dead_letter="t.dead", backoff_ms=[])
@@ -302,7 +305,7 @@ async def test_the_last_attempt_makes_a_dead_letter_that_can_come_back() -> None
         assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 1
 
 
-async def test_a_worker_that_never_answers_makes_dead_letters_too(clocks: Clocks) -> None:
+async def test_expired_leases_also_create_dead_letters(clocks: Clocks) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await put(client, max_attempts=1, dead_letter="t.dead")
@@ -314,7 +317,7 @@ async def test_a_worker_that_never_answers_makes_dead_letters_too(clocks: Clocks
         assert letter["headers"]["ayder-dead-attempts"] == "1" and "without an answer" in letter["headers"]["ayder-dead-reason"]
 
 
-async def test_without_its_topic_for_dead_letters_a_record_is_tried_on() -> None:
+async def test_a_record_is_redelivered_if_the_dead_letter_topic_is_missing() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await put(client, max_attempts=1, dead_letter="t.dead", backoff_ms=[])
@@ -323,8 +326,8 @@ async def test_without_its_topic_for_dead_letters_a_record_is_tried_on() -> None
         assert [one["attempt"] for one in await receive(client)] == [2]
 
 
-# -- the queue as a whole -----------------------------------------------------------------------------------------
-async def test_settings_that_cannot_be() -> None:
+# -- queue management -------------------------------------------------------------------------------------------
+async def test_invalid_settings_are_rejected() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await client.post("/broker/topics", {"name": "r", "storage": "rocket"})
@@ -337,7 +340,7 @@ async def test_settings_that_cannot_be() -> None:
         await put(client, backoff_ms=[5])
 
 
-async def test_plain_commits_wait_for_the_workers_and_a_reset_ends_their_leases() -> None:
+async def test_plain_commits_are_rejected_during_leases_and_a_reset_ends_the_leases() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         held = await receive(client, "limit=2")
@@ -364,7 +367,7 @@ async def test_purge_and_retention() -> None:
         assert values(await receive(client)) == ["4"]
 
 
-async def test_rights() -> None:
+async def test_scopes() -> None:
     toml = scoped_tokens(worker="consume:t", boss="consume:t,produce:t.dead", other="produce:t")
     async with running(toml) as client:
         await client.produce("t", b"0")
@@ -377,7 +380,7 @@ async def test_rights() -> None:
         await worker.post(f"{QUEUE}/redrive", ok=403)
 
 
-async def test_who_removes_the_group_removes_the_queue() -> None:
+async def test_deleting_the_group_deletes_the_queue() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await put(client, backoff_ms=[5])
@@ -401,7 +404,7 @@ async def test_records_that_are_not_in_memory_are_read_from_the_disk() -> None:
         assert {one["attempt"] for one in await receive(client, "limit=12")} == {2}
 
 
-async def test_one_request_acknowledges_and_gets_the_next(clocks: Clocks) -> None:
+async def test_one_request_acknowledges_and_receives(clocks: Clocks) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         (first,) = await receive(client, "limit=1")
@@ -419,7 +422,7 @@ async def test_one_request_acknowledges_and_gets_the_next(clocks: Clocks) -> Non
         assert await receive(client) == []
 
 
-async def test_what_is_acknowledged_with_a_receive_is_so_even_if_that_is_refused() -> None:
+async def test_a_receive_applies_valid_acknowledgements_even_if_others_are_rejected() -> None:
     async with running(topics__max_in_flight=2) as client:
         await client.produce("t", b"0", b"1", b"2")
         held = await receive(client)

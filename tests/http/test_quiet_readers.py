@@ -1,4 +1,4 @@
-"""Who waits for records or keys is not run while others get theirs: counted are the steps of the tasks that wait."""
+"""Tasks that wait for records or KV changes are not woken by unrelated writes. The tests count task steps."""
 
 from __future__ import annotations
 
@@ -53,7 +53,7 @@ def counted() -> Iterator[Counter[str]]:
 
 
 async def be_busy(client: Client) -> None:
-    """Other keys, other records, other commits."""
+    """Write unrelated keys, records and commits."""
     for number in range(5):
         await client.call("PUT", f"/kv/busy/{number}", b"v", ok=200)
         await client.post("/broker/topics/busy/produce?partition=0", b"r")
@@ -74,12 +74,12 @@ async def follow(client: Client, target: str, sent: list[bytes]) -> None:
 
 @pytest.fixture
 async def frozen(mock_clock: trio.testing.MockClock) -> None:
-    """Time does not pass, so that no heartbeat is due."""
+    """The clock is frozen, so no heartbeat is due."""
 
 
 @pytest.mark.usefixtures("frozen")
 @pytest.mark.parametrize("target", QUIET_POLLS)
-async def test_a_long_poll_sleeps_while_others_get_theirs(target: str) -> None:
+async def test_a_long_poll_is_not_woken_by_unrelated_writes(target: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "busy", "partitions": 2})
         await client.post("/broker/topics", {"name": "quiet", "partitions": 1})
@@ -94,7 +94,7 @@ async def test_a_long_poll_sleeps_while_others_get_theirs(target: str) -> None:
 
 @pytest.mark.usefixtures("frozen")
 @pytest.mark.parametrize("target", QUIET_STREAMS)
-async def test_a_stream_sleeps_while_others_get_theirs(target: str) -> None:
+async def test_a_stream_is_not_woken_by_unrelated_writes(target: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "busy", "partitions": 2})
         await client.post("/broker/topics", {"name": "quiet", "partitions": 1})
@@ -109,7 +109,7 @@ async def test_a_stream_sleeps_while_others_get_theirs(target: str) -> None:
             nursery.cancel_scope.cancel()
 
 
-async def test_a_continuous_query_sleeps_while_others_get_records(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_continuous_query_is_not_woken_by_unrelated_records(mock_clock: trio.testing.MockClock) -> None:
     def its_steps(steps: Counter[str]) -> int:
         return sum(count for name, count in steps.items() if "streams.continuous" in name)
 
@@ -131,8 +131,8 @@ async def test_a_continuous_query_sleeps_while_others_get_records(mock_clock: tr
         assert its_steps(steps) > 0
 
 
-async def test_a_late_change_is_found_without_looking_at_those_before_it(mock_clock: trio.testing.MockClock) -> None:
-    """What was examined while the keys were quiet: nothing, though the history no longer has it."""
+async def test_a_late_change_is_found_without_scanning_earlier_ones(mock_clock: trio.testing.MockClock) -> None:
+    """The watch does not rescan the unrelated changes made while it was idle, which the history no longer holds."""
     async with running(kv__history_revisions=10, kv__history_memory_bytes=0) as client:
         pages: list[dict[str, object]] = []
         sent: list[bytes] = []

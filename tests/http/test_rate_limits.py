@@ -1,4 +1,4 @@
-"""The bucket and the daily quota of a token, by a clock the test holds."""
+"""Per-token rate limits (token bucket) and daily quotas, under a fake clock."""
 
 import pytest
 
@@ -26,12 +26,12 @@ def test_a_token_without_limits_has_no_headers() -> None:
     assert RateLimiter().check(principal(), NOON) is None
 
 
-def test_switched_off_limits_neither_count_nor_show() -> None:
+def test_disabled_limits_neither_count_requests_nor_add_headers() -> None:
     limiter = RateLimiter(enabled=False)
     assert [limiter.check(principal(1, 1, 1), NOON) for _ in range(3)] == [None] * 3
 
 
-def test_the_bucket_lets_its_burst_through_and_then_its_rate() -> None:
+def test_the_bucket_allows_its_burst_and_then_its_rate() -> None:
     limiter, who = RateLimiter(), principal(rps=2, burst=3)
     shown = [dict(limiter.check(who, NOON) or ()) for _ in range(3)]
     assert [each[REMAINING] for each in shown] == [b"2", b"1", b"0"]
@@ -44,7 +44,7 @@ def test_the_bucket_lets_its_burst_through_and_then_its_rate() -> None:
     refused(limiter, who, NOON + 100)
 
 
-def test_a_refused_request_costs_nothing() -> None:
+def test_a_rejected_request_costs_nothing() -> None:
     limiter, who = RateLimiter(), principal(rps=1, burst=1, daily=2)
     limiter.check(who, NOON)
     for _ in range(50):
@@ -53,7 +53,7 @@ def test_a_refused_request_costs_nothing() -> None:
     assert refused(limiter, who, NOON + 2)["retry_after"] > 1
 
 
-def test_the_day_ends_at_utc_midnight() -> None:
+def test_the_quota_resets_at_utc_midnight() -> None:
     limiter, who = RateLimiter(), principal(rps=10, daily=1)
     limiter.check(who, NOON)
     facts = refused(limiter, who, NOON + 1.5)
@@ -63,12 +63,12 @@ def test_the_day_ends_at_utc_midnight() -> None:
     assert limiter.check(who, midnight) is not None
 
 
-def test_a_quota_alone_shows_itself_in_the_headers() -> None:
+def test_a_quota_without_a_rate_limit_appears_in_the_headers() -> None:
     shown = dict(RateLimiter().check(principal(daily=5), NOON) or ())
     assert shown == {LIMIT: b"5", REMAINING: b"4", RESET: b"%d" % (NOON + 43_200)}
 
 
-def test_a_clock_that_goes_back_refills_nothing_and_gives_no_second_quota() -> None:
+def test_a_clock_that_goes_back_neither_refills_the_bucket_nor_resets_the_quota() -> None:
     limiter, who = RateLimiter(), principal(rps=1, burst=1, daily=2)
     limiter.check(who, NOON)
     refused(limiter, who, NOON - 86_400)
@@ -83,7 +83,7 @@ def test_tokens_do_not_share_their_buckets() -> None:
     refused(limiter, Principal("a", ("*",), 1, 1), NOON)
 
 
-async def test_a_limited_token_sees_the_headers_on_answers_and_refusals() -> None:
+async def test_a_limited_token_gets_the_headers_on_successes_and_errors() -> None:
     toml = scoped_tokens(slow="*") + "\nrequests_per_second = 1\nburst = 2\ndaily = 2"
     async with running(toml) as client:
         slow = client.holding("slow")

@@ -9,13 +9,13 @@ from tests.support.in_process import scoped_tokens
 
 
 def ask(line: str, body: bytes = b"", *lines: str) -> tuple[bytes, int]:
-    """One request, and how many answers it has."""
+    """Return a step that sends one request and expects the given number of responses."""
     length = [f"Content-Length: {len(body)}"] if body or line.startswith(("POST", "PUT")) else []
     return "\r\n".join([f"{line} HTTP/1.1", "Host: localhost", AUTH, *lines, *length, "", ""]).encode() + body, 1
 
 
 def together(*steps: tuple[bytes, int]) -> tuple[bytes, int]:
-    """Requests in one piece."""
+    """Return a step that sends several requests in one write."""
     return b"".join(sent for sent, _ in steps), sum(answers for _, answers in steps)
 
 

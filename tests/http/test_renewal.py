@@ -1,4 +1,4 @@
-"""Tokens and certificates that are renewed while the node runs. Files are looked at when a test says so, not when time passes."""
+"""Reloading tokens and certificates on a running node. The tests trigger each file check instead of waiting for a timer."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ from tests.support.in_process import Client
 
 @attrs.define
 class Place:
-    """A node with a settings file, its server, and what renews its tokens."""
+    """A node with a settings file, its HTTP server and its credential reloader."""
 
     client: Client
     server: HttpServer
@@ -81,8 +81,8 @@ async def test_a_new_token_works_and_a_removed_one_does_not(tmp_path: Path) -> N
         assert (await node.client.call("GET", "/broker/topics")).status == 401
 
 
-async def test_a_connection_that_repeats_its_request_is_refused_at_the_next_one(tmp_path: Path) -> None:
-    """Rights are remembered for a head that comes again, and bare records take a way that looks at no head at all."""
+async def test_a_repeated_request_on_an_open_connection_is_rejected_after_revocation(tmp_path: Path) -> None:
+    """Authorisation is cached for repeated request heads, and a reload must invalidate that cache."""
     request = b"POST /broker/topics/t/produce HTTP/1.1\r\nHost: a\r\nAuthorization: Bearer old\r\nContent-Length: 1\r\n\r\nv"
     async with place(tmp_path) as node, await connect(node.server) as stream:
         for status in (200, 200, 200):
@@ -98,7 +98,7 @@ async def test_a_connection_that_repeats_its_request_is_refused_at_the_next_one(
         assert (await node.client.get("/broker/topics/t"))["partitions"][0]["high_watermark"] == 4
 
 
-async def test_an_event_stream_ends_with_its_token_and_others_go_on(tmp_path: Path) -> None:
+async def test_an_event_stream_ends_when_its_token_is_revoked_and_others_continue(tmp_path: Path) -> None:
     async with place(tmp_path) as node, trio.open_nursery() as nursery:
         subscribers = []
         for token in ("old", "other"):
@@ -122,7 +122,7 @@ async def test_an_event_stream_ends_with_its_token_and_others_go_on(tmp_path: Pa
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stream_that_was_allowed_and_begins_too_late_ends_at_once(tmp_path: Path) -> None:
+async def test_a_stream_revoked_between_authorisation_and_start_ends_immediately(tmp_path: Path) -> None:
     async with place(tmp_path) as node:
         response = await node.client.ask("GET", "/broker/consume/t/g/0", headers=EVENT_STREAM)
         await node.accept("other")
@@ -133,7 +133,7 @@ async def test_a_stream_that_was_allowed_and_begins_too_late_ends_at_once(tmp_pa
         assert subscriber.events[-1]["event"] == "end"
 
 
-async def test_a_file_that_cannot_be_used_changes_nothing_and_is_said(tmp_path: Path) -> None:
+async def test_an_invalid_file_changes_nothing_and_is_reported(tmp_path: Path) -> None:
     async with place(tmp_path) as node:
         for mistake in ("[auth", "[http]\nprot = 1\n", '[[auth.tokens]]\nname = "x"\nsha256 = "abc"\n'):
             await node.accept("new", more=mistake)
@@ -146,7 +146,7 @@ async def test_a_file_that_cannot_be_used_changes_nothing_and_is_said(tmp_path: 
         assert not (await node.client.holding("new").get("/ready")).get("warnings")
 
 
-async def test_other_settings_wait_for_the_next_start(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_other_settings_need_a_restart(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async with place(tmp_path) as node:
         await node.accept("old", more="[topics]\ndefault_partitions = 3\n")
         assert [record.__dict__["settings"] for record in caplog.records if "next start" in record.message] == [
@@ -155,7 +155,7 @@ async def test_other_settings_wait_for_the_next_start(tmp_path: Path, caplog: py
         assert (await node.client.post("/broker/topics", {"name": "u"}))["partitions"] == 8
 
 
-# -- the certificate for clients --------------------------------------------------------------------------------------
+# -- the HTTP certificate ---------------------------------------------------------------------------------------
 def write(folder: Path, authority: trustme.CA, name: str, **dates: datetime) -> tuple[Path, Path]:
     issued = authority.issue_cert("localhost", common_name=name, **dates)
     issued.cert_chain_pems[0].write_to_path(folder / "certificate.pem")
@@ -163,7 +163,7 @@ def write(folder: Path, authority: trustme.CA, name: str, **dates: datetime) -> 
     return folder / "certificate.pem", folder / "key.pem"
 
 
-async def test_new_connections_get_the_new_certificate_and_open_ones_go_on(tmp_path: Path) -> None:
+async def test_new_connections_get_the_new_certificate_and_open_ones_continue(tmp_path: Path) -> None:
     authority, metrics = trustme.CA(), Metrics()
     certificate, key = write(tmp_path, authority, "first")
     trusting = ssl.create_default_context()
@@ -196,7 +196,7 @@ async def test_new_connections_get_the_new_certificate_and_open_ones_go_on(tmp_p
         before = key.read_bytes()
         write(tmp_path, authority, "third")
         kept, third = key.read_bytes(), certificate.read_bytes()
-        key.write_bytes(before)  # of another certificate, as between two steps of a copy
+        key.write_bytes(before)  # from another certificate, as if the files were only partly copied
         await renewals.look()
         assert "cannot be used" in renewals.warnings()[0]
         assert await name_seen(server) == "second"
@@ -213,7 +213,7 @@ async def test_new_connections_get_the_new_certificate_and_open_ones_go_on(tmp_p
         await trio.aclose_forcefully(open_one)
 
 
-# -- the certificate between nodes ------------------------------------------------------------------------------------
+# -- the peer certificate ---------------------------------------------------------------------------------------
 def peer_files(folder: Path, name: str, authority: trustme.CA, *trusted: trustme.CA) -> PeerTls:
     folder.mkdir(exist_ok=True)
     for number, one in enumerate((authority, *trusted)):
@@ -224,8 +224,8 @@ def peer_files(folder: Path, name: str, authority: trustme.CA, *trusted: trustme
     return PeerTls(ca=str(folder / "ca.pem"), certificate=str(folder / "certificate.pem"), key=str(folder / "key.pem"))
 
 
-async def test_the_authority_between_nodes_changes_without_losing_a_connection(tmp_path: Path, nursery: trio.Nursery) -> None:
-    """As the manual says: both authorities everywhere, then the new certificates, then only the new authority."""
+async def test_the_peer_ca_is_rotated_without_losing_a_connection(tmp_path: Path, nursery: trio.Nursery) -> None:
+    """Follows the manual: trust both CAs on every node, install the new certificates, then trust only the new CA."""
     old, new = trustme.CA(), trustme.CA()
     metrics, renewals = Metrics(), Renewals(Metrics())
     nodes = [Peer(name, tls=peer_files(tmp_path / name, name, old)) for name in ("a", "b")]
@@ -244,7 +244,7 @@ async def test_the_authority_between_nodes_changes_without_losing_a_connection(t
     assert metrics.sample(Sample()).gauges["ayder_peer_certificate_expires_seconds"] > 1_700_000_000
 
 
-async def test_a_certificate_that_peers_would_refuse_is_not_used(tmp_path: Path, nursery: trio.Nursery) -> None:
+async def test_a_certificate_that_peers_would_reject_is_not_used(tmp_path: Path, nursery: trio.Nursery) -> None:
     authority = trustme.CA()
     node = Peer("a", tls=peer_files(tmp_path / "a", "a", authority))
     renewals = Renewals(Metrics())
@@ -262,10 +262,10 @@ async def test_a_certificate_that_peers_would_refuse_is_not_used(tmp_path: Path,
 
 
 # -- hypercorn --------------------------------------------------------------------------------------------------------
-async def test_hypercorn_renews_tokens_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tokens_are_also_reloaded_under_hypercorn(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AYDER_CONFIG", str(tmp_path / "ayder.toml"))
     monkeypatch.setenv("AYDER_STORAGE__DATA_DIR", str(tmp_path / "data"))
-    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the launch puts its own there
+    monkeypatch.setattr(logging.getLogger(), "handlers", [])  # the ASGI launcher installs its own
     (tmp_path / "ayder.toml").write_text(settings("old"))
     async with asgi._open_real_node() as (served, _):
         assert isinstance(served, ServedNode)
@@ -280,7 +280,7 @@ async def test_hypercorn_renews_tokens_too(tmp_path: Path, monkeypatch: pytest.M
 
 # -- SIGHUP -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize(("had", "has", "stops"), [(False, False, False), (True, True, False), (True, False, True)])
-async def test_a_hang_up_renews_unless_the_terminal_is_gone(
+async def test_sighup_reloads_unless_the_terminal_has_closed(
     had: bool, has: bool, stops: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def received() -> AsyncIterator[int]:

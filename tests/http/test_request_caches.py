@@ -191,7 +191,7 @@ async def test_cached_and_uncached_requests_get_the_same_route_rights_limits_and
     assert hits["template"] > 250 and hits["cached"] > 50 and not no_hits.total()
 
 
-# -- what a memo may depend on ------------------------------------------------------------------------------------------
+# -- cache keys -------------------------------------------------------------------------------------------------
 class WatchedHeaders(dict[bytes, bytes]):
     """Records the headers whose values are read."""
 

@@ -1,4 +1,4 @@
-"""Retention and delete-before over HTTP."""
+"""The retention and delete-before endpoints."""
 
 import pytest
 import trio
@@ -23,7 +23,7 @@ def before(offset: int, **fields: object) -> dict[str, object]:
 
 
 # -- delete-before ------------------------------------------------------------------------------------------------
-async def test_records_below_the_floor_go_and_are_counted_exactly() -> None:
+async def test_records_before_the_offset_are_deleted_and_counted_exactly() -> None:
     async with running() as client:
         await client.produce("t", *(b"x" * size for size in (1, 20, 300, 4000)))
         reply = await client.post("/broker/delete-before", before(3))
@@ -33,7 +33,7 @@ async def test_records_below_the_floor_go_and_are_counted_exactly() -> None:
         assert [message["offset"] for message in page["messages"]] == [3] and page["log_start_offset"] == 3
 
 
-async def test_a_floor_never_comes_down() -> None:
+async def test_the_start_offset_never_decreases() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         await client.post("/broker/delete-before", before(2))
@@ -43,7 +43,7 @@ async def test_a_floor_never_comes_down() -> None:
         assert await bounds(client) == (2, 3, 1)
 
 
-async def test_everything_may_go_and_offsets_go_on() -> None:
+async def test_offsets_continue_after_all_records_are_deleted() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         assert (await client.post("/broker/delete-before", before(2)))["freed_bytes"] == 2
@@ -52,7 +52,7 @@ async def test_everything_may_go_and_offsets_go_on() -> None:
         assert [(message["offset"], message["value"]) for message in page["messages"]] == [(2, "new")]
 
 
-async def test_keys_count_as_bytes() -> None:
+async def test_record_keys_count_towards_freed_bytes() -> None:
     async with running() as client:
         for key in ("aaaa", "bb"):
             await client.call("POST", f"/broker/topics/t/produce?partition=0&key={key}", b"123", ok=200)
@@ -61,7 +61,7 @@ async def test_keys_count_as_bytes() -> None:
 
 
 @pytest.mark.parametrize("offset", [3, 1 << 31, (1 << 63) - 1])
-async def test_a_floor_beyond_the_end_is_409_and_hides_nothing(offset: int) -> None:
+async def test_an_offset_beyond_the_end_is_409_and_deletes_nothing(offset: int) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         refused = await client.post("/broker/delete-before", before(offset), ok=409)
@@ -78,14 +78,14 @@ async def test_a_floor_beyond_the_end_is_409_and_hides_nothing(offset: int) -> N
         before(1, force=True), before(1, topic=""), before(1, topic="*"), before(1, topic=None),
     ],
 )  # fmt: skip
-async def test_a_malformed_floor_is_400_and_hides_nothing(body: object) -> None:
+async def test_a_malformed_offset_is_400_and_deletes_nothing(body: object) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         assert (await client.call("POST", "/broker/delete-before", body)).status == 400
         assert await bounds(client) == (0, 2, 2)
 
 
-async def test_a_floor_where_nothing_is_is_404() -> None:
+async def test_a_missing_topic_or_partition_is_404() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         assert (await client.post("/broker/delete-before", before(0, topic="none"), ok=404))["error"] == "topic_not_found"
@@ -93,7 +93,7 @@ async def test_a_floor_where_nothing_is_is_404() -> None:
 
 
 # -- retention ----------------------------------------------------------------------------------------------------
-async def test_the_reply_has_the_old_shape() -> None:
+async def test_the_response_has_the_legacy_format() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         ask, size = "/broker/retention", "sealed_bytes_after"
@@ -105,7 +105,7 @@ async def test_the_reply_has_the_old_shape() -> None:
         assert (none["ttl_applied"], none["size_applied"]) == (False, False)
 
 
-async def test_a_policy_set_in_part_keeps_the_rest_and_zero_switches_off() -> None:
+async def test_a_partial_update_keeps_other_limits_and_zero_disables_one() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         await client.post("/broker/retention", {"topic": "t", "ttl_ms": 7_200_000, "max_bytes": 1000})
@@ -125,7 +125,7 @@ async def test_numbers_have_64_bits() -> None:
 
 
 @pytest.mark.parametrize("everyone", [{}, {"topic": "*"}])
-async def test_a_default_holds_for_topics_that_say_nothing_now_and_later(everyone: dict[str, object]) -> None:
+async def test_the_default_applies_to_existing_and_future_topics_without_a_policy(everyone: dict[str, object]) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "early"})
         await client.post("/broker/topics", {"name": "own", "retention": {"max_bytes": 7}})
@@ -134,14 +134,14 @@ async def test_a_default_holds_for_topics_that_say_nothing_now_and_later(everyon
         assert [await policy(client, name) for name in ("early", "late", "own")] == [(0, 5000), (0, 5000), (0, 7)]
 
 
-async def test_one_partition_may_differ() -> None:
+async def test_a_partition_can_have_its_own_policy() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2, "retention": {"ttl_ms": 3_600_000}})
         await client.post("/broker/retention", {"topic": "t", "partition": 1, "max_bytes": 9})
         assert [await policy(client, "t", number) for number in (0, 1)] == [(3_600_000, 0), (3_600_000, 9)]
 
 
-async def test_a_partition_that_is_not_there_never_means_all() -> None:
+async def test_an_unknown_partition_never_selects_all_partitions() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         refused = await client.post("/broker/retention", {"topic": "t", "partition": 2, "max_bytes": 1}, ok=404)
@@ -176,7 +176,7 @@ async def test_a_malformed_policy_is_400_and_changes_nothing(body: object) -> No
         assert await policy(client, "t") == (0, 0)
 
 
-async def test_a_size_limit_keeps_the_newest_that_fit(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_size_limit_keeps_the_newest_records_that_fit(mock_clock: trio.testing.MockClock) -> None:
     async with running() as client:
         await client.produce("t", *(b"%010d" % number for number in range(1000)))
         await client.post("/broker/retention", {"topic": "t", "max_bytes": 30})
@@ -186,7 +186,7 @@ async def test_a_size_limit_keeps_the_newest_that_fit(mock_clock: trio.testing.M
         assert await bounds(client) == (997, 1000, 30)
 
 
-async def test_the_one_shot_collection_loses_nothing_that_is_kept() -> None:
+async def test_one_shot_log_cleaning_loses_no_retained_record() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 0})
@@ -197,8 +197,8 @@ async def test_the_one_shot_collection_loses_nothing_that_is_kept() -> None:
         assert page["committed_offset"] == 0 and [message["value"] for message in page["messages"]] == ["1", "2"]
 
 
-async def test_every_partition_gets_its_turn(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Where many have a limit, the event loop serves others in between."""
+async def test_retention_reaches_every_partition(monkeypatch: pytest.MonkeyPatch) -> None:
+    """When many partitions have a limit, retention yields to the event loop between them."""
     monkeypatch.setattr(enforcer, "_LOOKED_AT_IN_ONE_TURN", 2)
     async with running(topics__retention_check_ms=3_600_000) as client:
         await client.post("/broker/topics", {"name": "free", "partitions": 2})

@@ -1,4 +1,4 @@
-"""Removing a token or one of its scopes ends the requests that wait with it, and leases nothing to them."""
+"""Revoking a token or one of its scopes ends its waiting requests, and leases no records to them."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ async def settled(client: Client) -> None:
     ],
     ids=["removed", "narrowed", "still allowed", "widened", "unchanged", "closed", "moved", "opened"],
 )
-async def test_long_polls_end_when_rights_are_taken_away(token: str, after: dict, status: int) -> None:
+async def test_long_polls_end_when_access_is_revoked(token: str, after: dict, status: int) -> None:
     replies: list[Reply] = []
     async with running(scoped_tokens(), topics__default_partitions=1) as client:
         grant(client, user=(*SCOPES, "produce:t"), anonymous=SCOPES)
@@ -119,7 +119,7 @@ async def test_a_write_that_has_begun_reports_its_outcome() -> None:
         assert (await response_of(answer)).status == 200
 
 
-async def test_a_token_removed_while_the_body_arrives_is_refused() -> None:
+async def test_a_token_removed_while_the_body_arrives_is_rejected() -> None:
     async with running(scoped_tokens(user="produce")) as client:
         request = Request("POST", b"/broker/topics/t/produce", b"", {b"authorization": b"Bearer user"}, b"value")
         assert isinstance(client.application.open(request), int)

@@ -1,4 +1,4 @@
-"""Rocket topics over HTTP: what RK-1 to RK-5 promise, by number, and what the other calls say about them."""
+"""Rocket topics over HTTP: the guarantees RK-1 to RK-5, and how the other endpoints treat these topics."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ CLAIMS = {"batch_id": 0, "sealed": False, "durable": False, "mode": "rocket", "s
 
 
 async def rocket(client: Client, name: str = "r", partitions: int = 1, **more: object) -> str:
-    """Create a rocket topic; returns its epoch."""
+    """Create a rocket topic and return its epoch."""
     await client.post("/broker/topics", {"name": name, "partitions": partitions, "storage": "rocket", **more})
     return str((await client.get(f"/broker/topics/{name}"))["epoch"])
 
@@ -38,12 +38,12 @@ async def append(client: Client, value: bytes = b"v", query: str = "partition=0"
 
 
 def restart(client: Client) -> None:
-    """As if this node had been elected anew: the term moves, and so does what memory held."""
+    """Simulate a re-election of this node: the term advances and in-memory records are lost."""
     client.node.driver.consensus.current_term += 1
 
 
-# -- receipts -----------------------------------------------------------------------------------------------------
-async def test_rk3_every_receipt_says_that_nothing_is_durable() -> None:
+# -- produce responses ------------------------------------------------------------------------------------------
+async def test_rk3_every_response_reports_that_nothing_is_durable() -> None:
     async with running() as client:
         epoch = await rocket(client, partitions=2)
         one = await append(client)
@@ -63,7 +63,7 @@ async def test_rk3_every_receipt_says_that_nothing_is_durable() -> None:
         assert typed == lines | {"first_offset": 4}
 
 
-async def test_a_receipt_adds_what_was_asked_for() -> None:
+async def test_a_response_includes_the_requested_optional_fields() -> None:
     async with running() as client:
         await rocket(client)
         said = await append(client, query="partition=0&timing=1&receipt=1")
@@ -73,7 +73,7 @@ async def test_a_receipt_adds_what_was_asked_for() -> None:
 
 @pytest.mark.parametrize("level", ["leader", "majority", "all"])
 @pytest.mark.parametrize("path", ["produce", "produce-ndjson"])
-async def test_rk3_copies_on_disks_cannot_be_asked_of_memory(path: str, level: str) -> None:
+async def test_rk3_a_durable_ack_level_is_rejected(path: str, level: str) -> None:
     async with running() as client:
         await rocket(client)
         refused = await client.post(f"/broker/topics/r/{path}?ack={level}", b"v", ok=400)
@@ -81,7 +81,7 @@ async def test_rk3_copies_on_disks_cannot_be_asked_of_memory(path: str, level: s
         assert (await client.get("/broker/topics/r"))["partitions"][0]["high_watermark"] == 0
 
 
-async def test_partitions_are_chosen_as_in_the_log() -> None:
+async def test_partitions_are_chosen_as_for_sealed_topics() -> None:
     async with running() as client:
         await rocket(client, "r", 8)
         await client.post("/broker/topics", {"name": "s", "partitions": 8})
@@ -95,7 +95,7 @@ async def test_partitions_are_chosen_as_in_the_log() -> None:
 
 
 # -- reading ------------------------------------------------------------------------------------------------------
-async def test_pages_come_in_every_format_with_the_epoch_beside_them() -> None:
+async def test_pages_include_the_epoch_in_every_format() -> None:
     async with running() as client:
         epoch = await rocket(client)
         await append(client, b"one", "partition=0&key=k", ayder_header_h="1")
@@ -117,7 +117,7 @@ async def test_pages_come_in_every_format_with_the_epoch_beside_them() -> None:
 
 
 def binary_values(body: bytes) -> list[bytes]:
-    """Values of binary frames without headers and own timestamps, as docs/reference/http/README.md says to read them."""
+    """Decode the values of binary frames without headers or timestamps, following docs/reference/http/README.md."""
     values, at = [], 0
     while at < len(body):
         length, _, _, _, count, flags, gap, _, start, _, _ = struct.unpack_from("<IIQqIBBHIII", body, at)
@@ -132,7 +132,7 @@ def binary_values(body: bytes) -> list[bytes]:
     return values
 
 
-async def test_a_reader_starts_at_a_time() -> None:
+async def test_a_reader_starts_at_a_timestamp() -> None:
     async with running() as client:
         await rocket(client)
         await append(client)
@@ -140,7 +140,7 @@ async def test_a_reader_starts_at_a_time() -> None:
         assert (await client.get("/broker/topics/r/0/records?from=time:2100-01-01T00:00:00Z"))["count"] == 0
 
 
-async def test_a_long_poll_is_answered_when_something_comes(nursery: trio.Nursery) -> None:
+async def test_a_long_poll_returns_when_a_record_arrives(nursery: trio.Nursery) -> None:
     async with running() as client:
         epoch = await rocket(client)
         seen: list[Any] = []
@@ -157,7 +157,7 @@ async def test_a_long_poll_is_answered_when_something_comes(nursery: trio.Nurser
 
 
 async def until(condition: Any) -> None:
-    """The bound is for a test that fails."""
+    """The timeout only keeps a failing test from hanging."""
     with trio.fail_after(30):
         while not condition():
             await trio.testing.wait_all_tasks_blocked()
@@ -183,7 +183,7 @@ class Stream:
 
     @property
     def events(self) -> list[tuple[str, str, dict[str, Any]]]:
-        """(event, id, data) of each."""
+        """Return ``(event, id, data)`` for each event."""
         found = []
         for block in self.data.decode().split("\n\n"):
             fields = dict(line.split(": ", 1) for line in block.splitlines() if not line.startswith(":"))
@@ -199,7 +199,7 @@ async def tail(client: Client, nursery: trio.Nursery, last_event_id: str = "", q
     return Stream(nursery, response)
 
 
-async def test_rk2_a_tail_names_the_epoch_in_its_ids_and_resumes_only_there(nursery: trio.Nursery) -> None:
+async def test_rk2_tail_event_ids_include_the_epoch_and_resume_only_within_it(nursery: trio.Nursery) -> None:
     async with running() as client:
         epoch = await rocket(client)
         for value in (b"a", b"b"):
@@ -226,7 +226,7 @@ async def test_rk2_a_tail_names_the_epoch_in_its_ids_and_resumes_only_there(nurs
 
 
 # -- epochs -------------------------------------------------------------------------------------------------------
-async def test_rk2_a_new_epoch_begins_empty_and_the_old_one_is_refused() -> None:
+async def test_rk2_a_new_epoch_begins_empty_and_the_old_one_is_rejected() -> None:
     async with running() as client:
         old = await rocket(client)
         await append(client, query=f"partition=0&epoch={old}")
@@ -247,7 +247,7 @@ async def test_rk2_a_new_epoch_begins_empty_and_the_old_one_is_refused() -> None
         assert client.node.rocket.epochs == 2
 
 
-async def test_rk2_a_poll_that_outlives_its_epoch_is_told(nursery: trio.Nursery) -> None:
+async def test_rk2_a_poll_that_outlives_its_epoch_gets_an_error(nursery: trio.Nursery) -> None:
     async with running() as client:
         await rocket(client)
         seen: list[Any] = []
@@ -263,7 +263,7 @@ async def test_rk2_a_poll_that_outlives_its_epoch_is_told(nursery: trio.Nursery)
         assert seen[0]["error"] == "epoch_changed"
 
 
-async def test_rk2_a_topic_created_again_is_another_epoch() -> None:
+async def test_rk2_a_recreated_topic_has_a_new_epoch() -> None:
     async with running() as client:
         old = await rocket(client)
         await append(client)
@@ -275,7 +275,7 @@ async def test_rk2_a_topic_created_again_is_another_epoch() -> None:
         assert (await client.post(f"/broker/topics/s/produce?epoch={old}", b"v", ok=409))["error"] == "epoch_changed"
 
 
-async def test_rk2_two_nodes_never_draw_one_name() -> None:
+async def test_rk2_two_nodes_never_generate_the_same_epoch() -> None:
     names = set()
     for _ in range(3):
         async with running() as client:
@@ -283,8 +283,8 @@ async def test_rk2_two_nodes_never_draw_one_name() -> None:
     assert len(names) == 3
 
 
-# -- what never enters the log ------------------------------------------------------------------------------------
-async def test_rk1_only_the_topic_itself_enters_the_log() -> None:
+# -- the log ----------------------------------------------------------------------------------------------------
+async def test_rk1_only_topic_metadata_is_logged() -> None:
     async with running() as client:
         await rocket(client)
         before = client.node.broker.store.last_index
@@ -306,7 +306,7 @@ async def test_rk1_only_the_topic_itself_enters_the_log() -> None:
 
 
 # -- memory -------------------------------------------------------------------------------------------------------
-async def test_rk4_full_memory_is_429_and_sealed_topics_go_on() -> None:
+async def test_rk4_full_memory_is_429_and_sealed_topics_keep_working() -> None:
     async with running(topics__rocket_memory_bytes=65536) as client:
         await rocket(client)
         await client.post("/broker/topics", {"name": "s", "partitions": 1})
@@ -326,7 +326,7 @@ async def test_rk4_full_memory_is_429_and_sealed_topics_go_on() -> None:
         assert "ayder_rocket_refused_total 1.0" in text and "ayder_rocket_memory_limit_bytes 65536.0" in text
 
 
-async def test_a_rocket_topic_that_keeps_little_drops_its_oldest() -> None:
+async def test_a_rocket_topic_with_a_size_limit_drops_its_oldest_records() -> None:
     async with running() as client:
         await rocket(client, retention={"max_bytes": 100})
         for at in range(50):
@@ -342,7 +342,7 @@ async def test_a_rocket_topic_that_keeps_little_drops_its_oldest() -> None:
         assert described["retention"] == {"ttl_ms": 0, "max_bytes": 30}
 
 
-async def test_a_rocket_topic_forgets_what_is_old() -> None:
+async def test_a_rocket_topic_expires_old_records() -> None:
     async with running() as client:
         await rocket(client, retention={"ttl_ms": 1})
         await append(client)
@@ -366,13 +366,13 @@ async def test_rk5_a_topic_never_changes_its_storage() -> None:
         assert [(one["topic"], one["storage"]) for one in listed] == [("r", "rocket"), ("s", "sealed")]
 
 
-async def test_a_write_mode_means_nothing_to_a_rocket_topic() -> None:
+async def test_a_rocket_topic_ignores_the_write_mode() -> None:
     async with running() as client:
         body = {"name": "r", "storage": "rocket", "write_mode": "sync-all"}
         assert (await client.post("/broker/topics", body, ok=400))["parameter"] == "write_mode"
 
 
-async def test_rocket_can_be_what_topics_are_by_default() -> None:
+async def test_rocket_can_be_the_default_storage() -> None:
     async with running(topics__default_storage="rocket") as client:
         first = await client.post("/broker/topics/fresh/produce", b"v")
         assert first["mode"] == "rocket" and first["offset"] == 0
@@ -380,7 +380,7 @@ async def test_rocket_can_be_what_topics_are_by_default() -> None:
         assert (await client.post("/broker/topics/s/produce", b"v"))["mode"] == "memory"
 
 
-async def test_groups_commit_in_memory_and_read_on_behind() -> None:
+async def test_groups_commit_in_memory_and_resume_after_the_commit() -> None:
     async with running() as client:
         epoch = await rocket(client)
         await client.produce("r", b"a", b"b", b"c")
@@ -406,7 +406,7 @@ async def test_groups_commit_in_memory_and_read_on_behind() -> None:
         assert (await client.get("/broker/groups"))["groups"] == [{"group": "g", "partitions": 2}]
 
 
-async def test_a_retry_with_a_key_has_one_effect_while_the_epoch_holds() -> None:
+async def test_a_retry_with_an_idempotency_key_is_deduplicated_within_the_epoch() -> None:
     async with running() as client:
         await rocket(client)
         first = await append(client, b"v", "partition=0&idempotency_key=k")
@@ -419,7 +419,7 @@ async def test_a_retry_with_a_key_has_one_effect_while_the_epoch_holds() -> None
         assert (await client.get("/broker/topics/r"))["partitions"][0]["high_watermark"] == 3
 
 
-async def test_durable_latency_counts_nothing_of_rocket_topics() -> None:
+async def test_durable_latency_excludes_rocket_topics() -> None:
     async with running() as client:
         await rocket(client)
         await append(client)
@@ -431,7 +431,7 @@ async def test_durable_latency_counts_nothing_of_rocket_topics() -> None:
         assert 'ayder_topic_records_in_total{topic="r"} 1.0' in text
 
 
-async def test_rk4_while_the_log_is_at_work_many_answers_wait_and_a_few_do_not(
+async def test_rk4_a_busy_log_delays_large_groups_of_responses_but_not_small_ones(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     poller, released = Poller(), list[float]()

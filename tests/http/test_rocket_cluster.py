@@ -14,7 +14,7 @@ RECORDS = "/broker/topics/r/0/records"
 
 
 async def begin(cluster: Cluster) -> str:
-    """A rocket topic with a record and a commit; returns its epoch."""
+    """Create a rocket topic with one record and one commit, and return its epoch."""
     leader = cluster.leader
     await leader.post("/broker/topics", {"name": "r", "partitions": 1, "storage": "rocket"})
     epoch = (await leader.post(PRODUCE, b"first"))["epoch"]
@@ -24,14 +24,14 @@ async def begin(cluster: Cluster) -> str:
 
 
 async def hand_over(cluster: Cluster) -> Client:
-    """Another node leads."""
+    """Transfer leadership to another node."""
     old = cluster.leader
     await old.post("/ha/transfer", {"node_id": name_of(cluster.followers[0])})
     await until(lambda: not old.node.driver.ready)
     return await cluster.settle()
 
 
-async def test_followers_hold_nothing_and_send_their_clients_to_the_leader() -> None:
+async def test_followers_store_nothing_and_redirect_to_the_leader() -> None:
     async with three_nodes() as cluster:
         epoch = await begin(cluster)
         for follower in cluster.followers:
@@ -62,7 +62,7 @@ async def test_rk2_a_change_of_leader_begins_a_new_epoch() -> None:
         assert (await leader.post(PRODUCE, b"second"))["offset"] == 0
 
 
-async def test_rk2_who_leads_again_does_not_take_up_its_old_epoch() -> None:
+async def test_rk2_a_reelected_leader_does_not_resume_its_old_epoch() -> None:
     async with three_nodes() as cluster:
         first, epoch = cluster.leader, await begin(cluster)
         await hand_over(cluster)
@@ -74,7 +74,7 @@ async def test_rk2_who_leads_again_does_not_take_up_its_old_epoch() -> None:
         assert (await first.get(RECORDS))["high_watermark"] == 0
 
 
-async def test_rk2_a_poll_on_a_leader_that_is_deposed_is_told(nursery: trio.Nursery) -> None:
+async def test_rk2_a_poll_on_a_deposed_leader_gets_an_error(nursery: trio.Nursery) -> None:
     async with three_nodes() as cluster:
         await begin(cluster)
         seen: list[Any] = []

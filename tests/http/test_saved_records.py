@@ -1,4 +1,4 @@
-"""Files as people save and send them: one table, and every form in which it arrives as a batch."""
+"""Producing from files: one table of records, in every format and text encoding that a batch may have."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.in_process import running
 RECORDS = [{"n": 1, "city": "Zürich"}, {"n": 2, "tags": [{"a": "}{"}]}]
 LINES = "".join(json.dumps(one, ensure_ascii=False) + "\n" for one in RECORDS)
 FORM, JSON, NDJSON = b"application/x-www-form-urlencoded", b"application/json", b"application/x-ndjson"
-"""The first is what curl says unless it is told otherwise."""
+"""The first content type is curl's default."""
 
 
 def values(body: bytes, content_type: bytes = b"", most: int = 100) -> list[bytes]:
@@ -43,11 +43,11 @@ def records(body: bytes, content_type: bytes = b"") -> list[Any]:
     ],
     ids=["lines", "no last line feed", "empty lines", "pretty array", "a line an element", "pretty objects"],
 )
-def test_a_file_gives_its_records_however_it_was_saved(text: str, end: str, encoding: str, content_type: bytes) -> None:
+def test_a_file_yields_the_same_records_in_every_encoding(text: str, end: str, encoding: str, content_type: bytes) -> None:
     assert records(text.replace("\n", end).encode(encoding), content_type) == RECORDS
 
 
-def test_what_curl_leaves_of_a_file() -> None:
+def test_a_file_sent_with_curl_data() -> None:
     """``curl -d @FILE`` removes CR, LF and zero bytes."""
     assert records(LINES.replace("\n", "").encode(), FORM) == RECORDS
     assert records(json.dumps(RECORDS[0], indent=2).replace("\n", "").encode(), FORM) == RECORDS[:1]
@@ -57,8 +57,10 @@ def test_what_curl_leaves_of_a_file() -> None:
         csv_lines(b"name,amountann,12bob,7", 10, 1000)
 
 
-def test_files_that_were_joined() -> None:
-    """By ``cat``: a mark in the middle, and no line feed between the last line of one and the first of the next."""
+def test_concatenated_files() -> None:
+    """``cat`` leaves a byte order mark in the middle, and no line feed between the last line of one file and the first of the
+    next.
+    """
     assert records((LINES.encode("utf-8-sig")) * 2) == RECORDS * 2
     assert records(LINES.replace("\n", "\r").encode(), FORM) == RECORDS
     assert records((LINES.strip() + LINES).encode(), FORM) == RECORDS * 2
@@ -83,7 +85,7 @@ def test_one_array_on_one_line_may_be_one_record() -> None:
         b'{"a":1}{"a":2}', b"[error] {", b"a,b", b"{\xff}", b"h\0e\0",
     ],
 )  # fmt: skip
-def test_any_other_bytes_are_a_line(line: bytes) -> None:
+def test_any_other_bytes_are_treated_as_a_line(line: bytes) -> None:
     for body in (line, line + b"\nnext", line + b"\n" + line + b"\n"):
         assert values(body) == [part for part in body.split(b"\n") if part]
 
@@ -99,7 +101,7 @@ def test_any_other_bytes_are_a_line(line: bytes) -> None:
         (b'[\n{"n":1},\n{"n":2}', None, None),
     ],
 )
-def test_json_that_no_query_could_read_is_refused_with_its_place(body: bytes, said: str | None, line: int | None) -> None:
+def test_json_that_queries_cannot_read_is_rejected_with_its_position(body: bytes, said: str | None, line: int | None) -> None:
     if said is None:
         assert len(values(body)) == 3, "an array without an end may be lines of text"
         return
@@ -108,7 +110,7 @@ def test_json_that_no_query_could_read_is_refused_with_its_place(body: bytes, sa
     assert caught.value.facts["line"] == line
 
 
-def test_a_batch_of_json_is_never_cut() -> None:
+def test_a_json_batch_is_never_truncated() -> None:
     for body in (b"{}" * 11, b"[" + b"{},\n" * 10 + b"{}]", b"{\n}" * 11):
         assert len(values(body, FORM, 11)) == 11
         with pytest.raises(AyderError) as caught:
@@ -135,7 +137,7 @@ VALUES = st.recursive(
 
 @drawn(150)
 @given(st.lists(st.dictionaries(st.text(), VALUES), min_size=1, max_size=5), st.sampled_from([None, 0, 2]), st.booleans())
-def test_formatted_json_gives_the_objects_it_was_made_of(given: list[Any], indent: int | None, is_array: bool) -> None:
+def test_pretty_printed_json_yields_its_objects(given: list[Any], indent: int | None, is_array: bool) -> None:
     text = json.dumps(given, indent=indent) if is_array else "\n".join(json.dumps(one, indent=indent) for one in given)
     assert records(text.encode(), JSON) == given
 
@@ -168,7 +170,7 @@ async def test_a_csv_file_for_a_topic_with_a_schema() -> None:
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-async def test_a_request_that_was_saved_in_a_file(encoding: str) -> None:
+async def test_a_request_body_from_a_file(encoding: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", '{"name":"t","partitions":1}'.encode(encoding))
         await client.produce("t", b'{"n":1}')

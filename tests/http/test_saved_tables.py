@@ -1,11 +1,11 @@
-"""Tables whose numbers may be two are refused, until the request says how they are written."""
+"""CSV files with ambiguous numbers are rejected unless the request specifies the decimal separator."""
 
 from __future__ import annotations
 
 from tests.support.in_process import running
 
 
-async def test_a_german_table_is_loaded_as_it_is_or_not_at_all() -> None:
+async def test_a_german_csv_file_needs_the_decimal_parameter() -> None:
     async with running() as client:
         target, body = "/broker/topics/sales/produce-ndjson?partition=0&format=CSV", b"item;price\nsofa;1.250\n"
         refused = await client.post(target, body, ok=400)

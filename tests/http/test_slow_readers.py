@@ -1,4 +1,4 @@
-"""Answers that clients do not take: bounded for all of them together, and counted until the last byte went or the client left."""
+"""Unsent responses share one memory limit, and count against it until they are sent or the client disconnects."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from tests.http.toy import Client, Toy
 
 MIB = 1 << 20
 LARGE = 1_000_000
-"""What ``/large`` answers with."""
+"""The size in bytes of the response to ``/large``."""
 
 
-async def test_answers_that_wait_for_slow_clients_are_bounded_together(autojump_clock: trio.testing.MockClock) -> None:
+async def test_responses_buffered_for_slow_clients_share_one_limit(autojump_clock: trio.testing.MockClock) -> None:
     server = ServerState(Toy(), HttpConfig(max_answers_in_flight_bytes=2 * MIB))
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)
@@ -42,7 +42,7 @@ async def test_answers_that_wait_for_slow_clients_are_bounded_together(autojump_
         nursery.cancel_scope.cancel()
 
 
-async def test_a_small_response_from_a_task_is_never_refused(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_small_response_from_a_task_is_never_rejected(autojump_clock: trio.testing.MockClock) -> None:
     async def work() -> Response:
         return Response(200, b"small")
 
@@ -57,7 +57,7 @@ async def test_a_small_response_from_a_task_is_never_refused(autojump_clock: tri
         nursery.cancel_scope.cancel()
 
 
-async def test_a_large_piece_of_a_stream_is_sent_in_parts_without_a_copy(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_large_stream_chunk_is_sent_in_parts_without_a_copy(autojump_clock: trio.testing.MockClock) -> None:
     piece = b"x" * LARGE
 
     async def stream(send: ChunkSender) -> None:
@@ -77,7 +77,7 @@ async def test_a_large_piece_of_a_stream_is_sent_in_parts_without_a_copy(autojum
         nursery.cancel_scope.cancel()
 
 
-async def test_answers_that_wait_for_the_one_before_are_counted_too(autojump_clock: trio.testing.MockClock) -> None:
+async def test_responses_queued_after_an_earlier_one_are_counted_too(autojump_clock: trio.testing.MockClock) -> None:
     ready = trio.Event()
 
     async def work() -> Response:
@@ -93,7 +93,7 @@ async def test_answers_that_wait_for_the_one_before_are_counted_too(autojump_clo
             one.send(request("/later") + request("/work") * 5)
         await trio.testing.wait_all_tasks_blocked()
         ready.set()
-        hasty.connection.lost()  # the tasks that are given up have their answers already
+        hasty.connection.lost()  # the cancelled tasks already have their responses
         await trio.testing.wait_all_tasks_blocked()
         assert 3 * LARGE <= client.server.held_answer_bytes < 3 * MIB
         client.application.deferred[0].resolve(Response(200, b"first"))
@@ -103,13 +103,13 @@ async def test_answers_that_wait_for_the_one_before_are_counted_too(autojump_clo
         nursery.cancel_scope.cancel()
 
 
-async def test_what_is_streamed_to_a_client_that_left_meanwhile_is_not_counted() -> None:
+async def test_data_streamed_to_a_disconnected_client_is_not_counted() -> None:
     reading, ended, left = trio.Event(), trio.Event(), threading.Event()
 
     async def stream(send: ChunkSender) -> None:
         reading.set()
         try:
-            await trio.to_thread.run_sync(left.wait)  # who waits for a thread is not cancelled before it ends
+            await trio.to_thread.run_sync(left.wait)  # a task that waits for a thread is not cancelled until the thread finishes
             await send(b"x" * LARGE)
         finally:
             ended.set()

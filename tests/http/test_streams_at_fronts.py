@@ -1,4 +1,4 @@
-"""Event streams of a whole node with front processes: clients notice nothing of who writes to them."""
+"""Event streams on a full node with frontend processes. Clients cannot tell which process writes to them."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ KEYS = b"/kv/app?watch=1&since=0"
 
 
 class Place:
-    """A node with front processes, which are tasks here, and its subscribers."""
+    """A node, its frontends (run as tasks instead of processes) and its subscribers."""
 
     def __init__(self, client: Client, server: HttpServer, fronts: Fronts, started: list[Any]) -> None:
         self.client = client
@@ -85,7 +85,7 @@ async def place(
 
 
 @pytest.mark.parametrize("path", [PARTITION, TOPIC, KEYS], ids=["partition", "topic", "keys"])
-async def test_a_stream_goes_on_at_a_front_and_ends_as_ever(path: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_offloaded_stream_continues_and_ends_normally(path: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     async with place(monkeypatch) as p:
 
         async def add(number: int) -> None:
@@ -120,8 +120,8 @@ async def test_a_stream_goes_on_at_a_front_and_ends_as_ever(path: bytes, monkeyp
             await one.stream.aclose()
 
 
-async def test_a_front_that_does_not_write_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its channel is full of packets then, which must not harm the node."""
+async def test_a_stalled_frontend_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The stalled frontend's channel fills up with packets, which must not harm the node."""
     monkeypatch.setattr(lent_streams, "_PATIENCE_S", 0.2)
     monkeypatch.setattr(lending, "_END_S", 0.2)
     async with place(monkeypatch, start_process) as p:
@@ -129,7 +129,7 @@ async def test_a_front_that_does_not_write_is_replaced(monkeypatch: pytest.Monke
         async with one.stream:
             await p.until(lambda: p.lent == 1)
             os.kill(p.started[0].pid, signal.SIGSTOP)
-            await p.client.produce("t", b'"' * 1_900_000)  # twice as much in JSON; the node sends larger pieces itself
+            await p.client.produce("t", b'"' * 1_900_000)  # twice this size in JSON; the node sends larger chunks itself
             assert not await one.read(has(1)), "nobody knows what it was sent"
         await p.until(lambda: len(p.started) == 2)
         one = await Subscriber.open(p.port, PARTITION)
@@ -137,8 +137,10 @@ async def test_a_front_that_does_not_write_is_replaced(monkeypatch: pytest.Monke
             assert await one.read(has(1))
 
 
-async def test_slow_readers_come_back_and_dead_fronts_cost_a_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Records of up to 200 KB are several packets, and more than a socket takes here."""
+async def test_slow_readers_return_to_the_node_and_a_dead_frontend_only_drops_connections(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A record of up to 200 KB spans several packets and exceeds the socket buffer used here."""
     count = 60
     chance = random.Random(1)
     sizes = [chance.choice((1, 1000, 70_000, 200_000)) for _ in range(count)]
@@ -153,7 +155,7 @@ async def test_slow_readers_come_back_and_dead_fronts_cost_a_connection(monkeypa
     monkeypatch.setattr(LentStream, "give_back", counted)
     async with place(monkeypatch, fronts=2) as p, trio.open_nursery() as nursery:
         for listener in p.server._listeners:
-            listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50_000)  # of those it accepts
+            listener.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 50_000)  # inherited by accepted sockets
         done: list[list[str]] = []
 
         async def follow(pause_s: float) -> None:

@@ -1,4 +1,4 @@
-"""SSE tails: what a subscriber receives, when streams end, how fan-out shares its work. Time is a clock the test moves."""
+"""Tailing a partition with server-sent events, under a mock clock: events, stream termination and fan-out."""
 
 from __future__ import annotations
 
@@ -116,7 +116,7 @@ async def tails(clock: trio.testing.MockClock, **settings: Any) -> AsyncIterator
         nursery.cancel_scope.cancel()
 
 
-async def test_a_tail_begins_where_a_page_would_and_goes_on(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_tail_starts_at_the_same_position_as_a_page_and_follows_new_records(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", b"0", b"1")
         subscriber = await t.subscribe()
@@ -140,7 +140,7 @@ async def test_line_breaks_and_bytes_in_values_do_not_break_events(mock_clock: t
         assert text.records[0]["value"] == values[0].decode() and "value_b64" in text.records[1]
 
 
-async def test_where_it_may_begin(mock_clock: trio.testing.MockClock) -> None:
+async def test_start_positions(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", *(b"%d" % number for number in range(5)))
         await t.client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 2})
@@ -157,14 +157,14 @@ async def test_where_it_may_begin(mock_clock: trio.testing.MockClock) -> None:
 
 
 @pytest.mark.parametrize("raw", [b"x", b"-1", b"1.0", b"1 2", b"99999999999999999999"])
-async def test_a_last_event_id_that_is_no_offset_is_400(raw: bytes, mock_clock: trio.testing.MockClock) -> None:
+async def test_an_invalid_last_event_id_is_400(raw: bytes, mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         reply = await t.client.call("GET", "/broker/consume/t/g/0", headers={**EVENT_STREAM, b"last-event-id": raw})
         assert reply.status == 400
 
 
-async def test_resuming_behind_the_end_is_refused_not_waited_for(mock_clock: trio.testing.MockClock) -> None:
-    """The topic the client remembers was deleted and made again: waiting would skip its records in silence."""
+async def test_resuming_beyond_the_end_is_rejected_without_waiting(mock_clock: trio.testing.MockClock) -> None:
+    """The topic was deleted and recreated, so waiting for the old offset would silently skip records."""
     async with tails(mock_clock) as t:
         await t.client.produce("t", b"0", b"1")
         exact = await t.subscribe(last_event_id=b"1")
@@ -173,13 +173,13 @@ async def test_resuming_behind_the_end_is_refused_not_waited_for(mock_clock: tri
         assert reply.status == 409 and reply.json()["high_watermark"] == 2
 
 
-async def test_what_cannot_be_tailed_is_refused_with_its_status(mock_clock: trio.testing.MockClock) -> None:
+async def test_an_invalid_tail_request_gets_an_error_status(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         for target, status in (("/broker/consume/none/g/0", 404), ("/broker/consume/t/g/7", 404), ("/broker/consume/t/g/x", 400)):
             assert (await t.client.call("GET", target, headers=EVENT_STREAM)).status == status
 
 
-async def test_silence_is_filled_with_heartbeats(mock_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_stream_gets_heartbeats(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
         await t.after(8)
@@ -192,7 +192,7 @@ async def test_silence_is_filled_with_heartbeats(mock_clock: trio.testing.MockCl
         assert subscriber.offsets == [0]
 
 
-async def test_records_keep_heartbeats_away(mock_clock: trio.testing.MockClock) -> None:
+async def test_records_suppress_heartbeats(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
         for number in range(8):
@@ -201,7 +201,7 @@ async def test_records_keep_heartbeats_away(mock_clock: trio.testing.MockClock) 
         assert subscriber.heartbeats == 0 and subscriber.offsets == list(range(8))
 
 
-async def test_it_ends_cleanly_when_the_topic_is_deleted(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_ends_cleanly_when_the_topic_is_deleted(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", b"0")
         readers = [await t.subscribe() for _ in range(3)]
@@ -211,7 +211,7 @@ async def test_it_ends_cleanly_when_the_topic_is_deleted(mock_clock: trio.testin
             assert reader.ended and reader.events[-1] == {"event": "end", "data": '{"reason":"topic_deleted"}'}
 
 
-async def test_it_ends_cleanly_when_the_node_stops(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_ends_cleanly_when_the_node_stops(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
         t.client.node.broker.proposals.is_stopping = True
@@ -220,7 +220,7 @@ async def test_it_ends_cleanly_when_the_node_stops(mock_clock: trio.testing.Mock
         t.client.node.broker.proposals.is_stopping = False
 
 
-async def test_it_ends_cleanly_when_the_leader_changes(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_ends_cleanly_when_the_leader_changes(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
         t.client.node.driver.consensus.current_term += 1
@@ -228,7 +228,7 @@ async def test_it_ends_cleanly_when_the_leader_changes(mock_clock: trio.testing.
         assert subscriber.ended and subscriber.events[-1]["data"] == '{"reason":"leader_changed"}'
 
 
-async def test_what_retention_took_is_announced_and_a_resume_agrees(mock_clock: trio.testing.MockClock) -> None:
+async def test_records_deleted_by_retention_are_reported_also_on_resume(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         await t.client.produce("t", *(b"%d" % number for number in range(10)))
         await t.client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 7})
@@ -239,7 +239,7 @@ async def test_what_retention_took_is_announced_and_a_resume_agrees(mock_clock: 
         assert (await t.subscribe(last_event_id=skipped["id"].encode())).offsets == [7, 8, 9]
 
 
-async def test_a_slow_subscriber_holds_one_piece_and_reads_on_later(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_subscriber_buffers_one_chunk_and_catches_up_later(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         slow = await t.subscribe(stalled=True)
         fast = await t.subscribe()
@@ -253,7 +253,7 @@ async def test_a_slow_subscriber_holds_one_piece_and_reads_on_later(mock_clock: 
         assert max(map(len, slow.sent)) < 2 * ayder.http.calls.tail.MAX_PIECE_BYTES
 
 
-async def test_a_slow_subscriber_learns_what_it_missed(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_subscriber_is_told_which_records_it_missed(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         slow = await t.subscribe(stalled=True)
         await t.produce(*(b"%d" % number for number in range(10)))
@@ -264,7 +264,7 @@ async def test_a_slow_subscriber_learns_what_it_missed(mock_clock: trio.testing.
         assert '{"from":0,"log_start_offset":8}' in [event.get("data") for event in slow.events]
 
 
-async def test_subscribers_who_keep_up_share_every_encoding(
+async def test_caught_up_subscribers_share_every_encoding(
     mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = []
@@ -280,7 +280,7 @@ async def test_subscribers_who_keep_up_share_every_encoding(
         assert all(reader.sent[1] is readers[0].sent[1] for reader in readers)
 
 
-async def test_records_that_come_close_together_leave_together(mock_clock: trio.testing.MockClock) -> None:
+async def test_records_that_arrive_close_together_are_sent_together(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         readers = [await t.subscribe() for _ in range(100)]
         await t.produce(b"first")
@@ -296,7 +296,7 @@ async def test_records_that_come_close_together_leave_together(mock_clock: trio.
         assert len(readers[0].sent) - before <= 2
 
 
-async def test_one_subscriber_waits_for_nobody(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_single_subscriber_gets_records_without_delay(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
         await t.produce(b"0")
@@ -306,7 +306,7 @@ async def test_one_subscriber_waits_for_nobody(mock_clock: trio.testing.MockCloc
         assert subscriber.offsets == [0, 1]
 
 
-async def test_those_who_begin_at_different_offsets_all_receive_everything(mock_clock: trio.testing.MockClock) -> None:
+async def test_subscribers_that_start_at_different_offsets_all_receive_everything(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         readers = []
         for number in range(30):
@@ -318,12 +318,12 @@ async def test_those_who_begin_at_different_offsets_all_receive_everything(mock_
             assert reader.offsets == list(range(first, 30))
 
 
-async def test_hanging_up_frees_the_subscriber_and_the_others_go_on(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_disconnect_frees_the_subscriber_and_the_others_continue(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock, http__max_stream_subscribers=3) as t:
         first, second, third = [await t.subscribe() for _ in range(3)]
         refused = await t.client.call("GET", "/broker/consume/t/g/0", headers=EVENT_STREAM)
         assert (refused.status, refused.json()["error"]) == (503, "overloaded")
-        first.scope.cancel()  # the pacer: another one takes over
+        first.scope.cancel()  # this subscriber does the pacing, so another must take over
         await t.settle()
         await t.produce(b"0")
         assert second.offsets == third.offsets == [0] and first.offsets == []
@@ -336,7 +336,7 @@ async def test_hanging_up_frees_the_subscriber_and_the_others_go_on(mock_clock: 
         assert b"ayder_stream_subscribers 0.0" in gauges
 
 
-async def test_tails_and_watches_of_keys_share_one_limit(mock_clock: trio.testing.MockClock) -> None:
+async def test_tails_and_kv_watches_share_one_limit(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock, http__max_stream_subscribers=2) as t:
         tail = await t.subscribe()
         watching = await t.client.ask("GET", "/kv/app?watch=1", headers=EVENT_STREAM)
@@ -359,7 +359,7 @@ async def test_partitions_do_not_wake_each_other(mock_clock: trio.testing.MockCl
         assert (zero.offsets, one.offsets) == ([], [0]) and len(zero.sent) == 1
 
 
-async def test_the_memo_of_encodings_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_encoding_cache_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ayder.http.fan_out.pacing, "CACHE_BYTES", 20_000)
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()

@@ -6,7 +6,7 @@ from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
 
 
-async def test_a_topic_is_created_once_and_reports_its_real_count() -> None:
+async def test_a_topic_is_created_once_and_reports_its_actual_partition_count() -> None:
     async with running() as client:
         first = await client.post("/broker/topics", {"name": "t", "partitions": 3})
         assert first == {"ok": True, "topic": "t", "partitions": 3, "created": True}
@@ -17,7 +17,7 @@ async def test_a_topic_is_created_once_and_reports_its_real_count() -> None:
         assert (await client.get("/broker/topics/t"))["partition_count"] == 3
 
 
-async def test_without_a_count_the_configured_one_holds() -> None:
+async def test_the_partition_count_defaults_to_the_configured_value() -> None:
     async with running(topics__default_partitions=5) as client:
         assert (await client.post("/broker/topics", {"name": "t"}))["partitions"] == 5
 
@@ -60,7 +60,7 @@ async def test_without_a_count_the_configured_one_holds() -> None:
         b'{"name":"t","retention":' + b"[" * 60_000 + b"}",
     ],
 )
-async def test_what_cannot_be_created_is_400_and_creates_nothing(body: bytes) -> None:
+async def test_an_invalid_topic_is_400_and_creates_nothing(body: bytes) -> None:
     async with running() as client:
         reply = await client.call("POST", "/broker/topics", body)
         assert reply.status == 400
@@ -87,7 +87,7 @@ async def test_the_longest_name_works_everywhere() -> None:
         assert (await client.call("GET", f"/broker/topics/{name}a")).status == 400
 
 
-async def test_the_limit_of_topics_is_said_and_all_below_it_are_usable() -> None:
+async def test_the_topic_limit_is_reported_and_all_topics_below_it_are_usable() -> None:
     async with running(topics__max_topics=3, topics__auto_create=False) as client:
         for number in range(3):
             await client.post("/broker/topics", {"name": f"t{number}", "partitions": 1})
@@ -117,7 +117,7 @@ async def test_topics_are_listed_by_name_page_by_page() -> None:
         assert (await client.call("GET", "/broker/topics?limit=x")).status == 400
 
 
-async def test_a_description_tells_bounds_and_bytes_exactly() -> None:
+async def test_a_description_reports_exact_offsets_and_bytes() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2})
         await client.produce("t", b"12345", b"678", partition=1)
@@ -130,14 +130,14 @@ async def test_a_description_tells_bounds_and_bytes_exactly() -> None:
         assert (full["log_start_offset"], full["high_watermark"], full["bytes"]) == (1, 3, 3 + 1 + 2)
 
 
-async def test_what_is_not_there_is_404() -> None:
+async def test_a_missing_topic_is_404() -> None:
     async with running() as client:
         for method, target in (("GET", "/broker/topics/none"), ("DELETE", "/broker/topics/none")):
             reply = await client.call(method, target)
             assert (reply.status, reply.json()["error"], reply.json()["topic"]) == (404, "topic_not_found", "none")
 
 
-async def test_a_deleted_topic_takes_records_and_offsets_along_and_may_come_again() -> None:
+async def test_deleting_a_topic_deletes_its_records_and_offsets_and_it_can_be_recreated() -> None:
     async with running() as client:
         await client.produce("t", b"old")
         await client.post("/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 0})
@@ -150,7 +150,7 @@ async def test_a_deleted_topic_takes_records_and_offsets_along_and_may_come_agai
         assert [message["value"] for message in page["messages"]] == ["new"] and page["committed_offset"] is None
 
 
-async def test_a_name_from_json_and_from_a_path_is_one_name() -> None:
+async def test_a_name_in_json_and_in_a_path_refers_to_the_same_topic() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "my.topic-1_x", "partitions": 1})
         assert (await client.get("/broker/topics/my%2Etopic%2D1%5fx"))["topic"] == "my.topic-1_x"
@@ -159,8 +159,8 @@ async def test_a_name_from_json_and_from_a_path_is_one_name() -> None:
         assert (await client.call("GET", "/broker/topics/my%20topic")).status == 400
 
 
-async def test_a_topic_made_anew_has_another_id_on_every_node() -> None:
-    """A client that keeps offsets of its own would otherwise skip the first records of the new one."""
+async def test_a_recreated_topic_has_a_new_id_on_every_node() -> None:
+    """Otherwise a client that tracks its own offsets would skip the first records of the new topic."""
     async with three_nodes() as cluster:
         seen = []
         for _ in range(2):
@@ -181,7 +181,7 @@ async def test_a_topic_made_anew_has_another_id_on_every_node() -> None:
 
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-async def test_the_list_says_what_each_topic_keeps(storage: str) -> None:
+async def test_the_list_reports_the_retention_of_each_topic(storage: str) -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 2, "storage": storage, "retention": {"ttl_ms": 5000}})
         for partition in (0, 1):

@@ -1,4 +1,4 @@
-"""Transactions over HTTP: all operations take effect, or none does and the answer names the first that cannot."""
+"""Transactions over HTTP: either all operations take effect, or none does and the error names the first that failed."""
 
 from __future__ import annotations
 
@@ -28,13 +28,13 @@ def commit(offset: int = 0, topic: str = "t", group: str = "g", **more: object) 
 
 
 async def transact(client: Client, *operations: dict[str, Any], key: str = "") -> dict[str, Any]:
-    """The answer to a transaction that takes effect."""
+    """Run a transaction that must succeed, and return its response."""
     said: dict[str, Any] = await client.post("/broker/transaction", {"operations": operations, "idempotency_key": key})
     return said
 
 
 async def refused(client: Client, *operations: dict[str, Any], key: str = "") -> dict[str, Any]:
-    """The error of a transaction that does not, and its status."""
+    """Run a transaction that must fail, and return its error and status."""
     reply = await client.call("POST", "/broker/transaction", {"operations": operations, "idempotency_key": key})
     said = reply.json()
     assert said["ok"] is False and said["outcome"] == "not_applied", said
@@ -46,12 +46,12 @@ async def values(client: Client, topic: str, partition: int = 0) -> list[str]:
 
 
 async def everything(client: Client) -> tuple[dict[int, int], int, dict[str, dict[int, int]]]:
-    """All that a transaction could change."""
+    """Return all the state that a transaction could change."""
     state = client.node.broker.state
     return state.end_offsets(), state.kv.revision, {group: dict(of) for group, of in state.groups.committed.items()}
 
 
-async def test_every_operation_takes_effect_and_is_answered_in_order() -> None:
+async def test_every_operation_takes_effect_and_results_are_in_order() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await client.post("/kv/app/old", b"x")
@@ -114,7 +114,7 @@ async def test_values_are_written_as_in_typed_batches() -> None:
         (commit(0), {"current": 1}),
     ],
 )
-async def test_a_condition_that_fails_is_named_and_nothing_happens(operation: dict[str, Any], facts: dict[str, Any]) -> None:
+async def test_a_failed_condition_is_named_and_nothing_changes(operation: dict[str, Any], facts: dict[str, Any]) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         await client.post("/kv/app/k", b"x")
@@ -127,7 +127,7 @@ async def test_a_condition_that_fails_is_named_and_nothing_happens(operation: di
         assert await everything(client) == before
 
 
-async def test_conditions_that_hold() -> None:
+async def test_satisfied_conditions() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1", b"2")
         first = await transact(
@@ -136,14 +136,14 @@ async def test_conditions_that_hold() -> None:
             produce(expected_offset=4),
             put(cas=0),
             commit(1, expected_offset=None),
-            commit(4, group="h", expected_offset=-1),  # a record of the same transaction may be committed
+            commit(4, group="h", expected_offset=-1),  # the offset of a record produced in the same transaction can be committed
         )
         cas = first["results"][2]["cas"]
         await transact(client, produce(expected_offset=5), put(cas=cas), commit(2, expected_offset=1), delete("none", cas=0))
         await transact(client, delete(cas=cas + 1), commit(2, expected_offset=2))
 
 
-async def test_two_that_read_the_same_cannot_both_commit() -> None:
+async def test_two_consumers_cannot_both_commit_the_same_read() -> None:
     async with running() as client:
         await client.produce("in", b"a", b"b")
         await client.produce("out", b"0")
@@ -153,7 +153,7 @@ async def test_two_that_read_the_same_cannot_both_commit() -> None:
         assert len(await values(client, "out")) == 2
 
 
-async def test_a_later_operation_may_change_what_an_earlier_one_did() -> None:
+async def test_a_later_operation_may_overwrite_an_earlier_one() -> None:
     async with running() as client:
         said = await transact(client, put(cas=0), put(value="second"), delete(), put(value="last"))
         assert said["results"] == [{"cas": 1}, {"cas": 2}, {"deleted": True, "revision": 3}, {"cas": 4}]
@@ -162,7 +162,7 @@ async def test_a_later_operation_may_change_what_an_earlier_one_did() -> None:
 
 # -- queues -------------------------------------------------------------------------------------------------------
 async def received(client: Client, limit: int = 10, lease_ms: int = 60_000) -> list[str]:
-    """The receipts of the next records."""
+    """Receive the next records and return their receipts."""
     page = await client.post(f"/broker/queue/t/g/receive?limit={limit}&lease_ms={lease_ms}&worker=w")
     return [one["receipt"] for one in page["messages"]]
 
@@ -195,7 +195,7 @@ async def test_a_worker_acknowledges_with_its_results(order: str) -> None:
         assert await received(client) == []
 
 
-async def test_receipts_that_another_operation_settles_are_refused() -> None:
+async def test_receipts_settled_by_another_operation_are_rejected() -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         first, second = await received(client)
@@ -213,7 +213,7 @@ async def test_receipts_that_another_operation_settles_are_refused() -> None:
 
 
 # -- idempotency keys ---------------------------------------------------------------------------------------------
-async def test_a_repetition_gets_the_first_answer_and_changes_nothing() -> None:
+async def test_a_retry_gets_the_original_response_and_changes_nothing() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         operations = (produce(), put(ttl_ms=60_000), commit(0), delete("none"), produce())
@@ -227,7 +227,7 @@ async def test_a_repetition_gets_the_first_answer_and_changes_nothing() -> None:
         assert (other["status"], other["error"], other["batch_id"]) == (422, "idempotency_key_reused", first["batch_id"])
 
 
-async def test_a_refusal_stands_too() -> None:
+async def test_a_retry_of_a_failed_transaction_gets_the_original_error() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         operations = (produce(), put(cas=5))
@@ -239,13 +239,13 @@ async def test_a_refusal_stands_too() -> None:
         assert (await transact(client, *operations, key="y"))["duplicate"] is False
 
 
-async def test_a_full_store_still_answers_a_repetition() -> None:
+async def test_a_full_store_still_serves_a_retry() -> None:
     async with running(kv__map_bytes=16 << 20, kv__max_overlay_bytes=64 << 20) as client:
         await client.produce("t", b"0")
         first = await transact(client, put("first"), key="a")
         for number in range(64):
             if (await client.call("PUT", f"/kv/app/{number}", bytes(1 << 20))).status == 507:
-                await client.node.kv_flusher.flush()  # what waits in memory counts too, but not for long
+                await client.node.kv_flusher.flush()  # unflushed writes count too, but only briefly
                 if client.application._context.kv.fill_ratio() >= 0.9:
                     break
         else:
@@ -256,7 +256,7 @@ async def test_a_full_store_still_answers_a_repetition() -> None:
         await transact(client, produce(), delete("0"))
 
 
-async def test_the_header_names_a_key_as_well() -> None:
+async def test_the_idempotency_key_can_be_given_as_a_header() -> None:
     async with running() as client:
         body = {"operations": [put()]}
         key = {b"idempotency-key": b"once"}
@@ -264,7 +264,7 @@ async def test_the_header_names_a_key_as_well() -> None:
         assert [one["duplicate"] for one in answers] == [False, True] and answers[0]["results"] == answers[1]["results"]
 
 
-async def test_an_idempotency_key_counts_where_the_first_operation_belongs() -> None:
+async def test_an_idempotency_key_is_scoped_to_the_target_of_the_first_operation() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         assert (await transact(client, put(), key="same"))["duplicate"] is False
@@ -273,8 +273,8 @@ async def test_an_idempotency_key_counts_where_the_first_operation_belongs() -> 
         assert single.json()["duplicate"] is False
 
 
-# -- who may, and what is refused ---------------------------------------------------------------------------------
-async def test_each_operation_needs_the_scope_of_its_single_call() -> None:
+# -- authorisation and errors -----------------------------------------------------------------------------------
+async def test_each_operation_needs_the_scope_of_its_standalone_endpoint() -> None:
     tokens = scoped_tokens(
         writer="produce:t", reader="consume:t", keeper="kv:app", watcher="metrics", all="produce:t,consume:t,kv:app"
     )
@@ -316,7 +316,7 @@ async def test_each_operation_needs_the_scope_of_its_single_call() -> None:
         ({"operations": [put()], "idempotency_key": "undefined"}, 400, "variable that is not set"),
     ],
 )
-async def test_what_is_refused_changes_nothing(body: dict[str, Any], status: int, says: str) -> None:
+async def test_a_rejected_transaction_changes_nothing(body: dict[str, Any], status: int, says: str) -> None:
     async with running() as client:
         await client.produce("t", b"0", b"1")
         await client.post("/broker/topics", {"name": "rocket", "partitions": 1, "storage": "rocket"})
@@ -340,7 +340,7 @@ async def test_values_must_match_the_schema_of_their_topic() -> None:
         assert await values(client, "checked") == ['{"n":1}']
 
 
-async def test_bodies_are_as_large_as_those_of_produce() -> None:
+async def test_the_body_limit_is_the_same_as_for_produce() -> None:
     async with running() as client:
         await client.produce("t", b"0")
         large = "x" * 1_000_000
@@ -352,7 +352,7 @@ async def test_bodies_are_as_large_as_those_of_produce() -> None:
 
 
 @pytest.mark.parametrize("order", ["none", "partition"])
-async def test_the_last_attempt_of_a_transaction_keeps_its_reason(order: str) -> None:
+async def test_a_final_nack_in_a_transaction_keeps_its_reason(order: str) -> None:
     async with running() as client:
         await client.produce("work", b"0", b"1", b"2")
         queue = "/broker/queue/work/mailer"
@@ -415,7 +415,7 @@ async def test_a_cursor_is_committed_for_the_whole_topic() -> None:
             assert (await refused(client, {"commit": {**first["commit"], **wrong}}))["status"] == 400
 
 
-async def test_many_operations_leave_turns_to_others() -> None:
+async def test_a_transaction_with_many_operations_yields_to_the_event_loop() -> None:
     async with running() as client:
         turns = 0
 

@@ -1,4 +1,4 @@
-"""Bodies behind a head without a length: no empty record is acknowledged for them, and pipelines go on working."""
+"""A body sent without a declared length is never acknowledged as an empty record, and pipelining still works."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ BODIES = [
 
 
 class Storing(Toy):
-    """Every call stores its body, as produce does."""
+    """An application in which every endpoint stores its body, as produce does."""
 
     def open(self, request: Request) -> int | Response:
         request.route = Match(Route(request.method, "/", self.respond, None, Body.PRODUCE), ())
@@ -43,7 +43,7 @@ class Storing(Toy):
 
 @pytest.fixture
 async def client(autojump_clock: trio.testing.MockClock) -> AsyncIterator[Client]:
-    # pytest-trio finds a clock among a test's own arguments only: each test below names it too.
+    # pytest-trio only detects a clock among a test's own arguments, so each test below requests it too.
     server = ServerState(Storing(), HttpConfig())
     async with trio.open_nursery() as nursery:
         await nursery.start(server.run)
@@ -55,7 +55,7 @@ async def client(autojump_clock: trio.testing.MockClock) -> AsyncIterator[Client
     "following",
     [GET, POST, b"\r\n" + GET, b"OPTIONS * HTTP/1.0\r\n", b"GET http://a/ HTTP/1.1\r\n", b"M-SEARCH / HTTP/1.1\r\nHo"],
 )
-def test_the_next_request_is_known_by_its_line(following: bytes) -> None:
+def test_the_next_request_is_recognised_by_its_request_line(following: bytes) -> None:
     line_ends = following.index(b"\r\n", 2) + 2
     for cut in range(len(following) + 1):
         assert begins_request(following[:cut], 4096) is (None if cut < line_ends else True), following[:cut]
@@ -83,7 +83,7 @@ def test_other_bytes_are_a_body(following: bytes) -> None:
 
 
 @pytest.mark.parametrize("body", BODIES)
-async def test_a_body_that_comes_with_its_head_or_after_it_is_refused(
+async def test_an_undeclared_body_is_rejected_whether_it_arrives_with_the_head_or_later(
     body: bytes, client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
     for pieces in ([POST + body], [POST, body], [POST + body[:1], body[1:]], [POST[:-1], POST[-1:] + body]):
@@ -96,7 +96,9 @@ async def test_a_body_that_comes_with_its_head_or_after_it_is_refused(
     assert client.application.seen == []
 
 
-async def test_a_post_without_a_body_is_answered_after_a_moment(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_post_without_a_body_is_served_after_a_short_delay(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     client.send(POST)
     await trio.sleep(0.45)
     assert client.statuses() == [], "the body may be on its way"
@@ -107,7 +109,7 @@ async def test_a_post_without_a_body_is_answered_after_a_moment(client: Client, 
     assert client.statuses() == [200, 200]
 
 
-async def test_who_declares_an_empty_body_or_has_no_more_to_say_does_not_wait(
+async def test_a_declared_empty_body_or_a_half_close_avoids_the_delay(
     client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
     client.send(POST.replace(b"\r\n\r\n", b"\r\nContent-Length: 0\r\n\r\n"))
@@ -117,7 +119,7 @@ async def test_who_declares_an_empty_body_or_has_no_more_to_say_does_not_wait(
     assert client.statuses() == [200, 200] and client.ended
 
 
-async def test_a_client_that_hangs_up_behind_half_a_body_is_refused(
+async def test_a_client_that_disconnects_after_a_partial_body_is_rejected(
     client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
     client.send(POST + b"ON")
@@ -138,7 +140,9 @@ async def test_a_pipeline_of_requests_without_bodies_does_not_wait(
     assert client.statuses() == [200] * 23
 
 
-async def test_the_body_is_refused_behind_answers_that_are_due(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_the_error_is_sent_after_earlier_pipelined_responses(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     later = POST.replace(b"/t", b"/later")
     client.send(later + POST + b"21.5")
     client.application.deferred[0].resolve(Response(200, b"done"))
@@ -146,7 +150,7 @@ async def test_the_body_is_refused_behind_answers_that_are_due(client: Client, a
     assert client.statuses() == [200, 411]
 
 
-def test_calls_that_store_nothing_are_answered_at_once() -> None:
+def test_endpoints_that_store_nothing_respond_immediately() -> None:
     client = Client.open()
     client.send(POST)
     assert client.statuses() == [200]
@@ -154,8 +158,8 @@ def test_calls_that_store_nothing_are_answered_at_once() -> None:
     assert client.statuses() == [200, 411]
 
 
-async def test_a_device_that_forgets_the_length_stores_no_empty_record() -> None:
-    """On a node, over a socket, in one and in two sends; the same head was seen before with and without its body."""
+async def test_a_client_that_omits_the_length_stores_no_empty_record() -> None:
+    """Uses a real node and socket, with one write and with two. The same head was sent earlier with and without its body."""
     head = b"%b HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n\r\n"
     async with running() as node, serving(node.application) as server:
         for line in (
@@ -180,7 +184,7 @@ async def test_a_device_that_forgets_the_length_stores_no_empty_record() -> None
 
 
 @pytest.mark.parametrize("text", ['{"city":"Zürich"}', '{"ok":"✓✓✓"}', '"ä"', "21 °C: 3"])
-async def test_a_length_in_characters_stores_no_torn_value(
+async def test_a_content_length_in_characters_stores_no_truncated_value(
     text: str, client: Client, autojump_clock: trio.testing.MockClock
 ) -> None:
     head, body = POST.replace(b"\r\n\r\n", b"\r\nContent-Length: %d\r\n\r\n" % len(text)), text.encode()
@@ -192,7 +196,9 @@ async def test_a_length_in_characters_stores_no_torn_value(
         assert not any(request.body for request in client.application.seen)
 
 
-async def test_what_sloppy_clients_add_behind_a_body_does_no_harm(client: Client, autojump_clock: trio.testing.MockClock) -> None:
+async def test_stray_bytes_that_sloppy_clients_add_after_a_body_are_harmless(
+    client: Client, autojump_clock: trio.testing.MockClock
+) -> None:
     sized = POST.replace(b"\r\n\r\n", b"\r\nContent-Length: 2\r\n\r\n") + b"hi"
     for behind in (b"\r\n", b"\n", b"\0", sized, GET):
         one = Client.open(client.server)

@@ -1,4 +1,4 @@
-"""A private application for the tests of the servers, a transport in memory, and a reader of answers."""
+"""A toy application, an in-memory transport and a response parser for testing the HTTP servers."""
 
 import json
 from collections.abc import Awaitable, Callable
@@ -31,7 +31,7 @@ def refusal(code: ErrorCode, message: str) -> Response:
 
 
 class Toy:
-    """Counts what it sees. The path says how it answers; any other path echoes the body."""
+    """An application that counts its requests. The path selects the kind of response; any other path echoes the body."""
 
     def __init__(self) -> None:
         self.opened: list[Request] = []
@@ -82,7 +82,7 @@ class Toy:
 
 
 class MemoryTransport:
-    """Takes everything, or as many bytes as ``room`` says."""
+    """An in-memory transport that accepts everything, or at most ``room`` bytes."""
 
     def __init__(self) -> None:
         self.sends: list[bytes] = []
@@ -91,7 +91,7 @@ class MemoryTransport:
         self.shut = False
         self.closed = False
         self.unread = False
-        """Whether the client has sent something that was not handed on yet."""
+        """Whether the client has sent data that the connection has not read yet."""
         self.more_room = trio.Event()
 
     @property
@@ -138,7 +138,7 @@ class MemoryTransport:
 
 @attrs.define
 class Client:
-    """A connection with its two ends in the test's hands."""
+    """An in-memory connection whose two ends the test controls."""
 
     server: ServerState
     application: Toy
@@ -160,7 +160,7 @@ class Client:
 
     @property
     def ended(self) -> bool:
-        """Whether the server has ended the connection, or its own side of it."""
+        """Whether the server has closed or half-closed the connection."""
         return self.transport.shut or self.transport.closed
 
     def answers(self) -> list["Seen"]:
@@ -172,7 +172,7 @@ class Client:
 
 @attrs.frozen
 class Seen:
-    """One answer as a client reads it."""
+    """One response, as parsed by a client."""
 
     status: int
     headers: dict[bytes, bytes]
@@ -180,7 +180,10 @@ class Seen:
 
 
 def read_answers(raw: bytes, requests: list[Request] | None = None) -> list[Seen]:
-    """Cut answers apart strictly; a 100 counts as one. HEAD is known by the toy's ``x-method`` header."""
+    """Split the bytes strictly into responses, including 100 Continue.
+
+    The toy's ``x-method`` header identifies HEAD responses.
+    """
     answers: list[Seen] = []
     while raw:
         head, found, raw = raw.partition(b"\r\n\r\n")
