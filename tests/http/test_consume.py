@@ -441,7 +441,7 @@ async def test_names_are_decoded_once() -> None:
         assert (await client.get("//broker//consume/t/g/0/"))["count"] == 1
 
 
-def test_the_router_does_not_cache_unauthenticated_paths() -> None:
+def test_the_router_cache_stays_small_with_many_unknown_paths() -> None:
     router = Router(table())
     for n in range(5000):
         router.match("GET", b"/nothing/%d" % n)

@@ -13,9 +13,10 @@ import trio.testing
 from ayder.broker.state.partition import IdempotencyWindow, Partition
 from ayder.http.page_formats import render_binary
 from ayder.model.records import partition_uid
+from tests.http.event_collector import EVENT_STREAM
 from tests.http.test_rocket import restart
 from tests.http.test_rocket_cluster import hand_over
-from tests.http.test_tail import EVENT_STREAM, Subscriber, tails
+from tests.http.test_tail import Subscriber, tails
 from tests.raft.waiting import settled, until
 from tests.support.in_process import Client, running, scoped_tokens
 from tests.support.three_nodes import three_nodes

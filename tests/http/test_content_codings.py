@@ -249,7 +249,7 @@ async def test_a_form_is_rejected_by_endpoints_that_would_store_it(kind: bytes) 
         assert (await client.get("/broker/topics"))["topics"] == []
 
 
-async def test_the_default_content_type_of_curl_and_other_non_form_types_are_accepted() -> None:
+async def test_other_content_types_including_the_curl_default_are_accepted() -> None:
     async with running() as client:
         for kind in (b"application/x-www-form-urlencoded", b"multipart/mixed; boundary=x", b"text/plain"):
             await client.call("POST", "/broker/topics/t/produce?partition=0", FORM, headers={b"content-type": kind}, ok=200)

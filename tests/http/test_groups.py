@@ -73,7 +73,7 @@ async def test_clearing_the_committed_offset_needs_reset(nothing: dict[str, int]
         assert (await client.call("GET", "/broker/groups/g")).status == 404, "reset twice, it is forgotten"
 
 
-async def test_a_deleted_group_loses_its_offsets_everywhere() -> None:
+async def test_a_group_can_be_deleted_after_a_reset() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})
         await client.produce("t", b"0", b"1")

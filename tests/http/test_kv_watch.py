@@ -7,19 +7,16 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-import attrs
 import msgspec
 import pytest
 import trio
 import trio.testing
 
 from ayder.http.fan_out import pacing
-from ayder.http.messages import Response
+from tests.http.event_collector import EVENT_STREAM, EventCollector
 from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running, scoped_tokens
 from tests.support.three_nodes import name_of, three_nodes, until
-
-STREAM = {b"accept": b"text/event-stream"}
 
 
 async def put(client: Client, key: str, value: bytes = b"v", query: str = "") -> None:
@@ -132,14 +129,14 @@ async def test_a_compacted_revision_is_410_with_the_oldest_available_one() -> No
             assert page["truncated"] is (page["next_since"] < 41)
             since = page["next_since"]
         assert seen == list(range(said["oldest_revision"], 42))
-        stream = await client.ask("GET", "/kv/app?watch=1&since=0", headers=STREAM)
+        stream = await client.ask("GET", "/kv/app?watch=1&since=0", headers=EVENT_STREAM)
         assert stream.status == 410
 
 
 async def test_the_leader_rejects_a_future_revision() -> None:
     async with running() as client:
         await put(client, "k")
-        for headers in ({}, STREAM):
+        for headers in ({}, EVENT_STREAM):
             reply = await client.call("GET", "/kv/app?watch=1&since=7", headers=headers)
             assert (reply.status, reply.json()["error"]) == (400, "invalid_request")
         wrong = await client.call("GET", "/kv/app?watch=1", headers={b"last-event-id": b"abc"})
@@ -150,39 +147,12 @@ async def test_watching_needs_the_scope_of_the_namespace() -> None:
     async with running(scoped_tokens(app="kv:app")) as client:
         watcher = client.holding("app")
         assert (await watcher.call("GET", "/kv/app?watch=1")).status == 200
-        assert (await watcher.call("GET", "/kv/secret?watch=1", headers=STREAM)).status == 403
+        assert (await watcher.call("GET", "/kv/secret?watch=1", headers=EVENT_STREAM)).status == 403
 
 
 # -- streams ------------------------------------------------------------------------------------------------------
-@attrs.define
-class Watcher:
-    """Collects what a stream sends; ``open`` is a gate the client may shut to read nothing."""
-
-    response: Response
-    sent: list[bytes] = attrs.field(factory=list)
-    open: trio.Event = attrs.field(factory=trio.Event)
-    ended: bool = False
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-
-    async def send(self, piece: bytes) -> None:
-        self.sent.append(piece)
-        await self.open.wait()
-        await trio.lowlevel.checkpoint()
-
-    async def run(self) -> None:
-        assert self.response.stream is not None
-        with self.scope:
-            await self.response.stream(self.send)
-            self.ended = True
-
-    @property
-    def events(self) -> list[dict[str, str]]:
-        found = []
-        for block in b"".join(self.sent).decode().split("\n\n"):
-            fields = {name: value for name, _, value in (line.partition(": ") for line in block.split("\n") if line) if name}
-            if fields:
-                found.append(fields)
-        return found
+class Watcher(EventCollector):
+    """Collects the changes of a KV watch."""
 
     @property
     def changes(self) -> list[tuple[int, str, str]]:
@@ -197,14 +167,14 @@ class Watcher:
 
 
 class Streams:
-    """Watchers of one node, each in a task."""
+    """Runs the watchers of one node, each in its own task."""
 
     def __init__(self, nursery: trio.Nursery, clock: trio.testing.MockClock) -> None:
         self._nursery = nursery
         self._clock = clock
 
     async def watch(self, client: Client, query: str = "", *, resumed: str = "", stalled: bool = False) -> Watcher:
-        headers = STREAM | ({b"last-event-id": resumed.encode()} if resumed else {})
+        headers = EVENT_STREAM | ({b"last-event-id": resumed.encode()} if resumed else {})
         response = await client.ask("GET", f"/kv/app?watch=1{query}", headers=headers)
         assert (response.status, response.content_type) == (200, b"text/event-stream"), response
         watcher = Watcher(response)
@@ -313,7 +283,7 @@ async def test_one_key_is_watched_by_its_own_path(mock_clock: trio.testing.MockC
         await put(client, "a/b2")
         page = await client.get("/kv/app/a/b?watch=1&since=0")
         assert told(page["changes"]) == [(1, "put", "a/b")] and page["next_since"] == 2
-        response = await client.ask("GET", "/kv/app/a%2Fb?watch=1&since=0", headers=STREAM)
+        response = await client.ask("GET", "/kv/app/a%2Fb?watch=1&since=0", headers=EVENT_STREAM)
         watcher = Watcher(response)
         watcher.open.set()
         s._nursery.start_soon(watcher.run)
@@ -356,7 +326,7 @@ async def test_a_stopping_node_ends_its_streams_and_polls(mock_clock: trio.testi
 async def test_streams_are_counted_and_bounded(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock, http__max_stream_subscribers=2) as (s, client):
         first, second = await s.watch(client), await s.watch(client)
-        third = await client.call("GET", "/kv/app?watch=1", headers=STREAM)
+        third = await client.call("GET", "/kv/app?watch=1", headers=EVENT_STREAM)
         assert (third.status, third.json()["error"]) == (503, "overloaded")
         await put(client, "k")
         await s.after(1.0)
@@ -396,7 +366,9 @@ async def test_a_watch_resumes_on_another_node_and_survives_a_leader_change() ->
         follower = cluster.followers[0]
         page = await follower.get("/kv/app?watch=1&since=0")
         assert told(page["changes"]) == [(1, "put", "k")]
-        response = await follower.ask("GET", "/kv/app?watch=1", headers=STREAM | {b"last-event-id": b"%d" % page["next_since"]})
+        response = await follower.ask(
+            "GET", "/kv/app?watch=1", headers=EVENT_STREAM | {b"last-event-id": b"%d" % page["next_since"]}
+        )
         watcher = Watcher(response)
         watcher.open.set()
         async with trio.open_nursery() as nursery:

@@ -199,9 +199,7 @@ async def test_empty_parameters_sent_by_legacy_clients_still_count_as_absent() -
 
 @pytest.mark.parametrize("key", [b'""', b"undefined", b"null", b"None"])
 async def test_a_placeholder_idempotency_key_is_rejected(key: bytes) -> None:
-    """With a key such as a quoted empty ``"$ID"``, or JavaScript's or Python's null value, the second of two equal records would
-    be dropped.
-    """
+    """Clients send such keys when a variable is unset. Accepting one would drop the second of two equal records."""
     async with running() as client:
         for call in ("/broker/topics/t/produce", "/broker/topics/t/produce-ndjson", "/kv/app/k"):
             refused = await client.call("POST", call, b"v", headers={b"idempotency-key": key}, ok=400)

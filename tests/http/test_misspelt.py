@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+import ayder.http
 from ayder.http import params
 from ayder.http.misspelt import PARAMETERS, is_slip, meant_parameters, meant_path
 from ayder.http.openapi import DESCRIBED
@@ -43,7 +44,7 @@ def test_every_endpoint_parameter_is_in_the_list_of_known_names() -> None:
     """A new parameter that is missing from the list could be mistaken for a misspelling of another."""
     described = {one["name"].encode() for call in DESCRIBED.values() for one in call.parameters if one["in"] == "query"}
     read = r'\.(?:integer|flag|raw|text|refuse|demand_value)\(\s*"(\w+)"'
-    source = "".join(path.read_text(encoding="utf-8") for path in Path(params.__file__).parent.rglob("*.py"))
+    source = "".join(path.read_text(encoding="utf-8") for path in Path(ayder.http.__file__).parent.rglob("*.py"))
     assert (described | {name.encode() for name in re.findall(read, source)}) - PARAMETERS == set()
 
 

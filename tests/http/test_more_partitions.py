@@ -177,7 +177,7 @@ async def test_a_continuous_query_reads_new_partitions_from_the_start_even_after
         await produce_json(client, "t", {"n": 1}, partition=2)
         await until_read(client, "copy", lambda status: status["records_in"] == 2)
         client = await hand_over(cluster)
-        await produce_json(client, "t", {"n": 2}, partition=3)  # which no step has read yet
+        await produce_json(client, "t", {"n": 2}, partition=3)  # the query has not read from this partition yet
         status = await until_read(client, "copy", lambda status: status["records_in"] == 3)
         assert status["state"] == "running"
         assert sorted(row["n"] for row in await records(client, "out")) == [0, 1, 2]

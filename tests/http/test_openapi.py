@@ -70,7 +70,7 @@ SCHEMA = {"type": "avro", "schema": '"string"'}
 
 
 def queue_calls() -> list[tuple[str, str, str, Any]]:
-    """Queue requests of one worker with predictable receipts: offsets 1 and 2 of partition 0, under the first and second lease."""
+    """Queue requests with predictable receipts: offsets 1 and 2 of partition 0, under the first and second lease."""
     template, path = "/broker/queue/{topic}/{group}", "/broker/queue/t/q"
     first, second = ({"receipts": [f"{offset:016x}{lease:016x}"]} for offset, lease in ((1, 1), (2, 2)))
     return [

@@ -15,7 +15,7 @@ SMALL_SEGMENTS: dict[str, Any] = {
 }
 
 
-async def test_the_health_response() -> None:
+async def test_health_returns_ok_1() -> None:
     async with running() as client:
         reply = await client.call("GET", "/health")
         assert (reply.status, reply.body) == (200, b'{"ok":1}')

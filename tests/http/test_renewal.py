@@ -24,8 +24,9 @@ from ayder.http.serve import ServedNode
 from ayder.node.metrics import Metrics, Sample
 from ayder.node.node import open_node
 from ayder.raft.peers.tls import PeerTls
+from tests.http.event_collector import EVENT_STREAM
 from tests.http.sockets import connect, read_some, serving
-from tests.http.test_tail import EVENT_STREAM, Subscriber
+from tests.http.test_tail import Subscriber
 from tests.http.toy import Toy
 from tests.raft.peer_node import Node as Peer
 from tests.raft.peer_node import start

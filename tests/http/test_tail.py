@@ -7,7 +7,6 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-import attrs
 import msgspec
 import pytest
 import trio
@@ -16,43 +15,13 @@ import trio.testing
 import ayder.http.calls.tail
 import ayder.http.fan_out.pacing
 import ayder.http.fan_out.records
-from ayder.http.messages import Response
 from ayder.model.errors import AyderError, ErrorCode
+from tests.http.event_collector import EVENT_STREAM, EventCollector
 from tests.support.in_process import Client, running
 
-EVENT_STREAM = {b"accept": b"text/event-stream"}
 
-
-@attrs.define
-class Subscriber:
-    """Collects what a stream sends; ``open`` is a gate the client may shut to read nothing."""
-
-    response: Response
-    sent: list[bytes] = attrs.field(factory=list)
-    open: trio.Event = attrs.field(factory=trio.Event)
-    ended: bool = False
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-
-    async def send(self, piece: bytes) -> None:
-        self.sent.append(piece)
-        await self.open.wait()
-        await trio.lowlevel.checkpoint()
-
-    async def run(self) -> None:
-        assert self.response.stream is not None
-        with self.scope:
-            await self.response.stream(self.send)
-            self.ended = True
-
-    @property
-    def events(self) -> list[dict[str, str]]:
-        """Every event as its fields, comments left out."""
-        found = []
-        for block in b"".join(self.sent).decode().split("\n\n"):
-            lines = [line.partition(": ") for line in block.split("\n") if line and not line.startswith(":")]
-            if lines:
-                found.append({name: value for name, _, value in lines})
-        return found
+class Subscriber(EventCollector):
+    """Collects the records of a tail."""
 
     @property
     def records(self) -> list[dict[str, Any]]:
@@ -74,7 +43,7 @@ class Subscriber:
 
 
 class Tails:
-    """Subscribers of one node, each in a task."""
+    """Runs the subscribers of one node, each in its own task."""
 
     def __init__(self, client: Client, nursery: trio.Nursery, clock: trio.testing.MockClock) -> None:
         self.client = client
@@ -93,12 +62,12 @@ class Tails:
         return subscriber
 
     async def settle(self) -> None:
-        """Until nothing happens any more without time passing."""
+        """Wait until no task can make progress without the clock advancing."""
         for _ in range(3):
             await trio.testing.wait_all_tasks_blocked()
 
     async def after(self, seconds: float) -> None:
-        """Let time pass in steps, so that timers fire in their order."""
+        """Advance the clock in small steps, so that timers fire in order."""
         for _ in range(max(1, round(seconds / 0.5))):
             self._clock.jump(min(seconds, 0.5))
             await self.settle()
