@@ -1,4 +1,4 @@
-"""Watching keys: every change once and in order, by stream and by long-poll, on any node, as far back as there is."""
+"""KV watches deliver every retained change once and in order, by stream or long poll, on any node."""
 
 from __future__ import annotations
 
@@ -7,19 +7,16 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-import attrs
 import msgspec
 import pytest
 import trio
 import trio.testing
 
 from ayder.http.fan_out import pacing
-from ayder.http.messages import Response
+from tests.http.event_collector import EVENT_STREAM, EventCollector
 from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running, scoped_tokens
 from tests.support.three_nodes import name_of, three_nodes, until
-
-STREAM = {b"accept": b"text/event-stream"}
 
 
 async def put(client: Client, key: str, value: bytes = b"v", query: str = "") -> None:
@@ -60,7 +57,7 @@ async def test_a_poll_has_every_change_in_order() -> None:
         assert (await client.get("/kv/app?watch=1"))["next_since"] == 4, "without since: from now on"
 
 
-async def test_a_poll_goes_on_where_the_last_one_ended() -> None:
+async def test_a_poll_resumes_where_the_last_one_ended() -> None:
     async with running() as client:
         for number in range(25):
             await put(client, f"{'even' if number % 2 == 0 else 'odd'}/{number}", b"x" * 100)
@@ -76,7 +73,7 @@ async def test_a_poll_goes_on_where_the_last_one_ended() -> None:
         assert since == 25, "what was looked at in vain is not looked at again"
 
 
-async def test_a_poll_waits_for_a_change_of_its_own(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_poll_waits_for_a_matching_change(mock_clock: trio.testing.MockClock) -> None:
     async with running() as client:
         pages: list[dict[str, Any]] = []
 
@@ -107,7 +104,7 @@ async def test_an_expiry_is_a_change(monkeypatch: pytest.MonkeyPatch, mock_clock
         page = await client.get("/kv/app?watch=1&since=0")
         assert page["changes"][0]["expires_at_ms"] == clocks.wall_ms + 100
         clocks.pass_ms(500)
-        for _ in range(1000):  # the log's writer is a thread: its answer comes when it comes
+        for _ in range(1000):  # the log writer is a thread, so the mock clock does not control when it finishes
             if client.node.broker.state.kv.revision == 2:
                 break
             await trio.testing.wait_all_tasks_blocked(0.001)
@@ -115,7 +112,7 @@ async def test_an_expiry_is_a_change(monkeypatch: pytest.MonkeyPatch, mock_clock
         assert told((await client.get("/kv/app?watch=1&since=1"))["changes"]) == [(2, "expire", "lease")]
 
 
-async def test_changes_that_are_gone_are_410_with_the_oldest_there_is() -> None:
+async def test_a_compacted_revision_is_410_with_the_oldest_available_one() -> None:
     async with running(kv__history_revisions=10, kv__history_memory_bytes=0) as client:
         for number in range(40):
             await put(client, f"k{number % 3}", b"x" * 50)
@@ -132,14 +129,14 @@ async def test_changes_that_are_gone_are_410_with_the_oldest_there_is() -> None:
             assert page["truncated"] is (page["next_since"] < 41)
             since = page["next_since"]
         assert seen == list(range(said["oldest_revision"], 42))
-        stream = await client.ask("GET", "/kv/app?watch=1&since=0", headers=STREAM)
+        stream = await client.ask("GET", "/kv/app?watch=1&since=0", headers=EVENT_STREAM)
         assert stream.status == 410
 
 
-async def test_a_revision_the_store_never_had_is_refused_by_who_knows() -> None:
+async def test_the_leader_rejects_a_future_revision() -> None:
     async with running() as client:
         await put(client, "k")
-        for headers in ({}, STREAM):
+        for headers in ({}, EVENT_STREAM):
             reply = await client.call("GET", "/kv/app?watch=1&since=7", headers=headers)
             assert (reply.status, reply.json()["error"]) == (400, "invalid_request")
         wrong = await client.call("GET", "/kv/app?watch=1", headers={b"last-event-id": b"abc"})
@@ -150,39 +147,12 @@ async def test_watching_needs_the_scope_of_the_namespace() -> None:
     async with running(scoped_tokens(app="kv:app")) as client:
         watcher = client.holding("app")
         assert (await watcher.call("GET", "/kv/app?watch=1")).status == 200
-        assert (await watcher.call("GET", "/kv/secret?watch=1", headers=STREAM)).status == 403
+        assert (await watcher.call("GET", "/kv/secret?watch=1", headers=EVENT_STREAM)).status == 403
 
 
 # -- streams ------------------------------------------------------------------------------------------------------
-@attrs.define
-class Watcher:
-    """Collects what a stream sends; ``open`` is a gate the client may shut to read nothing."""
-
-    response: Response
-    sent: list[bytes] = attrs.field(factory=list)
-    open: trio.Event = attrs.field(factory=trio.Event)
-    ended: bool = False
-    scope: trio.CancelScope = attrs.field(factory=trio.CancelScope)
-
-    async def send(self, piece: bytes) -> None:
-        self.sent.append(piece)
-        await self.open.wait()
-        await trio.lowlevel.checkpoint()
-
-    async def run(self) -> None:
-        assert self.response.stream is not None
-        with self.scope:
-            await self.response.stream(self.send)
-            self.ended = True
-
-    @property
-    def events(self) -> list[dict[str, str]]:
-        found = []
-        for block in b"".join(self.sent).decode().split("\n\n"):
-            fields = {name: value for name, _, value in (line.partition(": ") for line in block.split("\n") if line) if name}
-            if fields:
-                found.append(fields)
-        return found
+class Watcher(EventCollector):
+    """Collects the changes of a KV watch."""
 
     @property
     def changes(self) -> list[tuple[int, str, str]]:
@@ -197,14 +167,14 @@ class Watcher:
 
 
 class Streams:
-    """Watchers of one node, each in a task."""
+    """Runs the watchers of one node, each in its own task."""
 
     def __init__(self, nursery: trio.Nursery, clock: trio.testing.MockClock) -> None:
         self._nursery = nursery
         self._clock = clock
 
     async def watch(self, client: Client, query: str = "", *, resumed: str = "", stalled: bool = False) -> Watcher:
-        headers = STREAM | ({b"last-event-id": resumed.encode()} if resumed else {})
+        headers = EVENT_STREAM | ({b"last-event-id": resumed.encode()} if resumed else {})
         response = await client.ask("GET", f"/kv/app?watch=1{query}", headers=headers)
         assert (response.status, response.content_type) == (200, b"text/event-stream"), response
         watcher = Watcher(response)
@@ -231,7 +201,7 @@ async def streams(clock: trio.testing.MockClock, **settings: Any) -> AsyncIterat
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stream_has_the_past_and_goes_on(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_stream_replays_the_history_and_then_follows_new_changes(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         await put(client, "a")
         await put(client, "b/1")
@@ -248,7 +218,7 @@ async def test_a_stream_has_the_past_and_goes_on(mock_clock: trio.testing.MockCl
         assert not everything.ended
 
 
-async def test_last_event_id_resumes_without_a_gap_or_a_repeat(mock_clock: trio.testing.MockClock) -> None:
+async def test_last_event_id_resumes_without_gaps_or_duplicates(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         first = await s.watch(client, "&since=0")
         await put(client, "a")
@@ -261,7 +231,7 @@ async def test_last_event_id_resumes_without_a_gap_or_a_repeat(mock_clock: trio.
         assert first.changes + second.changes == [(1, "put", "a"), (2, "put", "b"), (3, "put", "c")]
 
 
-async def test_a_silent_stream_is_kept_alive_and_its_place_moves(mock_clock: trio.testing.MockClock) -> None:
+async def test_an_idle_stream_gets_heartbeats_that_advance_its_event_id(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         quiet = await s.watch(client, "&prefix=quiet/")
         for number in range(20):
@@ -272,7 +242,7 @@ async def test_a_silent_stream_is_kept_alive_and_its_place_moves(mock_clock: tri
         assert int(quiet.last_id) > 10, "who comes back does not ask for what is long gone"
 
 
-async def test_a_large_change_is_a_piece_of_its_own(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_large_change_is_sent_in_its_own_chunk(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         for number in range(3):
             await put(client, f"{number}", b"x" * 300_000)
@@ -293,7 +263,7 @@ async def test_watchers_of_one_prefix_share_the_encoding(mock_clock: trio.testin
         assert len({id(watcher.sent[1]) for watcher in watchers}) == 1
 
 
-async def test_who_falls_too_far_behind_is_told(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_watcher_that_lags_too_far_gets_an_error_event(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock, kv__history_revisions=10, kv__history_memory_bytes=0) as (s, client):
         slow = await s.watch(client, stalled=True)
         for number in range(60):
@@ -313,7 +283,7 @@ async def test_one_key_is_watched_by_its_own_path(mock_clock: trio.testing.MockC
         await put(client, "a/b2")
         page = await client.get("/kv/app/a/b?watch=1&since=0")
         assert told(page["changes"]) == [(1, "put", "a/b")] and page["next_since"] == 2
-        response = await client.ask("GET", "/kv/app/a%2Fb?watch=1&since=0", headers=STREAM)
+        response = await client.ask("GET", "/kv/app/a%2Fb?watch=1&since=0", headers=EVENT_STREAM)
         watcher = Watcher(response)
         watcher.open.set()
         s._nursery.start_soon(watcher.run)
@@ -323,7 +293,7 @@ async def test_one_key_is_watched_by_its_own_path(mock_clock: trio.testing.MockC
         assert watcher.changes == [(1, "put", "a/b"), (4, "delete", "a/b")]
 
 
-async def test_a_watch_of_one_key_waits_even_if_it_does_not_say_so(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_single_key_watch_long_polls_by_default(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         pages: list[Any] = []
 
@@ -356,7 +326,7 @@ async def test_a_stopping_node_ends_its_streams_and_polls(mock_clock: trio.testi
 async def test_streams_are_counted_and_bounded(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock, http__max_stream_subscribers=2) as (s, client):
         first, second = await s.watch(client), await s.watch(client)
-        third = await client.call("GET", "/kv/app?watch=1", headers=STREAM)
+        third = await client.call("GET", "/kv/app?watch=1", headers=EVENT_STREAM)
         assert (third.status, third.json()["error"]) == (503, "overloaded")
         await put(client, "k")
         await s.after(1.0)
@@ -368,7 +338,7 @@ async def test_streams_are_counted_and_bounded(mock_clock: trio.testing.MockCloc
         assert second.changes == [(1, "put", "k")]
 
 
-async def test_another_watcher_takes_over_the_pace(mock_clock: trio.testing.MockClock) -> None:
+async def test_another_watcher_takes_over_pacing(mock_clock: trio.testing.MockClock) -> None:
     async with streams(mock_clock) as (s, client):
         first, second = await s.watch(client), await s.watch(client)
         first.scope.cancel()
@@ -378,7 +348,7 @@ async def test_another_watcher_takes_over_the_pace(mock_clock: trio.testing.Mock
         assert second.changes == [(1, "put", "k")]
 
 
-async def test_the_memo_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_the_encoding_cache_is_bounded(mock_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(pacing, "CACHE_BYTES", 100_000)
     async with streams(mock_clock) as (s, client):
         for number in range(30):
@@ -389,14 +359,16 @@ async def test_the_memo_is_bounded(mock_clock: trio.testing.MockClock, monkeypat
 
 
 # -- any node -----------------------------------------------------------------------------------------------------
-async def test_a_watch_goes_on_on_another_node_and_over_a_change_of_leader() -> None:
+async def test_a_watch_resumes_on_another_node_and_survives_a_leader_change() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.post("/kv/app/k", b"1")
         await cluster.settle()
         follower = cluster.followers[0]
         page = await follower.get("/kv/app?watch=1&since=0")
         assert told(page["changes"]) == [(1, "put", "k")]
-        response = await follower.ask("GET", "/kv/app?watch=1", headers=STREAM | {b"last-event-id": b"%d" % page["next_since"]})
+        response = await follower.ask(
+            "GET", "/kv/app?watch=1", headers=EVENT_STREAM | {b"last-event-id": b"%d" % page["next_since"]}
+        )
         watcher = Watcher(response)
         watcher.open.set()
         async with trio.open_nursery() as nursery:
@@ -414,7 +386,7 @@ async def test_a_watch_goes_on_on_another_node_and_over_a_change_of_leader() -> 
         assert told((await other.get("/kv/app?watch=1&since=1"))["changes"]) == watcher.changes
 
 
-async def test_a_node_that_is_behind_lets_a_watcher_wait() -> None:
+async def test_a_lagging_node_makes_a_watcher_wait() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.post("/kv/app/k", b"1")
         await cluster.settle()
