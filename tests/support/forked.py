@@ -10,6 +10,7 @@ process number and later its exit code, and ends. The node runs ``-m ayder`` or 
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import functools
 import gc
@@ -47,7 +48,7 @@ class Forked:
         self.returncode: int | None = None
         self._keeper, theirs = socket.socketpair()
         with _FIRST:
-            orders, _ = _interpreter()
+            orders = _interpreter()
         with theirs:
             order = json.dumps({"words": words[1:], "environment": dict(env)}).encode()
             socket.send_fds(orders, [order], [theirs.fileno(), stdout.fileno(), stderr.fileno()])
@@ -87,14 +88,20 @@ class Forked:
 
 
 @functools.cache
-def _interpreter() -> tuple[socket.socket, subprocess.Popen[bytes]]:
-    """The interpreter that forks, and the way to it; it ends with this process."""
+def _interpreter() -> socket.socket:
+    """Start the fork server and return the socket that takes its orders. The server exits when that socket is closed."""
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with theirs:
         command = [sys.executable, "-m", __name__, str(theirs.fileno())]
         null = subprocess.DEVNULL
         process = subprocess.Popen(command, stdin=null, stdout=null, pass_fds=[theirs.fileno()], start_new_session=True)
-    return ours, process
+
+    @atexit.register
+    def stop() -> None:
+        ours.close()
+        process.wait(60)
+
+    return ours
 
 
 # -- in that interpreter ------------------------------------------------------------------------------------------------------

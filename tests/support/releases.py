@@ -1,6 +1,10 @@
 """The source of earlier releases, taken from the history of this repository."""
 
+import compileall
+import fcntl
+import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -16,7 +20,22 @@ def released_source(release, directory, paths=("ayder",)):
     if done.returncode:
         pytest.skip(f"this copy of the repository has no commit {COMMITS[release]}: {done.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", str(directory)], input=done.stdout, check=True)
+    if "ayder" in paths:
+        _add_bytecode(release, directory / "ayder")
     return directory
+
+
+def _add_bytecode(release, package):
+    """Compile a release once per checkout. With PYTHONDONTWRITEBYTECODE set, every process would otherwise compile it again."""
+    cache = ROOT / "build" / "releases" / f"{COMMITS[release]}-{sys.implementation.cache_tag}"
+    cache.parent.mkdir(parents=True, exist_ok=True)
+    with cache.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if cache.exists():
+            shutil.copytree(cache, package, dirs_exist_ok=True)
+        else:
+            compileall.compile_dir(package, quiet=1)
+            shutil.copytree(package, cache, ignore=shutil.ignore_patterns("*.py"))
 
 
 def old_code(source):

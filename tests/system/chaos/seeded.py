@@ -9,14 +9,16 @@ program that is broken on purpose it is the other way round: the first run that 
 
 from __future__ import annotations
 
-import time
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-__all__ = ["TRIES", "find_out", "prove"]
+__all__ = ["SEED", "TRIES", "find_out", "prove"]
 
 TRIES = 3
+SEED = int(os.environ.get("CHAOS_SEED", "1"))
+"""The seed of the chaos tests: fixed in ``make test``, and different in each round of ``make soak``."""
 
 
 class _Judged(Protocol):
@@ -32,8 +34,8 @@ def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: C
 
     Each run keeps its history in a directory of its own: what a failure is studied with.
     """
-    for left in reversed(range(TRIES)):
-        seed = time.time_ns() % 1_000_000
+    for attempt in range(TRIES):
+        seed = SEED + attempt
         place = directory / f"{seed}"
         place.mkdir(parents=True)
         findings = run(place, seed)
@@ -42,7 +44,7 @@ def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: C
         try:
             check_worth(findings)
         except AssertionError as vacuous:
-            if not left:
+            if attempt == TRIES - 1:
                 raise
             print(f"seed {seed} proved nothing: {vacuous}")
         else:

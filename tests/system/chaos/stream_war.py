@@ -11,7 +11,6 @@ form: two nodes, a directory each.
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import http.client
 import json
@@ -21,7 +20,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 from collections import Counter
@@ -36,6 +34,7 @@ from tests.system.chaos.disks import Disk
 from tests.system.chaos.http_client import Blocking
 from tests.system.chaos.stream_load import QUERIES, TOPICS, Producer, all_is_read, anomalies_of, read_found, sentinels
 from tests.system.chaos.stream_points import ALONE, agent, order
+from tests.system.seed_loop import argument_parser, run_seeds
 
 __all__ = ["ANY_INSTANT", "Findings", "run_lane", "run_lanes"]
 
@@ -303,31 +302,23 @@ def _count() -> Iterator[int]:
         turn += 1
 
 
+def deaths_table(runs: Iterable[Findings]) -> str:
+    """Return a table of how often each crash point or event occurred in these runs."""
+    return sum(runs, Findings([], Counter(), Counter(), 0, 0)).table()
+
+
 def main() -> int:
-    """Rounds over all points; exits with 1 at the first anomaly and leaves its directory as it is."""
-    parser = argparse.ArgumentParser(prog="python -m tests.system.chaos.stream_war")
-    parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
-    parser.add_argument("--power", action="store_true", help="the data is on a disk that forgets (needs root and /dev/fuse)")
+    parser = argument_parser("tests.system.chaos.stream_war")
+    parser.add_argument("--power", action="store_true", help="lose unsynced data at each crash (needs root and /dev/fuse)")
     parser.add_argument("--point", action="append", choices=sorted(ALONE), help="may be given several times (default: all)")
-    parser.add_argument("--directory", type=Path, help="where data goes (default: a new temporary directory)")
     options = parser.parse_args()
-    base = options.directory or Path(tempfile.mkdtemp(prefix="stream-war-"))
-    deadline, seed, deaths = time.monotonic() + options.minutes * 60, options.seed, Counter[str]()
-    while time.monotonic() < deadline:
-        points = options.point or [*ALONE, *[ANY_INSTANT] * 5]
+
+    def run(directory, seed, deadline):
+        points = list(options.point or [*ALONE, *[ANY_INSTANT] * 5])
         random.Random(seed).shuffle(points)
-        directory = base / f"seed-{seed}"
-        findings = run_lane(directory, points, seed=seed, power=options.power, until=deadline)
-        deaths += findings.deaths
-        print(f"seed {seed}: {findings}", flush=True)
-        if findings.anomalies:
-            print(f"{len(findings.anomalies)} anomalies; kept: {directory}")
-            return 1
-        shutil.rmtree(directory)
-        seed += 1
-    print(f"no anomaly; deaths by point:\n{Findings([], deaths, Counter(), 0, 0).table()}")
-    return 0
+        return run_lane(directory, points, seed=seed, power=options.power, until=deadline)
+
+    return run_seeds(options, run, lambda runs: f"crashes by point:\n{deaths_table(runs)}")
 
 
 if __name__ == "__main__":

@@ -17,6 +17,7 @@ from tests.system.chaos.checker import check
 from tests.system.chaos.eager_fronts import by_fronts
 from tests.system.chaos.history import Completion, Receipt, Recorder
 from tests.system.chaos.http_client import Blocking
+from tests.system.chaos.seeded import SEED
 from tests.system.chaos.workload import Traffic, read_everything, set_up_topics
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -43,7 +44,7 @@ sys.exit(main(sys.argv[1:]))
 async def load(server: Server, directory: Path, clients: int = 10) -> AsyncIterator[Traffic]:
     """A started server under traffic until the block ends; then everything is read and judged."""
     with contextlib.closing(Recorder(directory / "history.jsonl")) as recorder:
-        traffic = Traffic(recorder, time.time_ns() % 1_000_000, server.node_id)
+        traffic = Traffic(recorder, SEED, server.node_id)
         traffic.server_serves(server.port)
         await set_up_topics(traffic)
         async with trio.open_nursery() as nursery:

@@ -6,7 +6,6 @@ And nodes with a mistake each, made on purpose, that must be found out.
 from __future__ import annotations
 
 import random
-import time
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -14,6 +13,7 @@ import pytest
 
 from tests.support.server import ServerDied
 from tests.system.chaos.mistakes import FORGETS, INDEX_FIRST, KEYS_DISAGREE, NO_FENCE, OFFSETS_FIRST, REPLAYS, ROWS_FIRST
+from tests.system.chaos.seeded import SEED
 from tests.system.chaos.stream_points import ALONE, LATE_STEP
 from tests.system.chaos.stream_war import ANY_INSTANT, run_lane, run_lanes
 
@@ -30,18 +30,17 @@ MUTANTS = {
 
 
 def test_each_window_pair_and_row_once_whatever_step_the_node_dies_at(tmp_path: Path) -> None:
-    points, seed = list(ALONE), time.time_ns() % 1_000_000
-    random.Random(seed).shuffle(points)
-    findings = run_lanes(tmp_path, points, seed=seed)
-    print(f"seed {seed}: {findings.table()}\nidle lives: {findings.idle}")
+    points = list(ALONE)
+    random.Random(SEED).shuffle(points)
+    findings = run_lanes(tmp_path, points, seed=SEED)
+    print(f"seed {SEED}: {findings.table()}\nidle lives: {findings.idle}")
     assert not findings.anomalies, findings.anomalies[:50]
     findings.check_worth(points)
 
 
 def test_at_any_instant_too(tmp_path: Path) -> None:
-    seed = time.time_ns() % 1_000_000
-    findings = run_lane(tmp_path, [ANY_INSTANT] * 7, seed=seed)
-    print(f"seed {seed}: {findings}")
+    findings = run_lane(tmp_path, [ANY_INSTANT] * 7, seed=SEED)
+    print(f"seed {SEED}: {findings}")
     assert not findings.anomalies, findings.anomalies[:50]
     findings.check_worth([ANY_INSTANT])
 

@@ -12,13 +12,10 @@ change once and in order, those that were acknowledged included.
 
 from __future__ import annotations
 
-import argparse
 import base64
 import itertools
 import random
-import shutil
 import sys
-import tempfile
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from pathlib import Path
@@ -31,6 +28,7 @@ from tests.system.cluster.kv_clients import COUNTER, NAMESPACE, KvTraffic, value
 from tests.system.cluster.kv_watchers import Watcher
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.wgl import FOREVER, Delete, Deleted, Operation, Put, Unknown, Wrote, check_key
+from tests.system.seed_loop import argument_parser, run_seconds, run_seeds
 
 __all__ = ["FAULTS", "SHORT", "Findings", "judge", "run_war"]
 
@@ -327,27 +325,14 @@ def wins_are_counted(key: str, history: list[Operation], changes: list[dict[str,
 
 
 def main() -> int:
-    """Runs of a minute; exits with 1 at the first anomaly and leaves its directory as it is."""
-    parser = argparse.ArgumentParser(prog="python -m tests.system.cluster.kv_war")
-    parser.add_argument("--minutes", type=float, default=10.0)
+    parser = argument_parser("tests.system.cluster.kv_war")
     parser.add_argument("--nodes", type=int, default=3, choices=(3, 5, 7))
-    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     options = parser.parse_args()
-    base = Path(tempfile.mkdtemp(prefix="kv-war-"))
-    deadline, seed, operations = time.monotonic() + options.minutes * 60, options.seed, 0
-    while (left := deadline - time.monotonic()) > 0:
-        directory = base / f"seed-{seed}"
-        directory.mkdir(parents=True)
-        findings = run_war(directory, seed=seed, seconds=min(60.0, left), size=options.nodes)
-        operations += findings.operations
-        print(f"seed {seed}: {findings}", flush=True)
-        if findings.anomalies:
-            print(f"{len(findings.anomalies)} anomalies; kept: {directory}")
-            return 1
-        shutil.rmtree(directory)
-        seed += 1
-    print(f"no anomaly; {operations} operations")
-    return 0
+
+    def run(directory, seed, deadline):
+        return run_war(directory, seed=seed, seconds=run_seconds(deadline), size=options.nodes)
+
+    return run_seeds(options, run, lambda runs: f"{sum(one.operations for one in runs)} operations")
 
 
 if __name__ == "__main__":

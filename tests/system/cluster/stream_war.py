@@ -11,14 +11,11 @@ At the end the output is compared with a batch over the input, and what each nod
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import http.client
 import random
-import shutil
 import signal
 import sys
-import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -31,8 +28,9 @@ import attrs
 from tests.system.chaos.http_client import Reply
 from tests.system.chaos.stream_load import QUERIES, Found, Producer, read_found
 from tests.system.chaos.stream_points import agent, order
-from tests.system.chaos.stream_war import Findings, judge, set_up
+from tests.system.chaos.stream_war import Findings, deaths_table, judge, set_up
 from tests.system.cluster.local import Cluster
+from tests.system.seed_loop import argument_parser, run_seeds
 
 __all__ = ["EVENTS", "SHORT", "Event", "run_cluster"]
 
@@ -242,29 +240,16 @@ class _War:
 
 
 def main() -> int:
-    """Rounds over all events; exits with 1 at the first anomaly and leaves its directory as it is."""
-    parser = argparse.ArgumentParser(prog="python -m tests.system.cluster.stream_war")
-    parser.add_argument("--minutes", type=float, default=10.0)
-    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
+    parser = argument_parser("tests.system.cluster.stream_war")
     parser.add_argument("--event", action="append", choices=sorted(one.name for one in EVENTS), help="may be given several times")
-    parser.add_argument("--directory", type=Path, help="where data goes (default: a new temporary directory)")
     options = parser.parse_args()
-    base = options.directory or Path(tempfile.mkdtemp(prefix="stream-war-"))
-    deadline, seed, met = time.monotonic() + options.minutes * 60, options.seed, Counter[str]()
-    while time.monotonic() < deadline:
+
+    def run(directory, seed, deadline):
         events = [one for one in EVENTS if not options.event or one.name in options.event]
         random.Random(seed).shuffle(events)
-        directory = base / f"seed-{seed}"
-        findings = run_cluster(directory, events, seed=seed, until=deadline)
-        met += findings.deaths
-        print(f"seed {seed}: {findings}", flush=True)
-        if findings.anomalies:
-            print(f"{len(findings.anomalies)} anomalies; kept: {directory}")
-            return 1
-        shutil.rmtree(directory)
-        seed += 1
-    print(f"no anomaly; events:\n{attrs.evolve(findings, deaths=met).table()}")
-    return 0
+        return run_cluster(directory, events, seed=seed, until=deadline)
+
+    return run_seeds(options, run, lambda runs: f"events:\n{deaths_table(runs)}")
 
 
 if __name__ == "__main__":

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
 
+from tests.system.chaos.seeded import SEED
 from tests.system.cluster.queue_war import run_war
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 def test_every_record_ends_once_and_in_order(tmp_path: Path) -> None:
-    seed = time.time_ns() % 1_000_000
-    findings = run_war(tmp_path, seed=seed)
-    print(f"seed {seed}: {findings}")
+    findings = run_war(tmp_path, seed=SEED)
+    print(f"seed {SEED}: {findings}")
     assert not findings.anomalies, findings.anomalies[:50]
     findings.check_worth()

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import time
 from pathlib import Path
 
 import pytest
 
 from tests.system.chaos.mistakes import FORGETS
+from tests.system.chaos.seeded import SEED
 from tests.system.cluster.stream_war import SHORT, Event, run_cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 def test_each_window_pair_and_row_once_whatever_step_the_leader_dies_at(tmp_path: Path) -> None:
-    seed = time.time_ns() % 1_000_000
-    findings = run_cluster(tmp_path, SHORT, seed=seed)
-    print(f"seed {seed}: {findings.table()}\nidle: {findings.idle}")
+    findings = run_cluster(tmp_path, SHORT, seed=SEED)
+    print(f"seed {SEED}: {findings.table()}\nidle: {findings.idle}")
     assert not findings.anomalies, findings.anomalies[:50]
     findings.check_worth(event.name for event in SHORT)
 

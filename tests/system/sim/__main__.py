@@ -10,10 +10,8 @@ from __future__ import annotations
 
 import argparse
 import collections
-import subprocess
 import sys
 import time
-import zlib
 from collections.abc import Callable
 
 import attrs
@@ -25,15 +23,6 @@ from tests.system.sim.mutants import MUTANTS, applied, kill, stories_that_notice
 from tests.system.sim.world import Failure, Outcome, run_seed
 
 CHUNK = 5
-
-
-def seed_of_commit() -> int:
-    """A start that is new with every change of a file, so that each run explores new ground.
-
-    It follows from the files, not from the commit's name: what was tested before a merge or a rebase is what runs after it.
-    """
-    done = subprocess.run(["git", "rev-parse", "HEAD^{tree}"], capture_output=True, text=True, check=False)
-    return zlib.crc32(done.stdout.strip().encode()) if done.returncode == 0 else 0
 
 
 def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = run_seed) -> int:
@@ -98,7 +87,7 @@ def keep_killer(mutant: Mutant, seed: int) -> Script | None:
 def main() -> int:
     """The command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.sim", description=__doc__)
-    parser.add_argument("--seed", type=int, default=None, help="first seed; by default it comes from the commit")
+    parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000_000, help="the first seed (default: random)")
     parser.add_argument("--minutes", type=float, default=1.0)
     either = parser.add_mutually_exclusive_group()
     either.add_argument("--keep", default="", help="name under which a failing seed is kept")
@@ -108,8 +97,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.mutants:
         return hunt_mutants(options.mutant_seconds, options.keep)
-    first = seed_of_commit() if options.seed is None else options.seed
-    return soak(first, options.minutes, options.keep, founding.run if options.founding else run_seed)
+    return soak(options.seed, options.minutes, options.keep, founding.run if options.founding else run_seed)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,6 @@ from ayder.broker.operations import Append, Commit
 from ayder.broker.transactions import Transaction
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from tests.system.sim import corpus, mutants
-from tests.system.sim.__main__ import seed_of_commit
 from tests.system.sim.corpus import Script, ddmin, failure_of, run_script, shrink
 from tests.system.sim.disk import Disk
 from tests.system.sim.knobs import Knobs
@@ -99,12 +98,6 @@ def test_transactions_are_judged_on_the_state_they_find(monkeypatch: pytest.Monk
     monkeypatch.setattr(Transaction, "take_effect", lambda *_: None)
     with pytest.raises(Failure, match="X-"):
         transactions(range(12))
-
-
-@pytest.mark.slow
-def test_new_seeds_of_this_commit() -> None:
-    """Each commit explores other seeds; a failure prints its seed and knobs."""
-    run_seeds(range(seed_of_commit(), seed_of_commit() + 15))
 
 
 def test_a_seed_is_one_run_for_ever() -> None:
