@@ -1,4 +1,4 @@
-"""Nodes with some of everything in them, their backups, and the nodes that are made of those."""
+"""Helpers that fill a node with every kind of data, back it up, restore it and compare the result."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def backups_of(client: Client) -> Backups:
 
 
 async def download(client: Client, path: Path) -> Path:
-    """``GET /admin/backup``, as a client keeps it."""
+    """Save the response of ``GET /admin/backup`` to ``path``."""
     with path.open("wb") as file:
         response = await client.ask("GET", "/admin/backup")
         assert response.status == 200 and response.stream is not None, response
@@ -43,16 +43,16 @@ def restored(archive: Path, directory: Path, toml: str = "", *, new_cluster: boo
 
 @attrs.frozen
 class Everything:
-    """All that a client can see of a node."""
+    """All of a node's data that is visible to a client."""
 
     records: dict[tuple[str, int], list[Any]]
     topics: list[Any]
     groups: list[Any]
     keys: Any
     lock: Any
-    """A key that expires, with its version."""
+    """A KV entry with a TTL, including its version."""
     lock_expires_ms: int
-    """In log time."""
+    """The expiry time of ``lock``, in log time."""
 
 
 async def everything(client: Client) -> Everything:
@@ -79,7 +79,7 @@ async def everything(client: Client) -> Everything:
 
 
 async def populate(client: Client) -> None:
-    """Some of everything, over many segments; parts of it are gone again."""
+    """Write records, offsets and KV entries across many segments, then delete some of the records."""
     await client.post("/broker/topics", {"name": "orders", "partitions": 3})
     for n in range(40):
         await client.produce("orders", *(b"record %d of %d " % (i, n) * 20 for i in range(5)), partition=n % 3)

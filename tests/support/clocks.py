@@ -1,4 +1,4 @@
-"""Clocks of a machine that stand still until a test moves them."""
+"""Fake system clocks that move only when a test advances them."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from ayder.raft import system_clocks
 
 
 class Clocks:
-    """The wall clock, which can be set, and the time since the machine was started."""
+    """A settable wall clock and a boot clock, both in milliseconds."""
 
     def __init__(self, wall_ms: int = 1_800_000_000_000, boot_ms: int = 5_000_000) -> None:
         self.wall_ms = wall_ms
@@ -16,18 +16,18 @@ class Clocks:
         self.boot_id = "first"
 
     def pass_ms(self, elapsed_ms: int) -> None:
-        """So much time passes."""
+        """Advance both clocks."""
         self.wall_ms += elapsed_ms
         self.boot_ms += elapsed_ms
 
     def reboot(self, down_ms: int) -> None:
-        """The machine is off for a while."""
+        """Simulate a reboot that takes ``down_ms``."""
         self.wall_ms += down_ms
         self.boot_ms = 10_000
         self.boot_id += "'"
 
     def use(self, monkeypatch: pytest.MonkeyPatch) -> Clocks:
-        """Have nodes read these clocks."""
+        """Make nodes read these clocks instead of the real ones."""
         monkeypatch.setattr(system_clocks, "wall_clock_ms", lambda: self.wall_ms)
         monkeypatch.setattr(system_clocks, "boot_clock_ns", lambda: self.boot_ms * 1_000_000)
         monkeypatch.setattr(system_clocks, "boot_id", lambda: self.boot_id)

@@ -1,4 +1,4 @@
-"""The mark of tests that cannot judge a compiled build (``make dist COMPILED=1``)."""
+"""A marker for tests that cannot run against a compiled build (``make dist COMPILED=1``)."""
 
 import pytest
 

@@ -1,11 +1,12 @@
-"""A disk in memory that remembers every operation, can lose what was not synced, and can fail.
+"""An in-memory file system that records every operation, can lose unsynced data, and can inject errors.
 
-Owns: ``RecordingFiles`` (a ``Files`` on inodes in memory with a list of what was done), ``crash_images`` (every disk a power
-cut could leave, as ALICE counts them) and ``FaultFiles``. Must not know: what a log is.
+``RecordingFiles`` records operations, ``crash_images`` lists the states that a power failure could leave (in the manner of
+ALICE), and ``FaultFiles`` makes chosen calls fail.
 
-The crash model: data and size of a file, and the names in a directory, are independent of each other and of other files. What was
-done to a file since its last fsync may be there or not, each operation by itself and each 512-byte sector of a write by itself;
-the same holds for the names in a directory since its last fsync. Operations that are there keep their order.
+In the crash model, a file's data, its size and the entries of each directory are independent of each other and of other
+files. Each operation on a file since its last fsync may or may not have reached the disk, and so may each 512-byte sector of
+a write. The same holds for changes to a directory since its last fsync. The operations that did reach the disk keep their
+order.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ SECTOR = 512
 
 
 class Operation(NamedTuple):
-    """One thing done to the disk. ``inode`` is a number; names are full paths."""
+    """One recorded file system operation. Names are full paths."""
 
     kind: str
     inode: int = 0
@@ -31,7 +32,10 @@ class Operation(NamedTuple):
 
 
 class RecordingFiles:
-    """``Files`` in memory. ``operations`` is what was done, in order; kinds in ``deaf`` are not recorded: a lying disk."""
+    """An in-memory ``Files`` that lists what was done in ``operations``.
+
+    Kinds of operation listed in ``deaf`` are not recorded, which simulates a disk that ignores them.
+    """
 
     def __init__(
         self, inodes: dict[int, Any] | None = None, names: dict[str, int] | None = None, deaf: Sequence[str] = ()
@@ -49,7 +53,7 @@ class RecordingFiles:
             self.operations.append(Operation(kind, inode, **fields))
 
     def tree(self) -> dict[str, bytes]:
-        """Every file with its content."""
+        """Return the contents of every file, by path."""
         return {name: bytes(self.inodes[inode]) for name, inode in self.names.items()}
 
     @property
@@ -106,7 +110,7 @@ class RecordingFiles:
         return len(self.inodes[self._open[fd]])
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
-        """There is no cache between a reader and this disk."""
+        """Do nothing: this file system has no page cache."""
 
     def rename(self, old: str, new: str) -> None:
         inode = self.names.pop(old)
@@ -133,33 +137,33 @@ class RecordingFiles:
         return [posixpath.basename(name) for name in self.names if posixpath.dirname(name) == path]
 
     def free_bytes(self, path: str) -> int:
-        """It is never full."""
+        """Report plenty of free space."""
         return 1 << 40
 
     def mkdir(self, path: str) -> None:
-        """Directories are there as soon as they are named: making them durable is one system call sequence tested for itself."""
+        """Do nothing: directories exist implicitly here, and creating them durably is tested separately."""
 
 
 def put(data: bytearray, position: int, new: bytes) -> None:
-    """Write into a file's bytes; a hole reads as zeros."""
+    """Write ``new`` at ``position``, filling any gap with zeros."""
     extend(data, position)
     data[position : position + len(new)] = new
 
 
 def extend(data: bytearray, length: int) -> None:
-    """Grow to ``length`` with zeros."""
+    """Pad ``data`` with zeros to at least ``length``."""
     if len(data) < length:
         data += bytes(length - len(data))
 
 
 def truncate(data: bytearray, length: int) -> None:
-    """Cut or grow to ``length``."""
+    """Truncate or pad ``data`` to exactly ``length``."""
     del data[length:]
     extend(data, length)
 
 
 class _Replay:
-    """The disk while the operations are done again: what is surely there, and what is pending."""
+    """The durable and the pending state of a disk while recorded operations are replayed."""
 
     def __init__(self, files: RecordingFiles) -> None:
         self.inodes = {number: bytes(data) for number, data in files.inodes.items()}
@@ -182,7 +186,10 @@ class _Replay:
             self.pending.setdefault(operation.inode, []).append(operation)
 
     def image(self, keep: random.Random | None, *, everything: bool = False, last: Operation | None = None) -> RecordingFiles:
-        """A disk after a power cut now: all that is pending, none of it, or what ``keep`` chooses; ``last`` is torn as given."""
+        """Return the disk that a power failure would leave now.
+
+        It holds all pending operations (``everything``), a random subset (``keep``) or none. ``last`` is a final, torn write.
+        """
         inodes = dict(self.inodes)
         for inode, operations in self.pending.items():
             data = bytearray(inodes.get(inode, b""))
@@ -205,14 +212,16 @@ class _Replay:
         return RecordingFiles({number: inodes.get(number, b"") for number in used}, names)
 
     def targeted(self) -> Iterator[RecordingFiles]:
-        """Each file or directory with something unsynced loses it while all others keep theirs; and the other way round."""
+        """For each file or directory with unsynced changes, yield a disk where only it loses them and one where only it keeps
+        them.
+        """
         pending: list[int | str] = [*self.pending, *self.pending_names]
         for one in pending if len(pending) > 1 else ():
             yield self._kept({place for place in pending if place != one})
             yield self._kept({one})
 
     def _kept(self, places: set[int | str]) -> RecordingFiles:
-        """A disk on which what is pending of these files (numbers) and directories (names) is there, and nothing else of it."""
+        """Return a disk on which only these files (inode numbers) and directories (paths) keep their pending changes."""
         half = _Replay(RecordingFiles(self.inodes, self.names))
         half.pending = {inode: done for inode, done in self.pending.items() if inode in places}
         half.pending_names = {name: done for name, done in self.pending_names.items() if name in places}
@@ -220,7 +229,7 @@ class _Replay:
 
 
 def apply(data: bytearray, operation: Operation) -> None:
-    """All of one operation on a file."""
+    """Apply one file operation completely."""
     if operation.kind == "write":
         put(data, operation.position, operation.data)
     elif operation.kind == "extend":
@@ -230,7 +239,7 @@ def apply(data: bytearray, operation: Operation) -> None:
 
 
 def apply_partly(data: bytearray, operation: Operation, choose: random.Random) -> None:
-    """The operation, or nothing, or of a write some sectors, or only the size."""
+    """Apply an operation completely or not at all, or apply only some sectors or only the new size of a write."""
     chance = choose.random()
     if chance < 0.35:
         return
@@ -249,7 +258,7 @@ def apply_partly(data: bytearray, operation: Operation, choose: random.Random) -
 
 
 def apply_name(names: dict[str, int], operation: Operation) -> None:
-    """One change of a directory."""
+    """Apply one change to a directory."""
     if operation.kind == "create":
         names[operation.name] = operation.inode
     elif operation.kind == "unlink":
@@ -263,11 +272,11 @@ def apply_name(names: dict[str, int], operation: Operation) -> None:
 def crash_images(
     start: RecordingFiles, operations: Sequence[Operation], choose: random.Random, limit: int, *, targeted: bool = False
 ) -> Iterator[tuple[int, RecordingFiles]]:
-    """(number of operations done, the disk found after a power cut there): about ``limit`` of them, spread over all prefixes.
+    """Yield about ``limit`` pairs of (number of operations done, the disk after a power failure at that point).
 
-    ``start`` is the disk before the first operation. Of each chosen prefix: everything done is there (a killed process), nothing
-    unsynced is, and random choices; of each chosen write, every tear at a sector's edge. ``targeted``: also all but one file or
-    directory, and one alone.
+    ``start`` is the disk before the first operation. Each sampled point yields a disk with every operation (a killed
+    process), one with only the synced ones, and two random ones. A sampled write is also torn at every sector boundary.
+    ``targeted`` adds the disks on which exactly one file or directory loses, or keeps, its unsynced changes.
     """
     replay = _Replay(start)
     share = min(1.0, limit / max(1, 4 * len(operations)))
@@ -288,11 +297,11 @@ def crash_images(
 
 
 class Killed(BaseException):
-    """The process is gone; what it wrote is in the page cache."""
+    """Simulates the death of the process. Data that it wrote is still in the page cache."""
 
 
 class KillSwitch:
-    """``Files`` over others under which the process dies before a chosen operation."""
+    """A ``Files`` wrapper that raises ``Killed`` before a chosen operation."""
 
     MUTATING = frozenset(
         ("open", "pwrite", "pwritev", "fsync", "fdatasync", "fallocate", "ftruncate", "rename", "link", "unlink", "fsync_dir")
@@ -301,7 +310,7 @@ class KillSwitch:
     def __init__(self, inner: Any) -> None:
         self.inner = inner
         self.countdown = -1
-        """Operations until death; negative: lives on."""
+        """Number of operations left before ``Killed`` is raised; negative for never."""
 
     def __getattr__(self, name: str) -> Any:
         inner = getattr(self.inner, name)
@@ -318,10 +327,9 @@ class KillSwitch:
 
 
 class FaultFiles:
-    """``Files`` over others in which the nth call of a kind fails.
+    """A ``Files`` wrapper that makes chosen calls fail.
 
-    ``fail(kind, nth, error)``: an errno is raised; for writes "short" writes half. A failed fsync drops the unsynced pages of
-    that file when ``inner`` is a ``RecordingFiles`` whose disk is asked for by ``power_cut``.
+    A fault is an errno to raise, ``"short"`` to write only half of the data, or ``"flip"`` to flip a bit of the result.
     """
 
     def __init__(self, inner: Any) -> None:
@@ -331,15 +339,15 @@ class FaultFiles:
         self.bitten = 0
 
     def fail(self, kind: str, nth: int, error: int | str) -> None:
-        """The ``nth`` call of ``kind`` from now on (1: the next) fails."""
+        """Make the ``nth`` call of ``kind`` from now on fail; 1 is the next call."""
         self._faults[kind, self.calls.get(kind, 0) + nth] = error
 
     def fail_always(self, kind: str, error: int) -> None:
-        """Every call from now on fails."""
+        """Make every later call of ``kind`` fail."""
         self._faults[kind, 0] = error
 
     def heal(self) -> None:
-        """No more faults."""
+        """Remove all faults."""
         self._faults.clear()
 
     def __getattr__(self, name: str) -> Any:
@@ -366,7 +374,7 @@ class FaultFiles:
 
 
 def flip(data: bytes, bit: int) -> bytes:
-    """One bit of ``data`` the other way round."""
+    """Return ``data`` with one bit flipped."""
     changed = bytearray(data)
     changed[bit // 8 % len(data)] ^= 1 << bit % 8
     return bytes(changed)

@@ -1,7 +1,7 @@
-"""Settings of property tests: every run draws the same examples, so that no test fails by chance.
+"""Hypothesis settings. Every run generates the same examples, so that no test fails at random.
 
-``DRAWN_TIMES=20 python -m pytest -m hypothesis`` searches for longer: twenty times as many examples, and others in each run.
-Hypothesis prints what reproduces a failure.
+``DRAWN_TIMES=20 python -m pytest -m hypothesis`` runs twenty times as many examples, and different ones each time. Hypothesis
+prints how to reproduce a failure.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ __all__ = ["drawn"]
 _TIMES = int(os.environ.get("DRAWN_TIMES", "0"))
 
 settings.register_profile("ayder", derandomize=not _TIMES, deadline=None, max_examples=100 * max(_TIMES, 1))
-settings.load_profile("ayder")  # tests/conftest.py imports this file, so it holds for tests that say nothing about themselves too
+settings.load_profile("ayder")  # tests/conftest.py imports this module, so the profile applies to every test
 
 
 def drawn(examples: int, *, suppress: tuple[HealthCheck, ...] = (), **more: Any) -> settings:
-    """The decorator of a property test with so many examples. How fast the machine is decides nothing."""
+    """Return the ``settings`` decorator for a property test with this many examples and no checks on speed."""
     return settings(max_examples=examples * max(_TIMES, 1), suppress_health_check=[HealthCheck.too_slow, *suppress], **more)

@@ -1,7 +1,4 @@
-"""An event stream as a client reads it from a socket: strictly, and from where an earlier one broke off.
-
-Owns: cutting chunks and events apart. Must not know: who writes.
-"""
+"""A strict client for server-sent events that can resume an interrupted stream."""
 
 from __future__ import annotations
 
@@ -13,27 +10,27 @@ import trio
 __all__ = ["AUTHORIZED", "Subscriber", "has"]
 
 PATIENCE_S = 60.0
-"""The bound is for a test that fails."""
+"""Timeout, in seconds, that only a failing test reaches."""
 AUTHORIZED = b" HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n"
 
 
 class Subscriber:
-    """An event stream on a socket, cut strictly out of the chunked coding."""
+    """Reads an event stream from a socket and checks its chunked encoding."""
 
     def __init__(self, stream: trio.SocketStream) -> None:
         self.stream = stream
         self.events: list[dict[str, str]] = []
         self.values: list[str] = []
-        """Of the records, or the keys that were changed."""
+        """The values of the records received, or the changed keys of a KV watch."""
         self.is_over = False
         self._raw = bytearray()
         self._wanted = 0
-        """How long that must be before it is worth a look."""
+        """Length that ``_raw`` must reach before it is parsed again."""
         self._text = b""
 
     @classmethod
     async def open(cls, port: int, path: bytes, last_id: str = "") -> Subscriber:
-        """Subscribe, after an event if its id is given."""
+        """Subscribe, resuming after the event ``last_id`` if it is given."""
         one = cls(await trio.open_tcp_stream("127.0.0.1", port))
         resumed = f"Last-Event-ID: {last_id}\r\n".encode() if last_id else b""
         await one.stream.send_all(b"GET " + path + AUTHORIZED + b"Accept: text/event-stream\r\n" + resumed + b"\r\n")
@@ -50,7 +47,7 @@ class Subscriber:
         return next((event["id"] for event in reversed(self.events) if "id" in event), "")
 
     async def read(self, until: Callable[[Subscriber], bool], most: int = 65536) -> bool:
-        """Read on; false when the connection broke."""
+        """Read until the condition holds or the stream ends. Return false if the connection closed first."""
         with trio.fail_after(PATIENCE_S):
             while not (self._parse() or until(self)):
                 data = await self.stream.receive_some(most)
@@ -85,5 +82,5 @@ class Subscriber:
 
 
 def has(count: int) -> Callable[[Subscriber], bool]:
-    """Whether so many values came."""
+    """Return a condition for ``Subscriber.read`` that holds once ``count`` values have arrived."""
     return lambda one: len(one.values) >= count

@@ -1,11 +1,8 @@
-"""Node processes forked from an interpreter that has imported ayder already, which spares each half a second of processor time.
+"""A fork server that has already imported ayder, which saves half a second of CPU time for each node that a test starts.
 
-Owns: ``Forked``, as much of ``subprocess.Popen`` as tests of whole nodes use, and the interpreter behind it, one for each test
-process. Must not know: what a node is told.
-
-That interpreter has one thread and no state but its modules. For each node it forks a keeper, which forks the node, tells its
-process number and later its exit code, and ends. The node runs ``-m ayder`` or ``-c CODE`` as a fresh interpreter would; that
-``ayder`` starts by itself is for ``tests/system/test_cli.py`` and the examples.
+Each test process has one fork server, with a single thread and no state except its modules. For each node it forks a keeper
+process, which forks the node, reports its process ID and later its exit code, and exits. The node runs ``-m ayder`` or ``-c
+CODE`` as a fresh interpreter would. ``tests/system/test_cli.py`` and the examples cover starting without a fork.
 """
 
 from __future__ import annotations
@@ -33,16 +30,16 @@ _NUMBER = struct.Struct("<i")
 _LARGEST = 1 << 17
 _LOST = -signal.SIGKILL
 _FIRST = threading.Lock()
-"""Threads that start their first nodes at the same moment get one interpreter, not two."""
+"""Prevents threads that start their first nodes concurrently from starting two fork servers."""
 
 
 def can_fork(words: Sequence[str]) -> bool:
-    """Whether this command line is one of this interpreter that runs a node."""
+    """Return whether the fork server can run this command line."""
     return words[0] == sys.executable and (words[1] == "-c" or list(words[1:3]) == ["-m", "ayder"])
 
 
 class Forked:
-    """A process in a group of its own."""
+    """A forked process in its own process group, with the part of the ``subprocess.Popen`` interface that the tests use."""
 
     def __init__(self, words: Sequence[str], *, stdout: BinaryIO, stderr: BinaryIO, env: Mapping[str, str]) -> None:
         self.returncode: int | None = None
@@ -60,7 +57,7 @@ class Forked:
         return int(_NUMBER.unpack(self._keeper.recv(_NUMBER.size) or _NUMBER.pack(_LOST))[0])
 
     def poll(self) -> int | None:
-        """The exit code, or ``None`` while it runs."""
+        """Return the exit code, or ``None`` if the process is still running."""
         if self.returncode is None:
             try:
                 self.returncode = self._told(0.0)
@@ -70,7 +67,7 @@ class Forked:
         return self.returncode
 
     def wait(self, timeout: float | None = None) -> int:
-        """Until it has ended. Raises ``subprocess.TimeoutExpired``."""
+        """Wait for the process and return its exit code. Raises ``subprocess.TimeoutExpired``."""
         if self.returncode is None:
             try:
                 self.returncode = self._told(timeout)  # type: ignore[arg-type]
@@ -80,7 +77,7 @@ class Forked:
         return self.returncode
 
     def end(self) -> None:
-        """By SIGKILL, if it still runs; returns when it has ended."""
+        """Kill the process if it is still running, and wait for it."""
         if self.poll() is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, signal.SIGKILL)
@@ -104,9 +101,9 @@ def _interpreter() -> socket.socket:
     return ours
 
 
-# -- in that interpreter ------------------------------------------------------------------------------------------------------
+# -- code that runs in the fork server --
 def _serve(orders: socket.socket) -> dict[str, Any] | None:
-    """Fork for each order. Returns what to run in a node, and ``None`` in the interpreter itself when nobody is left to ask."""
+    """Fork once per request. Return the request in the new node, and ``None`` in the server once its socket is closed."""
     while True:
         order, descriptors, _, _ = socket.recv_fds(orders, _LARGEST, 3)
         if not order:
@@ -121,11 +118,11 @@ def _serve(orders: socket.socket) -> dict[str, Any] | None:
 
 
 def _keep(teller: int, stdout: int, stderr: int) -> bool:
-    """Fork the node, where this returns ``True``; tell about it."""
+    """Fork the node and return ``True`` in it. In the keeper, report its process ID and exit code and return ``False``."""
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)
     pid = os.fork()
-    with contextlib.suppress(PermissionError):  # the node runs another program already, and did this before
-        os.setpgid(pid, pid)  # both do, so that neither goes on before it is so
+    with contextlib.suppress(PermissionError):  # the node has already set its group and called exec
+        os.setpgid(pid, pid)  # in both processes, so that neither continues before the group exists
     if not pid:
         os.close(teller)
         os.dup2(stdout, 1)
@@ -141,7 +138,7 @@ def _keep(teller: int, stdout: int, stderr: int) -> bool:
 
 
 def _become(words: list[str], environment: dict[str, str]) -> None:
-    """Do what an interpreter does with this command line and environment."""
+    """Run this command line in this environment, as a new interpreter would."""
     os.environ.clear()
     os.environ.update(environment)
     for stream in (sys.stdout, sys.stderr):
@@ -154,7 +151,7 @@ def _become(words: list[str], environment: dict[str, str]) -> None:
 
 
 def _main() -> None:
-    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # keepers are not waited for
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)  # reap keepers automatically
     for name in PRELOADED:
         importlib.import_module(name)
     gc.collect()

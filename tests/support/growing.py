@@ -1,4 +1,4 @@
-"""A node that runs alone and others that join it, in one process: real dispatch, real logs, peers over loopback."""
+"""A standalone node and the nodes that join it, all in one process, with real logs and peer connections over loopback."""
 
 from __future__ import annotations
 
@@ -25,13 +25,13 @@ QUICK = {
 
 @attrs.define(eq=False)
 class Growing(Cluster):
-    """``ports``: where peers and clients reach each node. ``files``: the certificate files of each, if it has any."""
+    """A cluster that starts as one node. ``ports`` has each node's peer and client ports, and ``files`` its certificates."""
 
     ports: dict[str, tuple[int, int]] = attrs.field(factory=dict)
     files: dict[str, dict[str, str]] = attrs.field(factory=dict)
 
     def settings(self, name: str) -> tuple[dict[str, str], str]:
-        """Flags and file of a node: the first one has those of a node alone, for ever."""
+        """Return a node's flags and configuration file. The first node always keeps its standalone configuration."""
         peers, clients = self.ports[name]
         own = {"http.port": str(clients), "raft.node_id": name}
         if name == FIRST:
@@ -47,7 +47,7 @@ class Growing(Cluster):
         return load_config({**self.flags, **flags, "storage.data_dir": str(self.disks / name)}, {}, toml)
 
     def addition(self, name: str) -> dict[str, Any]:
-        """The body of the call that adds a node."""
+        """Return the request body that adds a node."""
         peers, clients = self.ports[name]
         return {
             "node_id": name,
@@ -57,14 +57,14 @@ class Growing(Cluster):
         }
 
     async def grow(self, *names: str) -> None:
-        """Start these nodes empty, and make them voters together."""
+        """Start these nodes with empty logs, add them, and promote them to voters together."""
         for name in names:
             await self.start(name)
             await self.leader.post("/ha/membership/add", self.addition(name))
         await self.promote(*names)
 
     async def promote(self, *names: str) -> Any:
-        """Make these nodes voters together, once they have caught up."""
+        """Promote these nodes to voters together, once they have caught up."""
         with trio.fail_after(60):
             while not (said := await self.leader.post("/ha/membership/promote", {"node_ids": list(names)}, ok=None))["ok"]:
                 assert said["error"] in ("change_in_progress", "commit_timeout"), said
@@ -73,7 +73,7 @@ class Growing(Cluster):
 
 @contextlib.asynccontextmanager
 async def growing(disks: Path, *others: str, **settings: object) -> AsyncIterator[Growing]:
-    """The first node runs, alone."""
+    """Start the first node as a standalone node."""
     names = (FIRST, *(others or ("node-2", "node-3")))
     ports = free_ports(2 * len(names))
     flags = {name.replace("__", "."): str(value) for name, value in settings.items()}

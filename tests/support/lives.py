@@ -1,4 +1,4 @@
-"""A whole node with keys that lives several times on one directory, and what is asked of it in each life."""
+"""Helpers for tests that restart a node on one data directory and check its KV store after each restart."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def keys_of(client: Client) -> KvApi:
 
 
 class Told(Waiter):
-    """Waits for one result."""
+    """A waiter that stores one result."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +73,7 @@ async def delete(client: Client, key: bytes, expected: int | None = None, retry_
 
 @attrs.frozen
 class Seen:
-    """All that a client can see of the keys, and where the store stands."""
+    """The KV entries that a client can see, and the store's statistics."""
 
     listed: list[tuple[bytes, bytes, int]]
     facts: tuple[int, int, int, int, bytes]
@@ -88,7 +88,7 @@ def seen(client: Client) -> Seen:
 
 
 async def live(client: Client, seed: int, turns: int = 60) -> None:
-    """Some of everything, among records; every few turns what was applied is written."""
+    """Run a random mix of KV writes and produce requests, flushing the KV store now and then."""
     dice = random.Random(seed)
     await client.post("/broker/topics", {"name": "t", "partitions": 1})
     for turn in range(turns):
@@ -127,9 +127,9 @@ def remove_lmdb(path: Path) -> None:
     shutil.rmtree(path / "kv")
 
 
-# -- what leaves the log --------------------------------------------------------------------------------------------
+# -- log cleaning --
 async def fill_and_trim(client: Client, seed: int) -> None:
-    """Segments with keys in them and no retained record, two checkpoints behind them."""
+    """Write segments that hold KV entries and no retained records, followed by two checkpoints."""
     await live(client, seed, 80)
     await put(client, b"ballast", random.Random(seed).randbytes(1 << 20))
     filled = client.node.broker.applied_index

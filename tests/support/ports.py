@@ -1,11 +1,8 @@
-"""Ports for listeners that must know theirs before they listen: the members of a cluster, and what is started again in its place.
+"""Ports for listeners that need to know their port in advance, such as cluster members and restarted nodes.
 
-Owns: which ports a test process may use. Must not know: who listens there.
-
-Invariants: no port is in the range the kernel takes ports for outgoing connections from, so none is taken between choice and
-bind, or while a killed node is down; no two test processes on a machine give out the same; a process gives none out twice.
-
-A process claims blocks of neighbours by abstract Unix sockets, whose names are free again when it ends, however it ends.
+The ports are outside the kernel's ephemeral range, so no outgoing connection can take one before it is bound or while a
+killed node is down. No port is handed out twice, by this process or by another test process on the machine. Each process
+claims blocks of ports by binding abstract Unix sockets, which the kernel releases when the process exits for any reason.
 """
 
 from __future__ import annotations
@@ -20,18 +17,18 @@ __all__ = ["free_ports"]
 
 _BLOCK = 100
 _LEAST, _MOST = 12_000, 65_536
-"""Those below 12,000 are for ``ayder.client.testing``."""
+"""``ayder.client.testing`` uses the ports below 12,000."""
 _EPHEMERAL = Path("/proc/sys/net/ipv4/ip_local_port_range")
 
 
 def _usable(first: int, last: int) -> range:
-    """The larger of what is below and above the range of outgoing connections; never a well-known port's neighbourhood."""
+    """Return the larger of the port ranges below and above the ephemeral range."""
     below, above = range(_LEAST, max(_LEAST, first)), range(last + 1, _MOST)
     return max(below, above, key=len)
 
 
 class _Ports:
-    """What is left of what this process has claimed."""
+    """The unused ports of the blocks that this process has claimed."""
 
     def __init__(self) -> None:
         first, last = map(int, _EPHEMERAL.read_text().split())
@@ -55,10 +52,10 @@ class _Ports:
             block, claim = self._blocks.pop(), socket.socket(socket.AF_UNIX)
             try:
                 claim.bind(f"\0ports of a test of ayder from {block.start}")
-            except OSError:  # another process has it
+            except OSError:  # claimed by another process
                 claim.close()
                 continue
-            atexit.register(claim.close)  # not before: the name is the claim
+            atexit.register(claim.close)  # the block is claimed for as long as the socket is open
             return list(block)
         raise RuntimeError("all ports for tests are given out")
 
@@ -78,5 +75,5 @@ def _ports() -> _Ports:
 
 
 def free_ports(count: int) -> list[int]:
-    """So many neighbours on loopback that nobody listens on, and nobody will. Raises ``RuntimeError`` when all are given out."""
+    """Return ``count`` consecutive unused loopback ports. Raises ``RuntimeError`` if none are left."""
     return _ports().take(count)

@@ -1,4 +1,4 @@
-"""A PostgreSQL server of our own, from the system's packages: in a directory of its own, on a Unix socket, as no root."""
+"""A private PostgreSQL server from the system's packages, run as an unprivileged user on a Unix socket."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ START_S = 60
 
 
 def programs() -> Path | None:
-    """The directory with ``initdb`` and ``postgres``; ``None`` where PostgreSQL or ``psql`` is not installed."""
+    """Return the directory of ``initdb`` and ``postgres``, or ``None`` if PostgreSQL or ``psql`` is not installed."""
     packaged = sorted(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: float(path.parent.name), reverse=True)
     on_path = shutil.which("initdb")
     found = [path for path in (*packaged, *([Path(on_path).parent] if on_path else [])) if (path / "initdb").exists()]
@@ -28,8 +28,8 @@ def programs() -> Path | None:
 
 @contextlib.contextmanager
 def postgresql(programs: Path) -> Iterator[dict[str, str]]:
-    """Run a server; the environment with which ``psql`` reaches it."""
-    with tempfile.TemporaryDirectory(prefix="pg-", dir="/tmp") as name:  # the path of a socket may have 107 bytes
+    """Run a server and yield the environment that ``psql`` needs to reach it."""
+    with tempfile.TemporaryDirectory(prefix="pg-", dir="/tmp") as name:  # a socket path is limited to 107 bytes
         user = {}
         if os.geteuid() == 0:  # initdb refuses to run as root
             nobody = pwd.getpwnam("nobody")
@@ -45,7 +45,7 @@ def postgresql(programs: Path) -> Iterator[dict[str, str]]:
                 await_server(server, reach, Path(log.name))
                 yield reach
             finally:
-                server.send_signal(signal.SIGQUIT)  # at once, with all its processes
+                server.send_signal(signal.SIGQUIT)  # immediate shutdown, including child processes
                 server.wait(START_S)
 
 

@@ -1,9 +1,7 @@
-"""A server as a process of its own: started, killed, stopped, and what it printed.
+"""Start, stop and kill a server process, and read its output.
 
-Owns: both launches, their command lines, the log files of each life. Must not know: HTTP, what clients do.
-
-Standard output and error of every life go to ``life-N.out`` and ``life-N.err`` beside the data directory and are kept; a failed
-test shows the newest. hypercorn runs its worker in a second process, so a launch is a process group and is killed as one.
+The output of each run is kept in ``life-N.out`` and ``life-N.err`` next to the data directory, and a failed test prints the
+latest. Hypercorn runs its worker in a second process, so each server gets a process group and is killed as a group.
 """
 
 from __future__ import annotations
@@ -37,16 +35,16 @@ SMALL = {
     "storage.reserve_bytes": "65536",
     "logging.level": "debug",
 }
-"""Segments so small that rolls, seals and checkpoints happen many times a second."""
+"""Segments small enough that rolling, sealing and checkpointing happen many times a second."""
 
 
 class ServerDied(Exception):
-    """The process ended before it served."""
+    """The process exited, or timed out, before it started serving."""
 
 
 @attrs.frozen
 class Launch:
-    """One way to start the node: the command, the environment, and the line that says where it listens."""
+    """One way to start a node: its command, its environment, and a pattern for the output line that gives its URL."""
 
     name: str
     command: Callable[[Path, Mapping[str, str]], Sequence[str]]
@@ -77,21 +75,21 @@ by_serve = Launch("serve", _serve_command, lambda _data, _settings: {}, re.compi
 _RUNNING = re.compile(r"Running on (http://\S+)")
 by_hypercorn = Launch("hypercorn", _hypercorn_command, _hypercorn_environment, _RUNNING)
 by_hypercorn_alone = Launch("hypercorn-alone", _one_process_command, _hypercorn_environment, _RUNNING)
-"""Without a parent process: that one answers 0 for a worker that failed (hypercorn 0.18)."""
+"""Hypercorn without its parent process, which exits with 0 even if the worker failed (Hypercorn 0.18)."""
 
 
 class Server:
-    """One data directory and the lives of the server on it. A context manager: nothing runs after it."""
+    """A server that can be started repeatedly on one data directory. Leaving the ``with`` block kills it."""
 
     def __init__(self, directory: Path, launch: Launch = by_serve, **settings: object) -> None:
-        """``settings``: ``section__key=value``, above ``SMALL``."""
+        """Settings are given as ``section__key=value`` and override ``SMALL``."""
         self.data = directory / "data"
         self.lives = 0
         self.url = ""
         self._directory = directory
         self._launch = launch
         self.node_id = str(settings.pop("raft__node_id", f"chaos-{secrets.token_hex(4)}"))
-        """Its answers carry it: a port given up by a killed server may be another program's the next moment."""
+        """Checked in responses, because another program may take the port of a killed server at once."""
         self._settings = (
             SMALL | {"raft.node_id": self.node_id} | {name.replace("__", "."): str(value) for name, value in settings.items()}
         )
@@ -106,17 +104,17 @@ class Server:
         if kind is not None:
             print(f"--- standard error of life {self.lives}\n{self.stderr[-8000:]}")
 
-    # -- life and death ---------------------------------------------------------------------------------------------
+    # -- starting and stopping --
     def start(self, *, command: Sequence[str] | None = None, limit_file_bytes: int | None = None) -> str:
-        """Start and wait until it says where it listens; returns the URL. Raises ``ServerDied``.
+        """Start the server, wait until it serves, and return its URL. Raises ``ServerDied``.
 
-        ``command`` replaces the first words (the interpreter and its ``-m ayder``).
+        ``command`` replaces the first three arguments (the interpreter and ``-m ayder``).
         """
         self.spawn(command=command, limit_file_bytes=limit_file_bytes)
         return self.wait_serving()
 
     def spawn(self, *, command: Sequence[str] | None = None, limit_file_bytes: int | None = None) -> None:
-        """Start and do not wait."""
+        """Start the server without waiting for it."""
         assert not self.running
         self.lives += 1
         words = list(self._launch.command(self.data, self._settings))
@@ -134,7 +132,7 @@ class Server:
                 )
 
     def wait_serving(self) -> str:
-        """Until the process answers where it says it listens. Raises ``ServerDied``."""
+        """Wait until the server responds, and return its URL. Raises ``ServerDied``."""
         deadline = time.monotonic() + START_S
         while time.monotonic() < deadline:
             if self.answers():
@@ -143,13 +141,13 @@ class Server:
         raise ServerDied(f"not serving after {START_S} s: {self.stderr}")
 
     def said_url(self) -> str:
-        """The URL once the process printed it, else the empty string."""
+        """Return the URL that the process printed, or an empty string if it has not printed one yet."""
         found = self._launch.url.search(self.stdout + self.stderr)
         self.url = found[1] if found else ""
         return self.url
 
     def answers(self) -> bool:
-        """Whether it says where it listens and does (hypercorn says so a moment too early). Raises ``ServerDied``."""
+        """Return whether the server responds (Hypercorn prints its URL slightly too early). Raises ``ServerDied``."""
         if not self.running:
             raise ServerDied(f"exit code {self.exit_code}: {self.stderr}")
         if not self.said_url():
@@ -161,7 +159,7 @@ class Server:
             return False
 
     def kill(self) -> None:
-        """SIGKILL, for all processes of the launch; returns when they are gone."""
+        """Send SIGKILL to the process group and wait until its processes have exited."""
         if self._process is None:
             return
         if self.running:
@@ -170,7 +168,7 @@ class Server:
         self._wait_unlocked()
 
     def _wait_unlocked(self) -> None:
-        """hypercorn's worker is not our child: the lock tells when it is dead, too."""
+        """Wait for the data directory's lock to be released. Hypercorn's worker is not our child, so we cannot wait for it."""
         lock = self.data / "lock"
         deadline = time.monotonic() + STOP_S
         while lock.exists() and time.monotonic() < deadline:
@@ -182,7 +180,7 @@ class Server:
                     time.sleep(0.005)
 
     def terminate(self, seconds: float = STOP_S) -> int:
-        """SIGTERM; returns the exit code. Raises ``subprocess.TimeoutExpired``."""
+        """Send SIGTERM and return the exit code. Raises ``subprocess.TimeoutExpired``."""
         self.signal(signal.SIGTERM)
         return self.wait(seconds)
 
@@ -198,45 +196,45 @@ class Server:
             pass
 
     def wait(self, seconds: float = STOP_S) -> int:
-        """Until it ended; returns the exit code. Raises ``subprocess.TimeoutExpired``."""
+        """Wait for the process and return its exit code. Raises ``subprocess.TimeoutExpired``."""
         assert self._process is not None
         return self._process.wait(seconds)
 
-    # -- what can be seen from outside --------------------------------------------------------------------------------
+    # -- observing the server --
     @property
     def running(self) -> bool:
-        """Whether the process (for hypercorn: its first one) lives."""
+        """Whether the process (for Hypercorn, the parent process) is running."""
         return self._process is not None and self._process.poll() is None
 
     @property
     def exit_code(self) -> int | None:
-        """``None`` while it runs."""
+        """The exit code, or ``None`` while the process is running."""
         return None if self._process is None else self._process.poll()
 
     @property
     def pid(self) -> int:
-        """Of the first process."""
+        """The process ID (for Hypercorn, that of the parent process)."""
         assert self._process is not None
         return self._process.pid
 
     @property
     def port(self) -> int:
-        """Where this life listens."""
+        """The port of the current run."""
         return int(self.url.rpartition(":")[2])
 
     @property
     def stdout(self) -> str:
-        """Of this life."""
+        """The standard output of the current run."""
         return self._log("out").read_text(errors="replace")
 
     @property
     def stderr(self) -> str:
-        """Of this life."""
+        """The standard error of the current run."""
         return self._log("err").read_text(errors="replace")
 
     @property
     def all_stderr(self) -> str:
-        """Of all lives, oldest first."""
+        """The standard error of all runs, oldest first."""
         return "".join(self._log("err", life).read_text(errors="replace") for life in range(1, self.lives + 1))
 
     def _log(self, kind: str, life: int | None = None) -> Path:
@@ -253,6 +251,6 @@ class Server:
         return sorted((self.data / "checkpoints").glob("checkpoint-*.ckp"))
 
     def rss_bytes(self) -> int:
-        """Resident memory of the process."""
+        """Return the resident memory of the process."""
         pages = int(Path(f"/proc/{self.pid}/statm").read_text().split()[1])
         return pages * os.sysconf("SC_PAGE_SIZE")

@@ -20,13 +20,13 @@ async def test_the_next_one():
 """
 
 
-def test_a_block_that_fails_does_not_wait_for_its_program() -> None:
+def test_a_failing_with_block_kills_its_subprocess() -> None:
     with pytest.raises(ZeroDivisionError), subprocess.Popen(["sleep", "600"]) as process:
         raise ZeroDivisionError
     assert process.returncode == -signal.SIGKILL
 
 
-def test_a_program_does_not_outlive_the_test_whose_time_is_over_while_it_waits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_subprocess_is_killed_if_the_test_times_out_while_waiting_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
     def time_is_over() -> None:
         raise TimeoutError
 
@@ -36,7 +36,7 @@ def test_a_program_does_not_outlive_the_test_whose_time_is_over_while_it_waits(m
     assert process.wait(30) == -signal.SIGKILL
 
 
-def test_trio_goes_on_after_a_test_that_hangs(tmp_path: Path) -> None:
+def test_trio_tests_still_run_after_a_test_times_out(tmp_path: Path) -> None:
     (tmp_path / "test_two.py").write_text(HANGS)
     plugins = ["-p", "tests.support.time_limit", "-p", "no:cacheprovider", "-o", "trio_mode=true"]
     command = [sys.executable, "-m", "pytest", "-c", "/dev/null", *plugins, str(tmp_path)]

@@ -1,4 +1,4 @@
-"""Three nodes in one process: memory stores, real dispatch, peers over loopback. What is waited for is a state, never a time."""
+"""A three-node cluster in one process, with in-memory logs by default and peer connections over loopback."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ NAMES = ("n1", "n2", "n3")
 
 @attrs.define(eq=False)
 class Cluster:
-    """The nodes that run, by name."""
+    """The running nodes of an in-process cluster, by name."""
 
     toml: str
     flags: dict[str, str]
     nursery: trio.Nursery
     disks: Path | None
-    """``None``: in memory. A node of it that starts again has lost its disk, which is not what a restart is."""
+    """The parent of the data directories. If ``None``, logs are in memory and a restarted node has lost all its data."""
     log_stores: Mapping[str, str] = attrs.field(factory=dict)
-    """Of nodes whose disk has another one than the AOF."""
+    """The ``storage.log`` setting of each node that does not use the AOF."""
     clients: dict[str, Client] = attrs.field(factory=dict)
     scopes: dict[str, trio.CancelScope] = attrs.field(factory=dict)
 
@@ -63,14 +63,14 @@ class Cluster:
         del self.scopes[name]
 
     async def stop(self, name: str) -> None:
-        """As a crash would: nobody is told."""
+        """Stop a node abruptly, as a crash would."""
         self.scopes[name].cancel()
         del self.clients[name]
         await until(lambda: name not in self.scopes)
 
     @property
     def leader(self) -> Client:
-        """Who leads and is ready; ``KeyError`` when nobody is."""
+        """The client of the ready leader. Raises ``KeyError`` if there is none."""
         for client in self.clients.values():
             if client.node.driver.ready and client.node.driver.consensus.role is Role.LEADER:
                 return client
@@ -82,7 +82,7 @@ class Cluster:
         return [client for client in self.clients.values() if client is not leader]
 
     async def settle(self) -> Client:
-        """Until one leads and all who run follow it and hold what it holds."""
+        """Wait until every running node follows one leader and has applied its committed entries. Return the leader."""
         await until(self._settled)
         return self.leader
 
@@ -103,14 +103,14 @@ def name_of(client: Client) -> str:
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """The bound is for a test that fails."""
+    """Wait until the condition holds. Only a failing test reaches the timeout."""
     with trio.fail_after(30):
         while not condition():
             await trio.sleep(0.01)
 
 
 def withhold_copies(node: Node) -> None:
-    """This node follows, but what it says of its disk gets lost: its copies never count."""
+    """Drop this follower's append replies, so that the leader never counts its copies."""
     network = node.directory.network
     assert network is not None
     send = network.send
@@ -123,7 +123,7 @@ def withhold_copies(node: Node) -> None:
 
 
 async def end_wait_for_copies(client: Client) -> None:
-    """Once a write at this leader waits for nothing but the copies of all, its time is over."""
+    """Wait until a write on this leader is waiting for ``ack=all``, then make it time out."""
     proposals = client.node.broker.proposals
     await until(lambda: proposals.every_copy)
     proposals.every_copy.expire(FAR_NS)
@@ -133,11 +133,11 @@ async def end_wait_for_copies(client: Client) -> None:
 async def three_nodes(
     disks: Path | None = None, *, log_stores: Mapping[str, str] | None = None, **settings: object
 ) -> AsyncIterator[Cluster]:
-    """A cluster that has settled. ``settings`` are ``section__name=value`` of all its nodes."""
+    """Start a cluster and wait for it to settle. ``section__name=value`` settings apply to every node."""
     flags = {
         name.replace("__", "."): str(value).lower() if isinstance(value, bool) else str(value) for name, value in settings.items()
     }
-    ports = free_ports(2 * len(NAMES))[::2]  # clients are served on the port behind that of the peers
+    ports = free_ports(2 * len(NAMES))[::2]  # each node's client port is its peer port plus one
     toml = "".join(
         f'[[cluster.nodes]]\nid = "{name}"\nhost = "127.0.0.1"\nraft_port = {port}\n'
         for name, port in zip(NAMES, ports, strict=True)

@@ -1,8 +1,8 @@
-"""What happens when the time of a test is over, by the hooks of pytest-timeout.
+"""pytest-timeout hooks that end a test cleanly when it times out under Trio.
 
-An exception that a signal raises while Trio waits for events leaves its event loop behind half ended, and no later test of the
-process can run one. So a task of the test raises it, and Trio ends what the test began. What goes on nevertheless, such as a
-thread that nobody can cancel, is ended by further signals.
+If a signal handler raises while Trio is waiting for I/O, the event loop is left half stopped and no later test in the process
+can start one. The exception is therefore raised from a task inside the test, and Trio cancels the rest. Further signals
+interrupt anything that keeps running, such as a wait for a thread that cannot be cancelled.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GRACE_S = 30.0
 
 
 def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
-    """The test begins."""
+    """Start the timer for a test."""
 
     def fail(*_: object) -> None:
         pytest_timeout.timeout_sigalrm(item, settings)
@@ -33,7 +33,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
     def end_in_trio() -> None:
         (test,) = trio.lowlevel.current_root_task().child_nurseries[-1].child_tasks  # type: ignore[union-attr]
         print(*_places(test), sep="\n")
-        if not test.child_nurseries:  # the test has called ``trio.run`` itself
+        if not test.child_nurseries:  # the test called ``trio.run`` itself
             fail()
         test.child_nurseries[0].start_soon(fail_in_trio)
 
@@ -41,7 +41,7 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
         signal.signal(signal.SIGALRM, fail)
         try:
             trio.lowlevel.current_trio_token().run_sync_soon(end_in_trio)
-        except RuntimeError:  # no event loop runs
+        except RuntimeError:  # no event loop is running
             fail()
 
     signal.signal(signal.SIGALRM, time_is_over)
@@ -50,13 +50,13 @@ def pytest_timeout_set_timer(item: pytest.Item, settings: Any) -> bool:
 
 
 def pytest_timeout_cancel_timer(item: pytest.Item) -> bool:
-    """The test has ended."""
+    """Cancel the timer after a test."""
     signal.setitimer(signal.ITIMER_REAL, 0)
     return True
 
 
 def _places(task: trio.lowlevel.Task) -> Iterator[str]:
-    """Where this task and those below it wait."""
+    """Yield the stacks of this task and its descendants."""
     yield f"--- {task.name}\n{''.join(traceback.StackSummary.extract(task.iter_await_frames()).format())}"
     for nursery in task.child_nurseries:
         for child in nursery.child_tasks:

@@ -1,4 +1,4 @@
-"""Those who wait, remembering all they were told."""
+"""A test double that records the outcome of a write."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ FAR_NS = 1 << 62
 
 
 class Waiter:
-    """Both kinds of waiter of ``broker/pending_block.py``."""
+    """Implements both waiter protocols of ``broker/pending_block.py`` and records each call in ``told``."""
 
     def __init__(self, deadline_ns: int = FAR_NS) -> None:
         self.deadline_ns = deadline_ns

@@ -1,8 +1,6 @@
-"""The compiled wheel under the tests: ``python -m tests.system.compiled [TESTS…]`` builds it, and runs the quick tests on it.
+"""Build the compiled wheel and run the faster tests against it: ``python -m tests.system.compiled [TESTS…]``.
 
-Owns: a folder outside the checkout with the tests of the sources and the modules of the wheel. Must not know: what is tested.
-
-The compiler takes a few expressions for others without a warning (ADR 0039), so nothing but the results can tell.
+mypyc silently miscompiles a few kinds of expression (ADR 0039), so only test results can show that the wheel is correct.
 """
 
 from __future__ import annotations
@@ -18,7 +16,7 @@ TESTS = tuple(f"tests/{room}" for room in ("model", "storage", "kv", "raft", "br
 
 
 def build(folder: Path) -> Path:
-    """Build the sources and the compiled wheel; returns a folder with both unpacked into one another."""
+    """Build the sdist and the compiled wheel, and return a directory in which the wheel is unpacked over the sdist."""
     make = (sys.executable, "-m", "hatchling", "build", "-d", str(folder))
     subprocess.run([*make, "-t", "sdist"], cwd=ROOT, check=True)
     subprocess.run([*make, "-t", "wheel"], cwd=ROOT, env={**os.environ, "HATCH_BUILD_HOOK_ENABLE_CUSTOM": "1"}, check=True)
@@ -30,7 +28,7 @@ def build(folder: Path) -> Path:
 
 
 def main() -> int:
-    """Returns the exit code of pytest."""
+    """Return pytest's exit code."""
     with tempfile.TemporaryDirectory(prefix="ayder-compiled-") as folder:
         tree = build(Path(folder))
         environment = {**os.environ, "PYTHONPATH": str(tree)}

@@ -1,4 +1,4 @@
-"""The files below deploy/, as tests read them."""
+"""Readers for the files under ``deploy/``."""
 
 from __future__ import annotations
 
@@ -21,13 +21,13 @@ LIMIT_S = 30
 
 
 def read_yaml(path: Path) -> Any:
-    """The only document of a file."""
+    """Return the single YAML document in a file."""
     (document,) = read_documents(path.read_text())
     return document
 
 
 def read_documents(text: str) -> list[Any]:
-    """A development tool brings PyYAML along, on Python 3.13 under another name."""
+    """PyYAML is installed as a dependency of a development tool, under another name on Python 3.13."""
     for name in ("yaml", "yaml_ft"):
         try:
             reader = importlib.import_module(name)
@@ -42,21 +42,21 @@ def run(*command: str, **environment: str) -> subprocess.CompletedProcess[str]:
 
 
 def compose() -> dict[str, Any]:
-    """The file, with its own anchors resolved."""
+    """Return the parsed Compose file, with its anchors resolved."""
     loaded = read_yaml(DEPLOY / "compose.yaml")
     assert isinstance(loaded, dict)
     return loaded
 
 
 def instructions() -> list[tuple[str, str]]:
-    """Instruction and argument of each line of the Dockerfile, continuations joined."""
+    """Return the instruction and argument of each Dockerfile line, with continuation lines joined."""
     text = re.sub(r"\\\n\s*", " ", (DEPLOY / "Dockerfile").read_text())
     lines = [line for line in text.splitlines() if line.strip() and not line.startswith("#")]
     return [(word, rest.strip()) for word, _, rest in (line.partition(" ") for line in lines)]
 
 
 def image_environment() -> dict[str, str]:
-    """What ENV of the image sets, without PATH."""
+    """Return the variables that the image sets with ENV, except PATH."""
     pairs = [pair for word, argument in instructions() if word == "ENV" for pair in argument.split()]
     return {name: value for name, _, value in (pair.partition("=") for pair in pairs) if name != "PATH"}
 

@@ -1,9 +1,7 @@
-"""``deploy/kubernetes/`` as Kubernetes reads it: the objects of a kustomization, and their pods as processes on this machine.
+"""A minimal kustomize and kubelet, which render ``deploy/kubernetes/`` and run its pods as local processes.
 
-Owns: as much of kustomize, of the kubelet and of the names of pods as these files use. Must not know: what a node does.
-
-A pod has a loopback address of its own, so that all nodes listen on the same two ports, as in Kubernetes. Only what cannot be the
-same here is replaced in its environment: its name by that address, the ports, and the folders of its volumes.
+Each pod gets its own loopback address, so that all nodes listen on the same two ports, as in Kubernetes. Only host names,
+ports and volume paths are replaced in a pod's environment.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ NAMESPACE = "orders"
 
 # -- kustomize ----------------------------------------------------------------------------------------------------------------
 def rendered(directory: Path) -> list[dict[str, Any]]:
-    """What ``kubectl apply -k`` applies: the resources, with JSON patches."""
+    """Return the resources that ``kubectl apply -k`` would apply, with JSON patches applied."""
     kustomization = read_yaml(directory / "kustomization.yaml")
     assert set(kustomization) <= {"apiVersion", "kind", "resources", "patches"}, "the tests know no more of kustomize"
     found: list[dict[str, Any]] = []
@@ -49,7 +47,7 @@ def rendered(directory: Path) -> list[dict[str, Any]]:
 
 
 def _patch(document: Any, op: str, path: str, value: Any) -> None:
-    """RFC 6902, for ``add`` and ``replace``."""
+    """Apply an RFC 6902 patch; only ``add`` and ``replace`` are supported."""
     *above, last = path.removeprefix("/").split("/")
     for word in above:
         document = document[int(word) if isinstance(document, list) else word]
@@ -68,7 +66,7 @@ def one_of(objects: Sequence[dict[str, Any]], kind: str, name: str = "ayder") ->
 
 # -- pods ---------------------------------------------------------------------------------------------------------------------
 def _expanded(value: str, known: Mapping[str, str]) -> str:
-    """``$(NAME)`` for a variable that is defined above."""
+    """Expand ``$(NAME)`` references to variables that were defined earlier."""
     return re.sub(r"\$\((\w+)\)", lambda found: known.get(found[1], found[0]), value)
 
 
@@ -80,7 +78,7 @@ class Pod:
     container: dict[str, Any]
     folder: Path
     as_named_here: Callable[[str], str]
-    """Replaces the names of pods and their port by what they are on this machine."""
+    """Replaces pod host names and ports with their local equivalents."""
     address: str
     port: int
     process: Forked | None = None
@@ -96,13 +94,13 @@ class Pod:
         return known | {"AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
 
     def here(self, value: str) -> str:
-        """A text of the pod with the folders, names and ports of this machine."""
+        """Replace the pod's paths, host names and ports in a text with their local equivalents."""
         for there, folder in {"/data": self.folder, "/run/ayder": self.folder.parent / "secret"}.items():
             value = value.replace(f"{there}/", f"{folder}/")
         return self.as_named_here(value)
 
     def start(self) -> None:
-        """The command of the image, which the container does not replace."""
+        """Start the image's command, which the container does not override."""
         assert not {"command", "args"} & set(self.container)
         words = [word for name in ("ENTRYPOINT", "CMD") for word in json.loads(dict(instructions())[name])]
         assert words.pop(0) == "ayder"
@@ -111,13 +109,13 @@ class Pod:
             self.process = Forked([sys.executable, "-m", "ayder", *words], stdout=log, stderr=log, env=self.environment)
 
     def stop(self) -> int:
-        """As the kubelet does after ``preStop``; returns the exit code."""
+        """Stop the pod as the kubelet does after ``preStop``, and return its exit code."""
         assert self.process is not None
         os.kill(self.process.pid, signal.SIGTERM)
         return self.process.wait(LIMIT_S)
 
     def passes(self, probe: str) -> bool:
-        """Run a probe once, in the container or from outside, as the manifest says."""
+        """Run a probe once, as the manifest defines it."""
         asked = self.container[probe]
         if "exec" in asked:
             program, script = asked["exec"]["command"]
@@ -143,7 +141,7 @@ class Pod:
 
 
 class Cluster:
-    """All pods of a kustomization, with the Secret in a folder. A context manager: none runs after it."""
+    """All pods of a kustomization, with the Secret in a directory. Leaving the ``with`` block kills them."""
 
     def __init__(
         self, folder: Path, objects: Sequence[dict[str, Any]], secret: str, ports: tuple[int, int] | None = None

@@ -1,11 +1,8 @@
-"""``make soak``: every long search for faults by chance, for a given time, and a table of what each did and found.
+"""``make soak``: run the long tests and the randomised searches, and print a table of their results.
 
-Owns: which searches there are and their shares of the time. Must not know: what they look for.
-
-Two run side by side: one that works in a single thread, and one that starts whole nodes. What a search prints is kept in a
-file; one that found something says there with which seed, and the others go on. The mistakes made on purpose
-(``tests/system/chaos/mistakes.py``), the chaos cells that ``make test`` leaves out, and the container image take as long as they
-take.
+Two lanes run concurrently: one for searches that use a single thread, and one for those that start node processes. The output
+of each search is kept in a file and names any failing seed; a failure does not stop the other searches. The tests marked
+``soak`` always run to completion, however short the time, and the randomised searches share the time that remains.
 """
 
 from __future__ import annotations
@@ -31,23 +28,23 @@ WHEN = (
     "it draws other seeds each time."
 )
 DRAWN_TIMES = "10"
-"""How many times as many examples property tests draw as under ``make test`` (``tests/support/drawn.py``)."""
+"""Multiplier for the number of examples in property tests (``tests/support/drawn.py``)."""
 TEST_S = "1200"
-"""The time limit of one test, with so many examples, or an image to build."""
+"""Timeout for one test, in seconds, which allows for the extra examples and for building an image."""
 GRACE_S = 900.0
-"""A search that has not ended so long after its time is stopped, and has failed."""
+"""A search that overruns its time by this many seconds is killed and counts as failed."""
 
 
 class Search(NamedTuple):
-    """One program. ``{minutes}`` and ``{seed}`` in its words are filled in."""
+    """One program to run. ``{minutes}`` and ``{seed}`` in its arguments are substituted."""
 
     name: str
     words: str
-    """Behind ``python -m``."""
+    """The arguments after ``python -m``."""
     share: int
-    """Of its lane's time."""
+    """Its share of the lane's time; 0 means that it runs once, to completion."""
     again: bool = False
-    """It does a fixed amount of work, and is started again with another seed until its time is over."""
+    """Whether it does a fixed amount of work and is rerun with new seeds until its time is up."""
 
 
 PYTEST = "pytest -q --no-header -p no:cacheprovider"
@@ -81,17 +78,17 @@ SEARCHES = (*IN_ONE_THREAD, *WHOLE_NODES)
 
 @attrs.frozen
 class Result:
-    """What came of a search."""
+    """The outcome of a search."""
 
     search: Search
     seconds: float
     clean: bool
     said: str
-    """Its last line."""
+    """The last line of its output."""
 
 
 def run(search: Search, seconds: float, log: Path) -> Result:
-    """One search, until its time is over or it found something."""
+    """Run one search until its time is up or it fails."""
     started, seed, clean = time.monotonic(), time.time_ns() % 1_000_000, True
     rounds = 0
     while clean and (rounds == 0 or (search.again and time.monotonic() < started + seconds)):
@@ -124,7 +121,7 @@ def _ends_well(words: Sequence[str], seconds: float, log: Path) -> bool:
 
 
 def _run_lane(searches: Sequence[Search], seconds: float, logs: Path, results: list[Result]) -> None:
-    """One after the other. What has no share of the time is done first, and the others share what is left."""
+    """Run searches in sequence. Those without a share run first, and the others divide the remaining time."""
     ends = time.monotonic() + seconds
     shares = sum(search.share for search in searches)
     for search in sorted(searches, key=lambda one: one.share > 0):
@@ -137,7 +134,7 @@ def _run_lane(searches: Sequence[Search], seconds: float, logs: Path, results: l
 
 
 def table(results: Sequence[Result]) -> str:
-    """Name, minutes, verdict and last line of each."""
+    """Format the name, duration, verdict and last output line of each search."""
     rows = [
         f"{one.search.name:42} {one.seconds / 60:5.1f} min  {'clean' if one.clean else 'FOUND'}  {one.said[:150]}"
         for one in results
@@ -146,7 +143,7 @@ def table(results: Sequence[Result]) -> str:
 
 
 def main() -> int:
-    """All searches; 1 when one of them found something."""
+    """Run all searches, and return 1 if any failed."""
     parser = argparse.ArgumentParser(prog="make soak")
     parser.add_argument("--minutes", type=float, default=60.0)
     options = parser.parse_args()

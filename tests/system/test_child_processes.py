@@ -26,7 +26,7 @@ def marker(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "imported"
 
 
-async def test_a_frontend_process(marker: Path) -> None:
+async def test_a_frontend_process_ignores_the_working_directory(marker: Path) -> None:
     ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     with ours, theirs:
         process = await start_process(theirs)
@@ -35,7 +35,7 @@ async def test_a_frontend_process(marker: Path) -> None:
     assert not marker.exists()
 
 
-def test_a_node_of_a_local_cluster(marker: Path) -> None:
+def test_a_local_cluster_node_ignores_the_working_directory(marker: Path) -> None:
     (node,) = local_nodes(local_members(1, 11090), "data", ["--help"])
     done = subprocess.run(node.command, capture_output=True, timeout=60, check=False)
     assert (done.returncode, marker.exists()) == (0, False)

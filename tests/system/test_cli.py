@@ -1,4 +1,4 @@
-"""The command line: flags become settings, exit codes, what is printed, the token file. No node is started here."""
+"""The server's command line: flags, exit codes, output and the token file. These tests start no node."""
 
 import errno
 import os
@@ -33,7 +33,7 @@ def in_tmp(tmp_path: pathlib.Path, monkeypatch: pytest.MonkeyPatch) -> pathlib.P
 
 
 def check(capsys: pytest.CaptureFixture[str], *argv: str) -> dict[str, str]:
-    """The effective settings of a command line: path → ``value  # source``."""
+    """Return the effective settings of a command line, as a mapping from name to ``value  # source``."""
     assert main(["check-config", *argv]) == 0
     return dict(line.split(" = ", 1) for line in capsys.readouterr().out.splitlines())
 
@@ -81,20 +81,20 @@ def test_check_config_says_where_each_setting_comes_from(
         (["--config", ""], "configuration file : "),
     ],
 )
-def test_a_wrong_setting_ends_with_status_2(
+def test_an_invalid_setting_exits_with_status_2(
     argv: list[str], expected: str, in_tmp: pathlib.Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["serve", *argv]) == 2
     assert f"ayder: {expected}" in capsys.readouterr().err
 
 
-def test_without_a_command_it_says_which_one_runs_a_node(capsys: pytest.CaptureFixture[str]) -> None:
+def test_without_a_command_the_usage_points_to_serve(capsys: pytest.CaptureFixture[str]) -> None:
     assert main([]) == 2
     said = capsys.readouterr()
     assert said.out == "" and "    ayder serve                       run a node" in said.err
 
 
-def test_an_unknown_flag_ends_with_status_2_and_the_flags_there_are(capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_unknown_flag_exits_with_status_2_and_lists_the_valid_flags(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as caught:
         main(["serve", "--prot", "7"])
     assert caught.value.code == 2
@@ -115,7 +115,7 @@ def test_the_help_of_a_command_says_what_it_does(command: str, capsys: pytest.Ca
     ("workers", "processors", "fronts"),
     [("8", 8, 7), ("3", 8, 3), ("200", 100, 64), ("8", 3, 0), ("1", 8, 0), ("0", 8, 0), ("x", 8, 0)],
 )
-def test_workers_of_old_scripts_are_an_upper_limit(
+def test_the_legacy_workers_flag_is_an_upper_limit(
     workers: str, processors: int, fronts: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: processors)
@@ -125,9 +125,7 @@ def test_workers_of_old_scripts_are_an_upper_limit(
     assert ("changes nothing" in said.err) == (not fronts and workers not in ("0", "1"))
 
 
-def test_flags_that_mean_nothing_here_are_warned_about(
-    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_ignored_legacy_flags_cause_a_warning(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: 2)
     assert main(["check-config", "--workers", "4", "--aof", "never"]) == 0
     said = capsys.readouterr().err
@@ -156,7 +154,7 @@ def test_the_commands_that_start_nothing_import_no_trio() -> None:
     assert done.returncode == 0
 
 
-# ---- serve, with a stand-in for the node ----
+# ---- serve, with a fake node ----
 
 
 def serve(monkeypatch: pytest.MonkeyPatch, run_node: RunNode, *argv: str) -> int:
@@ -171,7 +169,7 @@ async def node_that_stops(config: Config, *, task_status: trio.TaskStatus[object
     task_status.started("http://127.0.0.1:40000")
 
 
-def test_a_node_that_stops_cleanly_ends_with_status_0_and_was_announced(
+def test_a_node_prints_its_banner_and_exits_with_status_0_after_a_clean_stop(
     in_tmp: pathlib.Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert serve(monkeypatch, node_that_stops, "serve") == 0
@@ -181,7 +179,7 @@ def test_a_node_that_stops_cleanly_ends_with_status_0_and_was_announced(
     assert sum(line.startswith("curl ") for line in said) == 3
 
 
-def test_the_greeting_names_an_address_that_can_be_called(
+def test_the_banner_shows_a_reachable_address(
     in_tmp: pathlib.Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def run_node(config: Config, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
@@ -230,7 +228,7 @@ def test_flags_alone_start_a_node_as_the_predecessor_did(in_tmp: pathlib.Path, m
     ],
 )
 @pytest.mark.parametrize("late", [False, True])
-def test_a_node_that_fails_ends_with_status_1_and_a_sentence(
+def test_a_failing_node_exits_with_status_1_and_an_error_message(
     error: Exception,
     expected: str,
     traced: bool,
@@ -250,7 +248,7 @@ def test_a_node_that_fails_ends_with_status_1_and_a_sentence(
     assert ("Traceback" in said) is traced
 
 
-def test_ctrl_c_ends_with_status_130_and_no_traceback(
+def test_ctrl_c_exits_with_status_130_and_no_traceback(
     in_tmp: pathlib.Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     async def run_node(config: Config, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
@@ -260,7 +258,7 @@ def test_ctrl_c_ends_with_status_130_and_no_traceback(
     assert capsys.readouterr().err == ""
 
 
-def test_check_config_survives_a_reader_that_leaves() -> None:
+def test_check_config_tolerates_a_closed_pipe() -> None:
     script = f"{sys.executable} -m ayder check-config | true; test ${{PIPESTATUS[0]}} -eq 0"
     done = subprocess.run(["bash", "-c", script], cwd=ROOT, capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stderr) == (0, "")
@@ -273,7 +271,7 @@ def open_config(directory: pathlib.Path) -> Config:
     return load_config({"http.host": "0.0.0.0", "storage.data_dir": str(directory)}, {}, None)
 
 
-def test_a_node_open_to_a_network_makes_a_token_once(tmp_path: pathlib.Path) -> None:
+def test_a_node_exposed_to_a_network_generates_a_token_once(tmp_path: pathlib.Path) -> None:
     first, token = launch.with_token(open_config(tmp_path / "d"))
     assert token is not None
     assert len(token) == 32
@@ -296,19 +294,19 @@ def test_a_token_file_without_a_token_is_refused(content: str, tmp_path: pathlib
         launch.with_token(open_config(tmp_path))
 
 
-def test_a_token_that_cannot_be_kept_is_refused(tmp_path: pathlib.Path) -> None:
+def test_a_token_that_cannot_be_saved_is_refused(tmp_path: pathlib.Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(ConfigError, match="none can be kept"):
         launch.with_token(open_config(tmp_path / "file"))
 
 
-def test_of_two_that_make_a_token_at_once_both_use_one(tmp_path: pathlib.Path) -> None:
+def test_concurrent_token_generation_agrees_on_one_token(tmp_path: pathlib.Path) -> None:
     (tmp_path / "token").write_text("x" * 32)
     assert launch._make_token(str(tmp_path / "token")) == "x" * 32
     assert os.listdir(tmp_path) == ["token"]
 
 
-def test_the_greeting_never_prints_a_configured_token(tmp_path: pathlib.Path) -> None:
+def test_the_banner_never_prints_a_configured_token(tmp_path: pathlib.Path) -> None:
     config = load_config({}, {"RF_BEARER_TOKENS": "very-secret"}, None)
     text = "\n".join(greeting(config, None, "http://127.0.0.1:1"))
     assert "very-secret" not in text
@@ -324,7 +322,7 @@ NODES = '[{id = "a", host = "127.0.0.1", raft_port = 7000}, {id = "b", host = "1
 NODES += '{id = "c", host = "127.0.0.1", raft_port = 7004}]'
 
 
-def test_the_greeting_of_a_member_names_itself_and_the_others() -> None:
+def test_the_banner_of_a_member_names_it_and_its_peers() -> None:
     config = load_config({"cluster.nodes": NODES, "raft.node_id": "b"}, {}, None)
     said = greeting(config, None, "http://127.0.0.1:7003")
     assert said[0].endswith("listens on http://127.0.0.1:7003")
@@ -333,18 +331,18 @@ def test_the_greeting_of_a_member_names_itself_and_the_others() -> None:
     assert [line.split(" -H ")[0] for line in said[5:]] == ["curl -L --location-trusted"] * 3
 
 
-def test_a_console_that_is_off_is_not_named() -> None:
+def test_the_banner_omits_a_disabled_console() -> None:
     said = greeting(load_config({"http.console": "false"}, {}, None), None, "http://x")
     assert not any("console" in line for line in said)
 
 
-def test_a_member_of_a_cluster_of_one_has_nobody_else() -> None:
+def test_the_only_member_of_a_cluster_lists_no_peers() -> None:
     config = load_config({"cluster.nodes": NODES.split("},")[0] + "}]", "raft.node_id": "a"}, {}, None)
     assert greeting(config, None, "http://x")[1] == "a of cluster ayder, with nobody else"
 
 
 def test_a_node_that_is_not_in_its_cluster_does_not_start(in_tmp: pathlib.Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It does not go on alone."""
+    """It must not fall back to running standalone."""
     assert main(["serve", "--set", f"cluster.nodes={NODES}", "--set", "raft.node_id=d"]) == 2
     assert capsys.readouterr().err == "ayder: raft.node_id: 'd' is not among cluster.nodes (a, b, c); see cluster.join\n"
     assert not (in_tmp / "data").exists()
@@ -364,7 +362,7 @@ def test_a_node_that_is_not_in_its_cluster_does_not_start(in_tmp: pathlib.Path, 
         (["serve", "--data", "file/below", "--bind", "127.0.0.1:0"], "a directory is needed here, and there is a file"),
     ],
 )
-def test_what_is_no_directory_or_no_backup_is_said_and_left_alone(
+def test_an_invalid_directory_or_backup_is_reported_and_left_unchanged(
     argv: list[str], said: str, in_tmp: pathlib.Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (in_tmp / "empty").mkdir()

@@ -1,4 +1,4 @@
-"""The three-node script in ``examples/cluster`` runs as a newcomer would run it, sees what it is there to see, and cleans up."""
+"""The three-node script in ``examples/cluster`` runs as documented, verifies its records, and cleans up."""
 
 import os
 import shutil
@@ -15,12 +15,12 @@ FOLDER = Path(__file__).parents[2] / "examples" / "cluster"
 SCRIPT = FOLDER / "08-three-nodes.sh"
 LIMIT_S = 300
 PATIENCE_S = 90
-"""Of the script, with each step: three interpreters on a busy machine take their time."""
+"""The script's timeout for each step, generous enough for three interpreters on a busy machine."""
 PORTS = 6
 
 
 def run(temporary: Path, **environment: str) -> subprocess.CompletedProcess[str]:
-    """One run; whatever the outcome, no process of it listens afterwards and no file is left."""
+    """Run the script once, and check that it leaves no listening process and no file, whatever the outcome."""
     temporary.mkdir()
     base = free_ports(PORTS)[0]
     settings = {
@@ -66,8 +66,8 @@ exit $status
 
 @pytest.mark.slow
 @pytest.mark.chaos
-def test_a_record_that_is_not_what_was_written_is_noticed(tmp_path: Path) -> None:
-    """The check at the end is worth something: a curl that changes one record on the way ends in a failure."""
+def test_a_corrupted_record_is_detected(tmp_path: Path) -> None:
+    """The script's final check can fail: here curl alters one record in transit."""
     liar = tmp_path / "bin" / "curl"
     liar.parent.mkdir()
     liar.write_text(LYING_CURL.format(curl=shutil.which("curl"), answer=tmp_path / "answer"))
@@ -78,7 +78,7 @@ def test_a_record_that_is_not_what_was_written_is_noticed(tmp_path: Path) -> Non
 
 
 @pytest.mark.parametrize("command", ["false", "no-such-command"])
-def test_a_node_that_does_not_start_is_said_at_once(tmp_path: Path, command: str) -> None:
+def test_a_node_that_fails_to_start_is_reported_immediately(tmp_path: Path, command: str) -> None:
     done = run(tmp_path / "run", AYDER=command)
     assert done.returncode == 1
     assert "node-1 has ended" in done.stderr

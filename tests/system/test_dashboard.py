@@ -1,6 +1,6 @@
-"""Prometheus and Grafana in ``deploy/``: they look at the nodes of the compose file, and ask for what a real node serves.
+"""The Prometheus and Grafana files in ``deploy/`` scrape the Compose nodes and query only metrics that a node serves.
 
-Where ``promtool`` is installed it reads the Prometheus file and every query of the dashboard.
+If ``promtool`` is installed, it also checks the Prometheus configuration and every dashboard query.
 """
 
 import json
@@ -32,8 +32,8 @@ def test_prometheus_scrapes_the_nodes_of_compose() -> None:
     assert "./alerts.yml:/etc/prometheus/alerts.yml:ro" in mounts
 
 
-def test_alerts_ask_for_metrics_and_labels_of_the_manual() -> None:
-    """A node alone does not serve those of its peers; another test compares the manual with what nodes serve."""
+def test_alerts_use_only_documented_metrics_and_labels() -> None:
+    """A standalone node serves no peer metrics, so this uses the manual; another test compares the manual with real nodes."""
     listed = re.findall(r"`(ayder_\w+)(?:\{([\w,]+)\})?`", (ROOT / "docs" / "http" / "metrics.md").read_text())
     known = {name: {"instance", *labels.split(",")} for name, labels in listed}
     (group,) = read_yaml(DEPLOY / "alerts.yml")["groups"]
@@ -75,7 +75,7 @@ def panels() -> list[dict[str, Any]]:
 
 
 def queries() -> list[tuple[str, str, str]]:
-    """Panel title, query and legend of everything the dashboard shows."""
+    """Return the panel title, query and legend of every dashboard target."""
     return [(panel["title"], target["expr"], target["legendFormat"]) for panel in panels() for target in panel["targets"]]
 
 
@@ -118,7 +118,7 @@ METRIC = re.compile(r"\b(?:ayder|process|ramforge|python)_[a-z0-9_]+")
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[str]]]:
-    """Every sample a node in use serves, with the names of its labels."""
+    """Every sample that an active node serves, with its label names."""
     with Server(tmp_path_factory.mktemp("metrics")) as server:
         url = server.start()
 
@@ -132,7 +132,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[s
         call("/broker/consume/orders/billing/0?from=earliest")
         call("/broker/commit", b'{"topic":"orders","group":"billing","partition":0,"offset":0}')
         samples: dict[str, set[str]] = {}
-        for path in ("/metrics", "/metrics"):  # the second knows how long the first took
+        for path in ("/metrics", "/metrics"):  # the second scrape reports the duration of the first
             for family in text_string_to_metric_families(call(path).decode()):
                 for sample in family.samples:
                     samples.setdefault(sample.name, set()).update(sample.labels)
@@ -140,7 +140,9 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[s
 
 
 @pytest.mark.parametrize(("title", "query", "legend"), queries(), ids=lambda text: text if len(text) < 40 else "")
-def test_a_node_serves_what_the_dashboard_asks_for(served: dict[str, set[str]], title: str, query: str, legend: str) -> None:
+def test_a_node_serves_every_metric_that_the_dashboard_queries(
+    served: dict[str, set[str]], title: str, query: str, legend: str
+) -> None:
     names = METRIC.findall(query)
     assert names, query
     assert set(names) <= set(served), f"{title}: {sorted(set(names) - set(served))} is not served"

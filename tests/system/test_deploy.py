@@ -1,7 +1,7 @@
-"""``deploy/`` without a container engine: what its files say about each other, about the settings and about a real node.
+"""Check ``deploy/`` without a container engine: its files agree with each other, with the settings and with a real node.
 
-The certificate script runs, two nodes' TLS accepts what it makes, and the settings of the containers make a cluster of processes.
-What watches the nodes is in ``test_dashboard.py``.
+The certificate script runs, peers accept its certificates, and the containers' settings form a cluster of local processes.
+Monitoring is covered by ``test_dashboard.py``.
 """
 
 import configparser
@@ -52,13 +52,13 @@ needs_openssl = pytest.mark.skipif(shutil.which("openssl") is None, reason="open
 
 # -- the image ------------------------------------------------------------------------------------------------------
 def copied() -> list[str]:
-    """Sources of every COPY from the build context."""
+    """Return the sources of every COPY from the build context."""
     copies = [argument.split() for word, argument in instructions() if word == "COPY" and not argument.startswith("--from=")]
     return [source for *sources, _target in copies for source in sources]
 
 
 def sent_to_builder(path: str) -> bool:
-    """By the rules of ``Dockerfile.dockerignore``: the last line that matches the path, or a folder above it, decides."""
+    """Apply ``Dockerfile.dockerignore``, in which the last line that matches the path or one of its parents wins."""
     sent = True
     for line in (DEPLOY / "Dockerfile.dockerignore").read_text().split():
         pattern = line.removeprefix("!")
@@ -67,7 +67,7 @@ def sent_to_builder(path: str) -> bool:
     return sent
 
 
-def test_the_image_copies_what_exists_and_what_the_builder_is_sent() -> None:
+def test_the_image_copies_only_existing_files_from_the_build_context() -> None:
     sources = copied()
     assert {"ayder", "constraints/runtime.txt", "pyproject.toml", "README.md"} <= set(sources)
     for source in sources:
@@ -77,7 +77,7 @@ def test_the_image_copies_what_exists_and_what_the_builder_is_sent() -> None:
         assert not sent_to_builder(secret), secret
 
 
-def test_the_image_is_pinned_unprivileged_and_watched() -> None:
+def test_the_image_is_pinned_unprivileged_and_has_a_health_check() -> None:
     lines = instructions()
     stages = [at for at, (word, _) in enumerate(lines) if word == "FROM"]
     assert len(stages) == 2
@@ -113,7 +113,7 @@ def test_the_image_has_the_archive_extra_in_the_tested_versions() -> None:
     assert pins.items() <= dict(re.findall(r"^([\w.-]+)==(\S+)", dev, re.MULTILINE)).items(), "run `make constraints`"
 
 
-def test_the_image_alone_is_configured() -> None:
+def test_the_image_has_a_valid_standalone_configuration() -> None:
     config = load_config({}, image_environment(), None)
     assert (config.http.host, config.http.port, config.storage.data_dir) == ("0.0.0.0", 1109, "/data")
     assert not config.auth.tokens, "a token must not come with the image"
@@ -121,7 +121,7 @@ def test_the_image_alone_is_configured() -> None:
 
 # -- compose --------------------------------------------------------------------------------------------------------
 def interpolated(text: str) -> str:
-    """As compose does it with an empty environment: ``${NAME:-default}``."""
+    """Expand ``${NAME:-default}`` as Compose does with an empty environment."""
     return re.sub(r"\$\{[A-Z_]+:-([^}]*)\}", r"\1", text)
 
 
@@ -152,8 +152,8 @@ def test_compose_mounts_what_exists_and_publishes_on_loopback() -> None:
     assert keys == {name: [f"{name}-secrets:/run/ayder:ro"] for name in NODES}, "a node sees its own key only"
 
 
-def test_a_node_that_ends_is_started_again(tmp_path: Path) -> None:
-    """It counts on that when its disk lost bytes. Where the settings are wrong, it would end again at once."""
+def test_compose_restarts_a_node_that_exits(tmp_path: Path) -> None:
+    """A node relies on a restart after its disk lost data. With invalid settings it would exit again at once."""
     services = read_yaml(DEPLOY / "compose.yaml")["services"]
     assert {services[name]["restart"] for name in NODES} == {"unless-stopped"}
     unit = configparser.ConfigParser(interpolation=None, strict=False)
@@ -171,7 +171,7 @@ def test_a_node_that_ends_is_started_again(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", NODES)
 def test_each_node_of_compose_is_configured(name: str) -> None:
-    """What a container gets, read by the very code that reads it there: every member agrees, and redirects lead to the host."""
+    """Load each container's settings with the real loader: all members agree, and redirects point to the host."""
     service = compose()["services"][name]
     environment = {key: interpolated(value) for key, value in service["environment"].items()}
     assert environment.pop("AYDER_CONFIG") == "/run/ayder/tokens.toml"
@@ -216,7 +216,7 @@ def peer_tls(directory: Path, name: str) -> PeerTls:
 
 
 def talk(dialler: PeerTls, listener: PeerTls, called: str, caller: str) -> bytes:
-    """One exchange between two nodes; each demands the other's name. What the listener heard."""
+    """Exchange one message between two nodes that verify each other's names, and return what the listener received."""
 
     async def exchange() -> bytes:
         ours, theirs = trio.testing.memory_stream_pair()
@@ -263,7 +263,7 @@ def test_two_nodes_accept_each_other(secrets: Path) -> None:
 
 
 @needs_openssl
-def test_a_certificate_is_good_for_one_name_only(secrets: Path) -> None:
+def test_a_certificate_is_valid_for_one_name_only(secrets: Path) -> None:
     one, two = peer_tls(secrets, "node-1"), peer_tls(secrets, "node-2")
     with pytest.raises(ProtocolError, match="the certificate is for node-2, not for node-3"):
         talk(one, two, "node-3", "node-1")
@@ -281,7 +281,7 @@ def contents(directory: Path) -> dict[str, bytes]:
 
 
 @needs_openssl
-def test_made_again_they_are_what_they_were(secrets: Path) -> None:
+def test_rerunning_the_script_keeps_the_certificates(secrets: Path) -> None:
     before = contents(secrets)
     done = make_secrets(secrets, *NODES)
     assert done.returncode == 0 and not done.stdout, done.stdout + done.stderr
@@ -300,7 +300,7 @@ SPOILERS: list[Callable[[Path], object]] = [
 
 @needs_openssl
 @pytest.mark.parametrize("spoil", SPOILERS, ids=["no certificate", "another's key", "another's identity", "rubbish"])
-def test_what_does_not_fit_is_made_anew(tmp_path: Path, spoil: Callable[[Path], object]) -> None:
+def test_mismatched_certificates_are_regenerated(tmp_path: Path, spoil: Callable[[Path], object]) -> None:
     assert make_secrets(tmp_path, "node-1", "node-2").returncode == 0
     spoil(tmp_path / "node-1")
     done = make_secrets(tmp_path, "node-1", "node-2")
@@ -309,7 +309,7 @@ def test_what_does_not_fit_is_made_anew(tmp_path: Path, spoil: Callable[[Path], 
 
 
 @needs_openssl
-def test_a_node_that_joins_gets_its_own_and_the_others_keep_theirs(tmp_path: Path) -> None:
+def test_adding_a_node_keeps_the_existing_certificates(tmp_path: Path) -> None:
     assert make_secrets(tmp_path, "node-1").returncode == 0
     before = contents(tmp_path)
     assert make_secrets(tmp_path, "node-1", "node-4").returncode == 0
@@ -318,14 +318,14 @@ def test_a_node_that_joins_gets_its_own_and_the_others_keep_theirs(tmp_path: Pat
 
 
 @needs_openssl
-def test_nobody_else_may_read_them(secrets: Path) -> None:
+def test_secrets_are_not_readable_by_other_users(secrets: Path) -> None:
     modes = {path: stat.S_IMODE(path.stat().st_mode) for path in secrets.rglob("*")}
     assert modes and not any(mode & 0o077 for mode in modes.values()), modes
     assert sorted(path.name for path in (secrets / "node-1").iterdir()) == ["ca.pem", "certificate.pem", "key.pem", "tokens.toml"]
 
 
 @needs_openssl
-def test_the_token_is_what_the_nodes_accept(secrets: Path, tmp_path: Path) -> None:
+def test_the_nodes_accept_the_generated_token(secrets: Path, tmp_path: Path) -> None:
     token = (secrets / "authority" / "token").read_text().strip()
     assert len(token) == 64
     files = [(secrets / name / "tokens.toml").read_text() for name in NODES]
@@ -339,12 +339,12 @@ def test_the_token_is_what_the_nodes_accept(secrets: Path, tmp_path: Path) -> No
 
 @needs_openssl
 @pytest.mark.parametrize("name", ["", "..", "a/b", "authority", "-x", "a b", "a,DNS:b"])
-def test_a_name_that_is_none_is_refused(tmp_path: Path, name: str) -> None:
+def test_an_invalid_node_name_is_refused(tmp_path: Path, name: str) -> None:
     done = make_secrets(tmp_path / "new", name)
     assert done.returncode == 2 and not (tmp_path / "new").exists(), done.stdout + done.stderr
 
 
-# -- all of it ------------------------------------------------------------------------------------------------------
+# -- the whole cluster --
 def ask(url: str, body: bytes | None = None) -> Any:
     request = urllib.request.Request(url, body, {"Authorization": "Bearer a token"})
     with urllib.request.urlopen(request, timeout=LIMIT_S) as answer:
@@ -352,7 +352,7 @@ def ask(url: str, body: bytes | None = None) -> Any:
 
 
 def on_loopback(name: str, secrets: Path, ports: dict[str, int]) -> dict[str, str]:
-    """The environment of a container, with this machine's addresses and folders in it."""
+    """Return a container's environment, with local addresses and directories substituted."""
     environment = image_environment() | compose()["services"][name]["environment"]
     members = [
         {"id": member["id"], "host": "127.0.0.1", "raft_port": ports[member["id"]]}
@@ -370,8 +370,8 @@ def on_loopback(name: str, secrets: Path, ports: dict[str, int]) -> dict[str, st
 @needs_openssl
 @pytest.mark.slow
 @pytest.mark.chaos
-def test_the_nodes_of_compose_are_a_cluster(tmp_path: Path) -> None:
-    """Their settings, their certificates and their token, in processes on this machine: a write to one is read from all."""
+def test_the_compose_nodes_form_a_cluster(tmp_path: Path) -> None:
+    """Run local processes with the containers' settings, certificates and token. A write to one node is readable on all."""
     assert make_secrets(tmp_path, *NODES, CLUSTER_TOKEN="a token").returncode == 0
     ports = dict(zip(NODES, free_ports(2 * len(NODES))[::2], strict=True))
     urls = {name: f"http://127.0.0.1:{port + 1}" for name, port in ports.items()}

@@ -1,4 +1,4 @@
-"""Every script in ``examples/`` runs, as a newcomer would run it, and is listed in its README."""
+"""Every script in ``examples/`` runs as documented and is listed in the README there."""
 
 import os
 import shutil
@@ -20,14 +20,14 @@ LIMIT_S = 120
 
 @pytest.fixture(scope="module")
 def url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """A node all scripts share, as a newcomer's would be."""
+    """One node shared by all scripts, as a new user would run them."""
     with Server(tmp_path_factory.mktemp("examples")) as server:
         yield server.start()
 
 
 @pytest.fixture(scope="module")
 def database() -> Iterator[dict[str, str]]:
-    """The environment that leads to a PostgreSQL server of our own."""
+    """The environment for reaching a private PostgreSQL server."""
     found = programs()
     if found is None:
         pytest.skip("PostgreSQL is not installed: initdb and psql are needed")
@@ -37,7 +37,7 @@ def database() -> Iterator[dict[str, str]]:
 
 @pytest.fixture
 def surroundings(script: Path, url: str, request: pytest.FixtureRequest) -> dict[str, str]:
-    """The environment of a script: the node, and the database for the one that needs it."""
+    """Return a script's environment: the node's URL, and the database for the script that needs one."""
     reach = request.getfixturevalue("database") if "postgresql" in script.name else {}
     return {"URL": url, "AYDER": f"{sys.executable} -m ayder", **reach}
 

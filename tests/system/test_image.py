@@ -1,7 +1,7 @@
-"""``deploy/Dockerfile`` built and started without a container daemon: the node is healthy, stores a record, and stops.
+"""Build and start ``deploy/Dockerfile`` without a container daemon. The node becomes healthy, stores a record, and stops.
 
-It needs root, ``buildah``, and an image with Python to begin with: the one that ``PYTHON_IMAGE`` names, else one that
-``debootstrap`` makes from the packages of this machine's Debian. That takes minutes, so only ``make soak`` does it.
+This needs root, ``buildah`` and a base image with Python: either ``PYTHON_IMAGE``, or one that ``debootstrap`` builds from
+this machine's Debian packages. It takes minutes, so it runs only in ``make soak``.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ STOP_S = 30
 USER = 10001
 PYTHON = "python3,python3-venv,python3-pip,ca-certificates"
 CERTIFICATES = "/etc/ssl/certs"
-"""Who this machine trusts; the build downloads packages as this machine would."""
+"""This machine's CA certificates, which let the build download packages as the host does."""
 
 Buildah = Callable[..., str]
 
@@ -47,7 +47,7 @@ def said_by(*command: str | Path) -> str:
 
 @pytest.fixture
 def buildah(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Buildah:
-    """Runs ``buildah``, which keeps its images in this test's directory."""
+    """Runs ``buildah`` with its image store in the test's directory."""
     settings = tmp_path / "storage.conf"
     settings.write_text(f'[storage]\ndriver = "vfs"\nrunroot = "{tmp_path}/run"\ngraphroot = "{tmp_path}/images"\n')
     monkeypatch.setenv("CONTAINERS_STORAGE_CONF", str(settings))
@@ -55,7 +55,7 @@ def buildah(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Buildah:
 
 
 def python_image(buildah: Buildah, directory: Path) -> str:
-    """An image with Python."""
+    """Return a base image with Python."""
     if named := os.environ.get("PYTHON_IMAGE"):
         return named
     if shutil.which("debootstrap") is None:
@@ -110,7 +110,7 @@ def test_the_image_serves(buildah: Buildah, tmp_path: Path) -> None:
 
 
 def token_in(log: Path, url: str, run: subprocess.Popen[bytes]) -> str:
-    """Wait until the node is ready; the token that it made."""
+    """Wait until the node is ready, and return the token that it generated."""
     for _ in range(600):
         assert run.poll() is None, log.read_text()
         try:
@@ -124,7 +124,7 @@ def token_in(log: Path, url: str, run: subprocess.Popen[bytes]) -> str:
 
 
 def below(parent: int) -> list[int]:
-    """The processes that this one and its children started, from any thread."""
+    """Return the descendants of a process, whichever thread started them."""
     started = [int(pid) for file in Path(f"/proc/{parent}/task").glob("*/children") for pid in file.read_text().split()]
     return [*started, *(pid for one in started for pid in below(one))]
 

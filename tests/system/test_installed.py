@@ -1,4 +1,4 @@
-"""The packages of a release: built here, installed by pip elsewhere, and used there as people would."""
+"""Build the release packages, install them with pip outside the checkout, and use them there."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ with Client() as client:
 
 
 def run(*command: str | Path, cwd: Path, **environment: str) -> str:
-    """What it prints. Nothing of the checkout or of this process' settings reaches it, but those of pip."""
+    """Run a command and return its output. It sees neither the checkout nor our environment, except pip's settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("AYDER_", "PYTHON", "VIRTUAL_ENV"))}
     done = subprocess.run(command, cwd=cwd, env=kept | environment, capture_output=True, text=True, timeout=LIMIT_S)
     assert done.returncode == 0, f"{command}\n{done.stdout}{done.stderr}"
@@ -41,7 +41,7 @@ def run(*command: str | Path, cwd: Path, **environment: str) -> str:
 
 @pytest.fixture(scope="module")
 def packages(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with the wheel and the sources, as ``make dist`` makes them."""
+    """A directory with the wheel and the sdist, as ``make dist`` builds them."""
     folder = tmp_path_factory.mktemp("dist")
     run(sys.executable, "-m", "hatchling", "build", "-t", "sdist", "-t", "wheel", "-d", folder, cwd=ROOT)
     return folder
@@ -52,7 +52,7 @@ def names_in(wheel: Path) -> set[str]:
         return set(archive.namelist())
 
 
-def test_the_sources_make_the_same_wheel(packages: Path, tmp_path: Path) -> None:
+def test_the_sdist_builds_the_same_wheel(packages: Path, tmp_path: Path) -> None:
     (wheel,), (sources,) = packages.glob("*.whl"), packages.glob("*.tar.gz")
     run("tar", "-xf", sources, cwd=tmp_path)
     (folder,) = tmp_path.iterdir()
@@ -65,7 +65,7 @@ def test_the_sources_make_the_same_wheel(packages: Path, tmp_path: Path) -> None
 
 @pytest.fixture(scope="module")
 def installed(packages: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A virtual environment outside the checkout with the wheel, and its dependencies as we pin them."""
+    """A virtual environment outside the checkout, with the wheel and its pinned dependencies."""
     folder = tmp_path_factory.mktemp("elsewhere")
     pins = re.findall(r"^(\S+==.*?) *\\?$", (ROOT / "constraints" / "runtime.txt").read_text(), re.MULTILINE)
     (folder / "pins.txt").write_text("\n".join(pins))
@@ -77,7 +77,7 @@ def installed(packages: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def node(installed: Path, tmp_path: Path) -> Iterator[str]:
-    """The URL of a node that runs there."""
+    """The URL of a node that runs from that environment."""
     command = [installed / "ayder", "serve", "--bind", "127.0.0.1:0", "--data", tmp_path / "data", "--stop-with-stdin"]
     with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout is not None and process.stdin is not None
@@ -86,7 +86,7 @@ def node(installed: Path, tmp_path: Path) -> Iterator[str]:
         assert process.wait(60) == 0
 
 
-def test_node_command_line_client_and_manual_work_elsewhere(installed: Path, node: str, tmp_path: Path) -> None:
+def test_the_installed_node_cli_client_and_manual_work(installed: Path, node: str, tmp_path: Path) -> None:
     ayder = installed / "ayder"
     run(ayder, "produce", "greetings", "-p", "0", "from the command line", cwd=tmp_path, AYDER_URL=node)
     assert run(installed / "python", "-c", PROGRAM, cwd=tmp_path, AYDER_URL=node) == (

@@ -1,6 +1,6 @@
-"""``deploy/kubernetes/`` without Kubernetes: what its files say of each other, and its pods as processes, with their probes.
+"""Check ``deploy/kubernetes/`` without Kubernetes: its files are consistent, and its pods run as local processes.
 
-Where ``kubectl`` or the Python package ``kubernetes-validate`` is installed, they judge the files too.
+If ``kubectl`` or the Python package ``kubernetes-validate`` is installed, it checks the files too.
 """
 
 import importlib
@@ -26,7 +26,7 @@ def objects(request: pytest.FixtureRequest) -> list[dict[str, Any]]:
 
 
 # -- the files ----------------------------------------------------------------------------------------------------------------
-def test_services_and_budget_mean_the_pods(objects: list[dict[str, Any]]) -> None:
+def test_the_services_and_the_disruption_budget_select_the_pods(objects: list[dict[str, Any]]) -> None:
     stateful = one_of(objects, "StatefulSet")["spec"]
     labels, (container,) = stateful["template"]["metadata"]["labels"], stateful["template"]["spec"]["containers"]
     selectors = [one["spec"]["selector"] for one in objects if one["kind"] == "Service"]
@@ -41,8 +41,8 @@ def test_services_and_budget_mean_the_pods(objects: list[dict[str, Any]]) -> Non
     assert mounts == volumes | {claim["metadata"]["name"] for claim in stateful["volumeClaimTemplates"]}
 
 
-def test_founders_can_meet_and_only_one_is_taken_away() -> None:
-    """None is ready before all have met, so neither the first start nor the names may wait for that."""
+def test_pods_can_bootstrap_together_and_are_disrupted_one_at_a_time() -> None:
+    """No pod is ready until all have connected, so neither pod creation nor DNS may wait for readiness."""
     objects = rendered(KUBERNETES / "three")
     stateful = one_of(objects, "StatefulSet")["spec"]
     assert stateful["podManagementPolicy"] == "Parallel"
@@ -50,8 +50,8 @@ def test_founders_can_meet_and_only_one_is_taken_away() -> None:
     assert one_of(objects, "PodDisruptionBudget")["spec"]["maxUnavailable"] == 1
 
 
-def test_a_node_has_the_time_to_stop(objects: list[dict[str, Any]]) -> None:
-    """The pause before SIGTERM, two election timeouts for the hand-over, and the open requests; then it closes its files."""
+def test_the_grace_period_is_long_enough_for_a_clean_stop(objects: list[dict[str, Any]]) -> None:
+    """It covers the pause before SIGTERM, two election timeouts for the leadership transfer, draining, and closing files."""
     pod = one_of(objects, "StatefulSet")["spec"]["template"]["spec"]
     pause = float(pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][1])
     config = load_config({}, {}, None)
@@ -59,7 +59,7 @@ def test_a_node_has_the_time_to_stop(objects: list[dict[str, Any]]) -> None:
     assert pod["terminationGracePeriodSeconds"] >= 2 * needed
 
 
-def test_the_alerts_are_those_of_prometheus() -> None:
+def test_the_alerts_match_the_prometheus_rules() -> None:
     rule = read_yaml(KUBERNETES / "monitoring" / "alerts.yaml")
     assert rule["spec"] == read_yaml(DEPLOY / "alerts.yml"), "`make docs` copies them"
 
@@ -78,7 +78,7 @@ def test_kubectl_renders_the_same(name: str) -> None:
     assert sorted(read_documents(done.stdout), key=str) == sorted(rendered(KUBERNETES / name), key=str)
 
 
-def test_the_schemas_of_kubernetes_accept_them(objects: list[dict[str, Any]]) -> None:
+def test_the_manifests_match_the_kubernetes_schemas(objects: list[dict[str, Any]]) -> None:
     try:
         schemas = importlib.import_module("kubernetes_validate")
     except ImportError:
@@ -100,14 +100,14 @@ def make_secret(folder: Path, *more: str) -> str:
 
 @pytest.fixture(scope="module")
 def secret(tmp_path_factory: pytest.TempPathFactory) -> tuple[str, Path]:
-    """Of three nodes, and the folder that it came from."""
+    """The Secret for three nodes, and the directory from which it was generated."""
     if shutil.which("openssl") is None:
         pytest.skip("openssl is not installed")
     folder = tmp_path_factory.mktemp("secret")
     return make_secret(folder), folder
 
 
-def test_the_secret_stays_and_grows(secret: tuple[str, Path]) -> None:
+def test_the_secret_is_stable_and_can_be_extended(secret: tuple[str, Path]) -> None:
     text, folder = secret
     (first,), (grown,) = read_documents(text), read_documents(make_secret(folder, "4"))
     assert first["data"].items() <= grown["data"].items()
@@ -116,7 +116,7 @@ def test_the_secret_stays_and_grows(secret: tuple[str, Path]) -> None:
 
 
 @pytest.mark.parametrize("words", [(), ("",), ("keys", "0"), ("keys", "ten")])
-def test_the_script_says_how_it_is_called(words: tuple[str, ...], tmp_path: Path) -> None:
+def test_the_script_prints_its_usage(words: tuple[str, ...], tmp_path: Path) -> None:
     done = run("sh", "-c", f'cd "{tmp_path}" && sh "{KUBERNETES}/make-secret.sh" "$@"', "sh", *words)
     assert (done.returncode, done.stdout) == (2, "") and "DIR [NODES]" in done.stderr
     assert not list(tmp_path.iterdir())
@@ -145,7 +145,7 @@ def test_one_node_serves(tmp_path: Path, secret: tuple[str, Path]) -> None:
 
 
 @pytest.mark.slow
-def test_three_nodes_found_a_cluster_and_restart_one_by_one(tmp_path: Path, secret: tuple[str, Path]) -> None:
+def test_three_nodes_bootstrap_a_cluster_and_survive_a_rolling_restart(tmp_path: Path, secret: tuple[str, Path]) -> None:
     with Cluster(tmp_path, rendered(KUBERNETES / "three"), secret[0]) as cluster:
         first, *others = cluster.pods
         first.start()
@@ -155,10 +155,10 @@ def test_three_nodes_found_a_cluster_and_restart_one_by_one(tmp_path: Path, secr
             pod.start()
         for pod in cluster.pods:
             eventually(lambda pod=pod: pod.passes("readinessProbe"))
-        for number, pod in enumerate(reversed(cluster.pods)):  # the order of a StatefulSet
+        for number, pod in enumerate(reversed(cluster.pods)):  # the order in which a StatefulSet restarts pods
             assert pod.stop() == 0
             for other in cluster.pods:
-                if other is not pod:  # whichever the service chooses: it asks the leader
+                if other is not pod:  # the Service may pick any pod, which then asks the leader
                     eventually(lambda other=other: other.passes("readinessProbe"))
                     answer = other.call(f"/broker/topics/t/produce?partition=0&idempotency_key={number}", TOKEN, b"x")
                     assert (answer["ok"], answer["offset"]) == (True, number), answer

@@ -1,4 +1,4 @@
-"""What a launch does to its process, seen from inside one that is a node's alone."""
+"""The interpreter settings that each way of launching a node applies, observed from inside the node's process."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ trio.run(serve)
 
 
 @pytest.mark.parametrize("launch", [SERVE, HYPERCORN], ids=["serve", "hypercorn"])
-def test_workers_and_the_collector_do_not_hold_the_event_loop_for_long(launch: str, tmp_path: Path) -> None:
+def test_threads_and_garbage_collection_do_not_block_the_event_loop_for_long(launch: str, tmp_path: Path) -> None:
     script = launch.replace("DIRECTORY", str(tmp_path / "data")) + REPORT
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
     assert done.stdout == "0.0005 True\n", done.stderr

@@ -28,7 +28,7 @@ TOKEN = "a-token-behind-nginx"
 
 
 def adapted(folder: Path, node_port: int, port: int) -> str:
-    """The file as an operator adapts it: names, paths and ports."""
+    """Return the file adapted as an operator would adapt it, with local names, paths and ports."""
     text = (DEPLOY / "nginx.conf").read_text()
     for before, after in (
         ("127.0.0.1:1109;", f"127.0.0.1:{node_port};"),
@@ -42,7 +42,7 @@ def adapted(folder: Path, node_port: int, port: int) -> str:
 
 @contextmanager
 def running_nginx(folder: Path, servers: str, port: int) -> Iterator[None]:
-    """Runs nginx with these servers until the block ends; begins when it listens."""
+    """Run nginx with these servers for the duration of the block, which starts once nginx is listening."""
     scratch = " ".join(f"{kind}_temp_path {folder}/{kind};" for kind in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     user = "user root root;\n" if os.geteuid() == 0 else ""
     config = folder / "nginx.conf"
@@ -79,7 +79,7 @@ class Proxied:
 
 
 def make_certificate(folder: Path) -> Path:
-    """For ``NAME``, and its key beside it."""
+    """A certificate for ``NAME``, with its key in the same directory."""
     certificate = folder / f"{NAME}.pem"
     made = run(
         "openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-subj", f"/CN={NAME}",
@@ -114,12 +114,12 @@ def test_records_keep_their_headers_and_keys_their_escapes(proxied: Proxied) -> 
     assert msgspec.json.decode(proxied.open("/kv/app").read())["items"][0]["key"] == "a//b%"
 
 
-def test_an_event_passes_when_it_happens(proxied: Proxied) -> None:
+def test_events_are_not_buffered(proxied: Proxied) -> None:
     with proxied.open("/broker/topics/t/0/records?offset=0", Accept="text/event-stream") as tail:
         assert any(line.startswith(b"data: ") for line in iter(tail.readline, b""))
 
 
-def test_the_node_answers_what_is_too_large_and_whose_token_is_wrong(proxied: Proxied) -> None:
+def test_the_node_itself_rejects_oversized_bodies_and_wrong_tokens(proxied: Proxied) -> None:
     with pytest.raises(urllib.error.HTTPError) as large:
         proxied.open("/broker/topics/t/produce", b"x" * (8 * 1024 * 1024 + 1))
     assert said(large.value)["error"] == "payload_too_large"
@@ -128,8 +128,8 @@ def test_the_node_answers_what_is_too_large_and_whose_token_is_wrong(proxied: Pr
     assert said(stranger.value)["error"] == "unauthorized"
 
 
-def test_the_token_dev_stays_on_the_machine(tmp_path: Path) -> None:
-    """Behind an nginx that passes on the name it was called by, and nothing else."""
+def test_the_dev_token_is_refused_through_the_proxy(tmp_path: Path) -> None:
+    """Here nginx forwards the original Host header and adds no other headers."""
     (port,) = free_ports(1)
     with Server(tmp_path / "node") as server:
         server.start()

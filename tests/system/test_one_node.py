@@ -1,4 +1,4 @@
-"""One real server over real sockets, byte for byte: connections that share a log, slow disks, pipelines, old flags."""
+"""Byte-level tests of one real server: concurrent connections, slow disks, pipelining and legacy flags."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ def request(method: str, target: str, body: bytes = b"", extra: bytes = b"") -> 
 
 
 def read_answers(sock: socket.socket, count: int) -> list[tuple[int, bytes, dict[str, str]]]:
-    """That many answers with Content-Length: (status, body, headers)."""
+    """Read this many responses with Content-Length, as (status, body, headers) tuples."""
     answers: list[tuple[int, bytes, dict[str, str]]] = []
     data = b""
     while len(answers) < count:
@@ -90,7 +90,7 @@ def test_every_connection_sees_the_same_topics_records_and_floors(server: Server
     assert seen == {("6", "9", "12", "15", "18")}
 
 
-def test_a_restart_adds_next_to_nothing_and_small_records_are_not_padded(server: Server) -> None:
+def test_a_restart_barely_grows_the_log_and_small_records_are_not_padded(server: Server) -> None:
     lines = b"\n".join(b"{%062d}" % number for number in range(1000))
     assert call(server, "POST", "/broker/topics/small/produce-ndjson?partition=0", lines)[1]["count"] == 1000
     assert call(server, "POST", "/admin/compact")[0] == 200
@@ -109,7 +109,7 @@ def _metric(server: Server, name: str) -> float:
     return next(float(line.split()[1]) for line in text.decode().splitlines() if line.startswith(name + " "))
 
 
-def test_a_slow_disk_delays_nobody_but_those_who_wait_for_it(tmp_path: Path) -> None:
+def test_a_slow_disk_delays_only_the_requests_that_need_it(tmp_path: Path) -> None:
     with Server(tmp_path) as server:
         server.start(command=[sys.executable, "-c", SLOW_SYNC, str(tmp_path)])
         assert call(server, "POST", "/broker/topics/t/produce?partition=0", b"x")[0] == 200
@@ -137,7 +137,7 @@ def test_pipelined_requests_are_all_answered_in_order(server: Server) -> None:
     assert [m["value"] for m in call(server, "GET", "/broker/consume/pipe/g/0")[1]["messages"]] == ["0", "1", "2"]
 
 
-def test_a_browser_may_ask_first_without_a_token_and_only_configured_origins_get_in(tmp_path: Path) -> None:
+def test_cors_preflight_needs_no_token_and_allows_only_configured_origins(tmp_path: Path) -> None:
     with Server(tmp_path, http__cors_origins='["https://console.example"]') as server:
         server.start()
         for origin, allowed in ((b"https://console.example", True), (b"https://evil.example", False)):
@@ -152,7 +152,7 @@ def test_a_browser_may_ask_first_without_a_token_and_only_configured_origins_get
             assert headers.get("access-control-allow-origin") == (origin.decode() if allowed else None)
 
 
-def test_a_body_that_comes_in_many_pieces_is_stored_as_it_was_sent(server: Server) -> None:
+def test_a_fragmented_body_is_stored_unchanged(server: Server) -> None:
     value = bytes(range(256)) * 300
     whole = request("POST", "/broker/topics/pieces/produce?partition=0", value)
     with connect(server) as sock:
@@ -174,7 +174,7 @@ def test_a_chunked_request_in_one_segment_is_answered(server: Server) -> None:
     assert call(server, "GET", "/broker/consume/chunky/g/0")[1]["messages"][0]["value"] == "hello world"
 
 
-def test_a_malformed_request_gets_one_whole_answer_and_the_connection_closes(server: Server) -> None:
+def test_a_malformed_request_gets_one_complete_response_and_the_connection_closes(server: Server) -> None:
     with connect(server) as sock:
         sock.sendall(b"GET /health HTTP/1.1\r\nbroken header\r\n\r\n")
         [(status, body, headers)] = read_answers(sock, 1)

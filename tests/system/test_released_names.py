@@ -1,6 +1,6 @@
-"""Names that programs and operators of release 0.1.0 know go on working: import paths and loggers.
+"""Import paths and logger names from release 0.1.0 keep working.
 
-``released_names.txt`` has every public name of that release, but for those of ``ayder.spark``, which needs PySpark.
+``released_names.txt`` lists every public name of that release except those in ``ayder.spark``, which needs PySpark.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ LOGGERS = {
 
 
 @pytest.mark.parametrize("module", RELEASED)
-def test_a_released_module_gives_its_names(module: str) -> None:
+def test_a_released_module_still_exports_its_names(module: str) -> None:
     old = importlib.import_module(module)
     for name in RELEASED[module].split():
         found = getattr(old, name)
@@ -45,10 +45,10 @@ from ayder.node import Node, metrics
 from ayder.storage.kv_interface import *
 assert KvBatch and ayder.errors.AyderError is AyderError and config.Config is Config and runs.encode_run
 """
-    exec(compile(program, "a program", "exec"), {})  # a program of its own, as users write it
+    exec(compile(program, "a program", "exec"), {})  # in a separate program, as a user would write it
 
 
-def test_a_name_that_never_was_is_refused_as_by_any_module() -> None:
+def test_an_unknown_name_raises_the_usual_error() -> None:
     with pytest.raises(ImportError, match=r"cannot import name 'nothing' from 'ayder\.errors'"):
         exec("from ayder.errors import nothing", {})
     with pytest.raises(ModuleNotFoundError, match=r"No module named 'ayder\.nothing'"):
@@ -57,7 +57,7 @@ def test_a_name_that_never_was_is_refused_as_by_any_module() -> None:
 
 
 def test_loggers_keep_their_released_names() -> None:
-    """Operators filter by them; a new module may add one of its own name."""
+    """Operators filter logs by these names. A new module may add a logger named after itself."""
     found = [
         name for path in PACKAGE.rglob("*.py") for name in re.findall(r"getLogger\((.+)\)", path.read_text(encoding="utf-8"))
     ]

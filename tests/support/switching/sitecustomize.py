@@ -1,8 +1,8 @@
-"""Imported by every interpreter that has this folder on ``PYTHONPATH``: its worker threads give others a turn at odd places.
+"""Force frequent thread switches in every interpreter that has this directory on ``PYTHONPATH``.
 
-CPython 3.11 collects garbage wherever C code allocates, inside of ``list(a_dict.items())`` too. What a destructor or a callback
-does there may switch threads, which is rare. Here it happens at nearly each such place, and finds code that takes two steps for
-one.
+CPython 3.11 may collect garbage wherever C code allocates, even inside ``list(a_dict.items())``, and a destructor or callback
+that runs there may switch threads. That is normally rare. This module makes it happen almost every time, which exposes code
+that wrongly assumes that an operation is atomic.
 """
 
 import gc
@@ -10,7 +10,7 @@ import threading
 import time
 
 _OBJECTS = 30
-"""So many new ones begin a collection, instead of 700."""
+"""Number of allocations that triggers a collection (the default is 700)."""
 _TURN_S = 0.0001
 
 _event_loop = threading.main_thread().ident
