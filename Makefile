@@ -1,27 +1,31 @@
-# They need nothing but Python >= 3.11 and make:
+# These targets need only Python >= 3.11 and make:
 #   make serve    a node on 127.0.0.1:1109 with its data in ./data
-#   make test     everything a change can break: linters, types, contracts, tests; minutes
-#   make soak     long searches for faults by chance, MINUTES=60 of them (docs/testing.md says when)
-#   make dist     the packages of a release in ./dist: a wheel with the manual inside, and the sources
+#   make quick    linters, types, import contracts and the fast tests; under two minutes
+#   make test     the same checks and the whole test suite, as in CI; under ten minutes
+#   make soak     long repetitions and randomised fault searches, for MINUTES=60 (CONTRIBUTING.md says when)
+#   make dist     the release packages in ./dist: a wheel that includes the manual, and an sdist
 #                 COMPILED=1 adds a faster wheel for this platform and version of Python; that needs a C compiler
-# PYTHON=/path/to/python chooses the interpreter; VENV=dir the place of the virtual environment.
+# PYTHON=/path/to/python chooses the interpreter, and VENV=dir the location of the virtual environment.
 
 VENV ?= .venv
 PYTHON ?=
 DATA ?= ./data
 BIND ?= 127.0.0.1:1109
 PYTEST_ARGS ?=
-WORKERS ?= 4
+# More workers than cores, because many tests spend most of their time waiting for node processes.
+WORKERS ?= 6
 MINUTES ?= 60
 COMPILED ?=
+# The directories that make quick covers. Use QUICK=tests/storage, for example, when you work elsewhere.
+QUICK ?= tests/test_architecture.py tests/system/docs $(addprefix tests/,http broker raft cli client config model runtime)
 
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
 
-# What flake8-async can have an opinion on. It is slow, so it reads what changed since it was content.
+# The files that concern flake8-async. It is slow, so it reads only those that changed since it last passed.
 ASYNC_CODE := $(shell grep -rlE 'async (def|with|for)|await |import trio|from trio' ayder --include='*.py')
 
-.PHONY: help serve dist test test-spark soak check lint types contracts collected venv venv-dev docs format constraints clean
+.PHONY: help serve dist quick test tests-only bytecode test-spark soak check lint types contracts collected venv venv-dev docs format constraints clean
 
 help:
 	@sed -n 's/^#   //p' Makefile
@@ -29,17 +33,26 @@ help:
 serve: $(VENV)/.runtime
 	@exec $(BIN)/ayder serve --bind $(BIND) --data $(DATA)
 
-# Compiled first: hundreds of interpreters start in the tests, and the environment may forbid them to write what they compile.
+quick: check bytecode
+	PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest -q --numprocesses 3 \
+		-m 'not (slow or soak or chaos or hypothesis)' $(QUICK) $(PYTEST_ARGS)
+
 test: BESIDE := collected
 test: check
-	@$(BIN)/python -m compileall -q ayder tests
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) $(PYTEST_ARGS)
+	@$(MAKE) --no-print-directory tests-only
+
+tests-only: bytecode
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --durations 20 $(PYTEST_ARGS)
+
+# The tests start hundreds of interpreters, and PYTHONDONTWRITEBYTECODE would make each of them compile every module again.
+bytecode: $(VENV)/.dev
+	@$(BIN)/python -m compileall -q -j 0 ayder tests
 
 dist: $(VENV)/.runtime $(if $(COMPILED),$(VENV)/.dev)
 	$(BIN)/python -m hatchling build -t sdist -t wheel
 	$(if $(COMPILED),HATCH_BUILD_HOOK_ENABLE_CUSTOM=1 $(BIN)/python -m hatchling build -t wheel)
 
-soak: $(VENV)/.dev
+soak: bytecode
 	$(BIN)/python -m tests.system.soak --minutes $(MINUTES)
 
 # The Spark data source on local[2]; some 700 MB of packages, and a Java 17 on the path.
@@ -47,9 +60,9 @@ test-spark: $(VENV)/.dev
 	@$(PIP) install --quiet --require-hashes -r constraints/spark.txt
 	$(BIN)/python -m pytest -m spark tests/system/spark
 
-# Everything that reads the code without running it.
+# Static checks.
 check: $(VENV)/.dev
-	@$(MAKE) --no-print-directory --keep-going --jobs 2 $(VENV)/.async types lint contracts $(BESIDE)
+	@$(MAKE) --no-print-directory --keep-going --jobs 2 $(BESIDE) $(VENV)/.async types lint contracts
 
 lint:
 	$(BIN)/ruff check .
@@ -61,22 +74,21 @@ types:
 contracts:
 	$(BIN)/lint-imports
 
-# Test modules as pytest compiles them, so that asserts say what they compared. That takes 13 s, which each worker would spend;
-# now they read what was written here. Whatever is wrong with a module is for them to say.
+# Cache the test modules with pytest's rewritten asserts, so that each worker need not compile them. The workers report any errors.
 collected:
 	@PYTHONDONTWRITEBYTECODE= $(BIN)/python -m pytest --collect-only -qqq >/dev/null 2>&1 || true
 
 $(VENV)/.async: $(VENV)/.dev $(ASYNC_CODE)
 	@echo "$(BIN)/flake8-async on $(words $(async_changed)) files"
-	@echo $(async_changed) | xargs -n 12 -P 2 $(BIN)/python .ci/async_rules.py --disable=ASYNC114,ASYNC9
+	@echo $(async_changed) | xargs -n 70 -P 2 $(BIN)/python .ci/async_rules.py --disable=ASYNC114,ASYNC9
 	@touch $@
-# All of them under new tools.
+# Check every file again when the tools have changed.
 async_changed = $(if $(filter $(VENV)/.dev,$?),$(ASYNC_CODE),$?)
 
 venv: $(VENV)/.runtime
 venv-dev: $(VENV)/.dev
 
-# The interpreter comes first; a stamp is older than what it was made from when that has changed.
+# The stamp files .runtime and .dev record which pins are installed.
 $(BIN)/python:
 	@PYTHON='$(PYTHON)' sh .ci/make-venv '$(VENV)'
 
@@ -97,7 +109,7 @@ format: $(VENV)/.dev
 
 K8S_ALERTS := deploy/kubernetes/monitoring/alerts.yaml
 
-# What is generated from other files; a test fails when it is stale.
+# Regenerate derived files. A test fails if one is stale.
 docs: $(VENV)/.dev
 	@{ sed '/^spec:/q' $(K8S_ALERTS); sed -n '/^groups:/,$$s/^/  /p' deploy/alerts.yml; } >$(K8S_ALERTS).new
 	@mv $(K8S_ALERTS).new $(K8S_ALERTS)

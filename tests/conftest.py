@@ -1,19 +1,22 @@
-"""What every test may rely on: an environment without settings of ours; and how tests are shared among workers."""
+"""Fixtures that apply to every test, and the distribution of tests among parallel workers."""
 
 import contextlib
+import gc
 import os
 import subprocess
 import tracemalloc
 from collections.abc import Callable, Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 import ayder.broker.log_cleaner
+import ayder.node.survivors
 
-# Asserts outside of test modules say what they compared, too; not those of tests/system/sim, which run by the million.
+# Rewrite the asserts of helper modules too, except in tests/system/sim, where they run millions of times.
 pytest.register_assert_rewrite(
-    *(f"tests.{room}" for room in ("broker", "http", "kv", "node", "raft", "schemas", "storage", "streams", "support")),
+    *(f"tests.{name}" for name in ("broker", "http", "kv", "node", "raft", "schemas", "storage", "streams", "support")),
     "tests.system.chaos",
     "tests.system.cluster",
 )
@@ -21,33 +24,67 @@ pytest.register_assert_rewrite(
 import tests.support.drawn  # noqa: E402, F401 - the settings of every property test
 from tests.support.time_limit import pytest_timeout_cancel_timer, pytest_timeout_set_timer  # noqa: E402, F401 - hooks
 
+_SLOW_SHARE = 0.6
+"""Every slow test has started by the time that this share of the other modules has."""
 
+
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Order and groups for several workers (--numprocesses): slow tests first, then simulated clusters, both one by one; then
-    quick tests by module. So the last to begin are short, and no worker is busy alone in the end."""
+    """Group and order the tests for parallel workers (``--numprocesses``).
+
+    Slow tests are handed out one by one and the others module by module. Slow tests mostly wait and the others mostly compute,
+    so the two are interleaved to keep every core busy. The slow ones run out early, so that no worker finishes alone.
+    """
     if "PYTEST_XDIST_WORKER" not in os.environ:
         return
-
-    def turn(item: pytest.Item) -> int:
-        return 0 if item.get_closest_marker("slow") else 1 if item.path.parent.name == "sim" else 2
-
+    slow: dict[str, list[pytest.Item]] = {}
+    fast: dict[str, list[pytest.Item]] = {}
     for item in items:
-        if turn(item) == 2 and not item.get_closest_marker("xdist_group"):
-            item.add_marker(pytest.mark.xdist_group(item.path.stem))
-    items.sort(key=turn)
+        is_slow = item.get_closest_marker("slow") is not None or item.path.parent.name == "sim"
+        if marker := item.get_closest_marker("xdist_group"):
+            group = marker.args[0]
+        elif is_slow and not _uses_a_module_fixture(item):
+            group = item.nodeid
+        else:
+            group = f"{item.path.parent.name}.{item.path.stem}" + ".slow" * is_slow
+            item.add_marker(pytest.mark.xdist_group(group))
+        (slow if is_slow else fast).setdefault(group, []).append(item)
+    # In reverse, tests/system comes first; it has the longest tests.
+    positions = [(_SLOW_SHARE * at / len(slow), group) for at, group in enumerate(reversed(slow.values()))]
+    positions += [(at / len(fast), group) for at, group in enumerate(reversed(fast.values()))]
+    items[:] = [item for _, group in sorted(positions, key=lambda pair: pair[0]) for item in group]
+
+
+def _uses_a_module_fixture(item: pytest.Item) -> bool:
+    """Return whether the test shares a fixture with its module, which each worker would otherwise set up again."""
+    return any(definitions[-1].scope == "module" for definitions in item._fixtureinfo.name2fixturedefs.values())
+
+
+def pytest_collection_finish() -> None:
+    """Keep the garbage collector from walking the modules and the collected tests again and again."""
+    gc.freeze()
+
+
+@pytest.fixture(autouse=True, scope="session")
+def nodes_do_not_freeze_the_test_process() -> Iterator[None]:
+    """An in-process node would freeze and count every object of the test process each time that it starts."""
+    collector = SimpleNamespace(freeze=lambda: None, get_freeze_count=lambda: 0, get_stats=lambda: [{"collections": 0}] * 3)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(ayder.node.survivors, "gc", collector)
+        yield
 
 
 _leave = subprocess.Popen.__exit__
 
 
 def _leave_nothing_running(process: subprocess.Popen[Any], kind: Any, error: Any, trace: Any) -> None:
-    """The end of ``with subprocess.Popen(…)`` in tests. It waits for the program, and a failed test has not told it to stop."""
+    """Replace ``Popen.__exit__``, which would wait for ever for a process that a failed test never stopped."""
     try:
         if kind is not None:
             process.kill()
         _leave(process, kind, error, trace)
     finally:
-        process.kill()  # the time limit of the test may end the waiting
+        process.kill()  # the test's timeout may have interrupted the wait
 
 
 subprocess.Popen.__exit__ = _leave_nothing_running  # type: ignore[method-assign]
@@ -55,7 +92,7 @@ subprocess.Popen.__exit__ = _leave_nothing_running  # type: ignore[method-assign
 
 @pytest.fixture(autouse=True)
 def no_settings_in_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A developer's own ``AYDER_*``, ``RF_*`` or ``PORT`` must not decide a test."""
+    """A developer's own ``AYDER_*``, ``RF_*`` or ``PORT`` must not affect a test."""
     for name in list(os.environ):
         if name == "PORT" or name.startswith(("AYDER_", "RF_", "RL_DEFAULT_", "BP_", "RAMFORGE_")):
             monkeypatch.delenv(name)
@@ -65,23 +102,23 @@ MemoryPeak = Callable[[int], contextlib.AbstractContextManager[None]]
 
 
 @pytest.fixture(autouse=True)
-def nobody_collects_unasked(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tests say when the log is collected; on a slow machine the node was quicker, and left them nothing to collect."""
+def no_background_log_cleaning(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Tests trigger log cleaning themselves. On a slow machine the periodic run would get there first."""
     monkeypatch.setattr(ayder.broker.log_cleaner, "_COLLECT_INTERVAL_S", 36_000.0)
 
 
 @pytest.fixture
 def memory_peak() -> MemoryPeak:
-    """``with memory_peak(n):`` fails when the block takes more than ``n`` bytes at any moment."""
+    """``with memory_peak(n):`` fails if the block has allocated more than ``n`` bytes at any moment."""
 
     @contextlib.contextmanager
-    def limit(most: int) -> Iterator[None]:
+    def limit(maximum: int) -> Iterator[None]:
         tracemalloc.start()
         try:
             yield
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
-        assert peak <= most, f"{peak} bytes at once"
+        assert peak <= maximum, f"the peak was {peak} bytes"
 
     return limit

@@ -25,7 +25,14 @@ from typing import Any, BinaryIO
 
 __all__ = ["Forked", "can_fork"]
 
-PRELOADED = ("ayder.__main__", "ayder.cli.serving", "ayder.http.serve", "tests.system.chaos.stream_points")
+PRELOADED = (
+    "ayder.__main__",
+    "ayder.cli.serving",
+    "ayder.http.serve",
+    "ayder.storage.aof",
+    "encodings.idna",
+    "tests.system.chaos.stream_points",
+)
 _NUMBER = struct.Struct("<i")
 _LARGEST = 1 << 17
 _LOST = -signal.SIGKILL

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -24,13 +25,15 @@ import attrs
 __all__ = ["SEARCHES", "Result", "Search", "run", "table"]
 
 WHEN = (
-    "Run this before a release and after changes of raft/, storage/, kv/, broker/state/ or streams/continuous/; "
-    "it draws other seeds each time."
+    "Run this before a release and after changes to raft/, storage/, kv/, broker/state/ or streams/continuous/; "
+    "it uses new seeds each time."
 )
 DRAWN_TIMES = "10"
 """Multiplier for the number of examples in property tests (``tests/support/drawn.py``)."""
 TEST_S = "1200"
 """Timeout for one test, in seconds, which allows for the extra examples and for building an image."""
+FIXED_S = 3600.0
+"""Time allowed, in seconds, for a search that runs to completion."""
 GRACE_S = 900.0
 """A search that overruns its time by this many seconds is killed and counts as failed."""
 
@@ -51,24 +54,26 @@ PYTEST = "pytest -q --no-header -p no:cacheprovider"
 IMAGE = "tests/system/test_image.py"
 IN_ONE_THREAD = (
     Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 6),
-    Search("mistakes in the protocol, by seeds", "tests.system.sim --mutants --mutant-seconds 3", 0),
+    Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' --ignore={IMAGE}", 0),
+    Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0),
     Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0),
     Search("the compiled wheel, quick tests", "tests.system.compiled", 0),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5),
     Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 3, True),
     Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True),
-    Search("hostile requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True),
+    Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True),
 )
 WHOLE_NODES = (
-    Search("mistakes in whole nodes, all chaos cells", f"{PYTEST} -m soak --ignore={IMAGE}", 0),
+    Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_war.py", 1, True),
     Search("requests at the documented limits", "tests.system.limits --minutes {minutes} --seed {seed}", 2),
     Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2),
     Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5),
     Search("clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2),
-    Search("leaders that hand over", "tests.system.cluster.hand_over --kills --minutes {minutes}", 1),
-    Search("clusters that burn, and their archives", "tests.archive --minutes {minutes}", 1),
-    Search("clients at war over keys", "tests.system.cluster.kv_war --minutes {minutes}", 2),
+    Search("leadership transfers", "tests.system.cluster.hand_over --kills --minutes {minutes}", 1),
+    Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1),
+    Search("KV clients under faults", "tests.system.cluster.kv_war --minutes {minutes}", 2),
     Search("queries on a node that dies", "tests.system.chaos.stream_war --minutes {minutes}", 1),
     Search("queries on a node without power", "tests.system.chaos.stream_war --power --minutes {minutes}", 1),
     Search("queries while leaders die", "tests.system.cluster.stream_war --minutes {minutes}", 2),
@@ -92,27 +97,27 @@ def run(search: Search, seconds: float, log: Path) -> Result:
     started, seed, clean = time.monotonic(), time.time_ns() % 1_000_000, True
     rounds = 0
     while clean and (rounds == 0 or (search.again and time.monotonic() < started + seconds)):
-        words = search.words.format(minutes=round(seconds / 60, 2), seed=seed + rounds).split(" ")
-        clean = _ends_well(words, seconds + GRACE_S, log)
+        words = shlex.split(search.words.format(minutes=round(seconds / 60, 2), seed=seed + rounds))
+        clean = _succeeds(words, (seconds if search.share else FIXED_S) + GRACE_S, log, seed + rounds)
         rounds += 1
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
-    last = lines[-1].strip("= ") if lines else "said nothing"
+    last = lines[-1].strip("= ") if lines else "no output"
     return Result(search, time.monotonic() - started, clean, f"{rounds} × {last}" if search.again else last)
 
 
-def _ends_well(words: Sequence[str], seconds: float, log: Path) -> bool:
+def _succeeds(words: Sequence[str], seconds: float, log: Path, seed: int) -> bool:
     with log.open("ab") as output:
         process = subprocess.Popen(
             [sys.executable, "-m", *words],
             stdout=output,
             stderr=output,
             start_new_session=True,
-            env={**os.environ, "DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S},
+            env={**os.environ, "DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S, "CHAOS_SEED": str(seed)},
         )
         try:
             return process.wait(seconds) == 0
         except subprocess.TimeoutExpired:
-            output.write(b"\nstopped: it came to no end\n")
+            output.write(b"\nkilled: it did not finish in time\n")
             return False
         finally:
             if process.poll() is None:
@@ -157,7 +162,7 @@ def main() -> int:
         lane.start()
     for lane in lanes:
         lane.join()
-    print(f"\n{table(sorted(results, key=lambda one: SEARCHES.index(one.search)))}\n\neverything they said: {logs}\n{WHEN}")
+    print(f"\n{table(sorted(results, key=lambda one: SEARCHES.index(one.search)))}\n\nfull output: {logs}\n{WHEN}")
     return 0 if len(results) == len(SEARCHES) and all(one.clean for one in results) else 1
 
 

@@ -66,6 +66,7 @@ exit $status
 
 @pytest.mark.slow
 @pytest.mark.chaos
+@pytest.mark.soak
 def test_a_corrupted_record_is_detected(tmp_path: Path) -> None:
     """The script's final check can fail: here curl alters one record in transit."""
     liar = tmp_path / "bin" / "curl"

@@ -69,9 +69,10 @@ def installed(packages: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("elsewhere")
     pins = re.findall(r"^(\S+==.*?) *\\?$", (ROOT / "constraints" / "runtime.txt").read_text(), re.MULTILINE)
     (folder / "pins.txt").write_text("\n".join(pins))
-    run(sys.executable, "-m", "venv", folder / "venv", cwd=folder)
+    run(sys.executable, "-m", "venv", "--without-pip", folder / "venv", cwd=folder)
     programs = folder / "venv" / "bin"
-    run(programs / "python", "-m", "pip", "install", "--quiet", "-c", "pins.txt", *packages.glob("*.whl"), cwd=folder)
+    pip = (sys.executable, "-m", "pip", "--python", programs / "python")
+    run(*pip, "install", "--quiet", "--no-compile", "-c", "pins.txt", *packages.glob("*.whl"), cwd=folder)
     return programs
 
 

@@ -18,6 +18,7 @@ from ayder.storage.meta import MetaFile
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn_alone, by_serve
 from tests.support.slots import newest_state
 from tests.system.chaos.http_client import Blocking
+from tests.system.chaos.seeded import SEED
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -137,7 +138,7 @@ def test_a_torn_tail_costs_nothing_acknowledged(
     segment = image.segments[-1]
     original = segment.read_bytes()
     tail = _tail(original, left.continued)
-    for length in (1, 47, 512, random.randrange(2, 600)):
+    for length in (1, 47, 512, random.Random(SEED).randrange(2, 600)):
         shutil.rmtree(image.data)
         shutil.copytree(left.data, image.data)
         segment.write_bytes(tear(original, left.continued, tail, length))

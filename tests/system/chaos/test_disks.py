@@ -192,14 +192,14 @@ def test_a_failed_sync_is_told_once_and_loses(disk: Disk) -> None:
 def test_a_slow_sync_holds_up_nobody_else(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(fd, b"x", 0)
-    disk.delay_syncs(0.5, 0.5)
+    disk.delay_syncs(3.0, 3.0)
     started = time.monotonic()
     syncing = threading.Thread(target=os.fdatasync, args=(fd,))
     syncing.start()
     (disk.path / "other").write_bytes(b"y")
     meanwhile = time.monotonic() - started
     syncing.join()
-    assert meanwhile < 0.5 <= time.monotonic() - started
+    assert meanwhile < 3.0 <= time.monotonic() - started
     os.close(fd)
 
 

@@ -14,7 +14,7 @@ import trio
 
 from tests.support.server import Server
 from tests.system.chaos.eager_fronts import LENT, by_fronts
-from tests.system.chaos.seeded import prove
+from tests.system.chaos.seeded import SEED, prove
 from tests.system.chaos.sigkill import Findings, run_sigkill_loop
 
 ROUNDS = 3
@@ -36,16 +36,17 @@ class _Killer:
     """Kills fronts of a server."""
 
     def __init__(self) -> None:
+        self._random = random.Random(SEED)
         self.killed = 0
         self.seen: set[int] = set()
 
     async def run(self, server: Server) -> None:
         while True:
-            await trio.sleep(random.uniform(0.5, 1.5))
+            await trio.sleep(self._random.uniform(0.5, 1.5))
             own = [front for front, parent in fronts().items() if parent == server.pid]
             self.seen.update(own)
             if own:
-                os.kill(random.choice(own), signal.SIGKILL)
+                os.kill(self._random.choice(own), signal.SIGKILL)
                 self.killed += 1
 
 

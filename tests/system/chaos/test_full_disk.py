@@ -17,6 +17,7 @@ import pytest
 
 from tests.support.ports import free_ports
 from tests.support.server import Server
+from tests.support.soak import in_soak
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.cluster.calls import create
 from tests.system.cluster.local import Cluster
@@ -181,7 +182,7 @@ DEFAULTS = {"storage__segment_bytes": 64 << 20, "storage__segment_blocks": 32_76
             "storage__reserve_bytes": 1 << 20}  # fmt: skip
 
 
-@pytest.mark.parametrize("kept", [20, 500])
+@pytest.mark.parametrize("kept", [in_soak(20), 500])
 def test_deleting_is_all_that_a_full_disk_needs(disk_of_30_mib: Path, tmp_path: Path, kept: int) -> None:
     """S-9: the reserve pays for footers and checkpoints, nothing else is called, and writes go on by themselves."""
     acknowledged: list[bytes] = []

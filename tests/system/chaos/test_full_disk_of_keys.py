@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import Server
+from tests.support.soak import in_soak
 from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -27,7 +28,7 @@ KINDS = {
 }
 
 
-@pytest.fixture(params=KINDS)
+@pytest.fixture(params=["tmpfs", in_soak("ext4")])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
     """A file system of 16 MiB, of which somebody else has a quarter."""
     place, image = tmp_path / "disk", tmp_path / "image"
@@ -127,9 +128,11 @@ def test_where_only_the_keys_have_no_room_deleted_ones_make_it(tmp_path: Path) -
         server.start(limit_file_bytes=2 << 20)
         client = Blocking(server.port)
         put_until_refused(client, kept)
-        time.sleep(1.5)
+        deadline = time.monotonic() + PATIENCE_S
+        while not any("File too large" in warning for warning in client.get("/ready")["warnings"]):
+            assert time.monotonic() < deadline, "the failed flush is not reported"
+            time.sleep(0.1)
         check_kept(client, kept)
-        assert any("File too large" in warning for warning in client.get("/ready")["warnings"])
         delete(client, kept, list(range(0, len(kept), 2)))
         before = len(kept)
         wait_writable(client, kept)

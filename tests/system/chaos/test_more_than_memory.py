@@ -17,7 +17,7 @@ import pytest
 from tests.support.server import Server
 from tests.system.chaos.http_client import Blocking
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.xdist_group("more than memory")]
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.xdist_group("more than memory")]
 
 LIMIT_BYTES = 160 << 20
 STACK_BYTES = 1 << 20

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import Server, ServerDied
+from tests.support.soak import short_and_long
 from tests.system.chaos.http_client import Blocking
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -29,7 +30,8 @@ def files_in(data: Path) -> dict[Path, bytes]:
     return {path: path.read_bytes() for path in found}
 
 
-def test_a_start_that_lacks_something_leaves_everything_as_it_is(tmp_path: Path) -> None:
+@short_and_long("rounds", 1, 2)
+def test_a_start_that_lacks_something_leaves_everything_as_it_is(tmp_path: Path, rounds: int) -> None:
     with Server(tmp_path / "node", kv__flush_interval_ms=20) as server:
         server.start()
         client = Blocking(server.port)
@@ -39,7 +41,7 @@ def test_a_start_that_lacks_something_leaves_everything_as_it_is(tmp_path: Path)
         time.sleep(0.5)
         server.kill()
         before = files_in(server.data)
-        for _ in range(2):
+        for _ in range(rounds):
             for limit, said in LIMITS.items():
                 with pytest.raises(ServerDied) as refused:
                     server.start(command=["prlimit", limit, sys.executable, "-m", "ayder"])

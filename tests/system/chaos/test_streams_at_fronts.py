@@ -13,19 +13,21 @@ import trio
 from tests.bench.fronts import fronts_of
 from tests.support.event_streams import Subscriber, has
 from tests.support.server import Server
+from tests.support.soak import short_and_long
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered
+from tests.system.chaos.seeded import SEED
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 SUBSCRIBERS = 60
-RECORDS = 1500
 PATHS = (b"/broker/topics/t/0/records?offset=0", b"/broker/topics/t/records?from=earliest")
 
 
 class Readers:
     """Subscribers that go on after their last event whenever the connection breaks."""
 
-    def __init__(self, port: int, chance: random.Random) -> None:
+    def __init__(self, port: int, chance: random.Random, records: int) -> None:
+        self.records = records
         self.broken = 0
         self.done: list[list[str]] = []
         self._port = port
@@ -34,11 +36,11 @@ class Readers:
     async def follow(self, path: bytes, slowness_s: float) -> None:
         values: list[str] = []
         last_id = ""
-        while len(values) < RECORDS:
+        while len(values) < self.records:
             one = await Subscriber.open(self._port, path, last_id)
-            patience = self._chance.randrange(RECORDS // 3, 2 * RECORDS)  # then this client hangs up by itself
+            patience = self._chance.randrange(self.records // 3, 2 * self.records)  # then this client hangs up by itself
             async with one.stream:
-                while len(values) + len(one.values) < RECORDS and len(one.values) < patience:
+                while len(values) + len(one.values) < self.records and len(one.values) < patience:
                     if not await one.read(has(len(one.values) + 1)):
                         self.broken += 1
                         break
@@ -48,10 +50,12 @@ class Readers:
         self.done.append(values)
 
 
-async def produce(port: int) -> None:
+async def produce(port: int, readers: Readers) -> None:
     """Each record once, also when the producer's own front is killed."""
     connection = Connection()
-    for number in range(RECORDS):
+    for number in range(readers.records):
+        while number > readers.records // 2 and not readers.broken:  # a fast machine must not finish before the first kill
+            await trio.sleep(0.05)
         headers = {"Idempotency-Key": str(number)}
         while True:
             try:
@@ -71,22 +75,22 @@ async def kill_fronts(server: Server, chance: random.Random) -> None:
             os.kill(chance.choice(fronts), signal.SIGKILL)
 
 
-async def test_streams_survive_their_fronts(tmp_path: Path) -> None:
-    chance = random.Random(os.environ.get("SEED", "1"))
+@short_and_long("records", 400, 1500)
+async def test_streams_survive_their_fronts(tmp_path: Path, records: int) -> None:
+    chance = random.Random(SEED)
     with Server(tmp_path, http__workers=2) as server:
         server.start()
         Blocking(server.port).post("/broker/topics", {"name": "t", "partitions": 1})
-        readers = Readers(server.port, chance)
-        with trio.fail_after(300):
+        readers = Readers(server.port, chance, records)
+        with trio.fail_after(200):
             async with trio.open_nursery() as killing:
                 killing.start_soon(kill_fronts, server, chance)
                 async with trio.open_nursery() as nursery:
                     for number in range(SUBSCRIBERS):
                         nursery.start_soon(readers.follow, PATHS[number % 2], 0.02 * (number % 5))
-                    nursery.start_soon(produce, server.port)
+                    nursery.start_soon(produce, server.port, readers)
                 killing.cancel_scope.cancel()
         assert "Traceback" not in server.stderr
     assert len(readers.done) == SUBSCRIBERS
     for values in readers.done:
-        assert values == [str(number) for number in range(RECORDS)]
-    assert readers.broken, "no front was killed while it wrote, so nothing was tested"
+        assert values == [str(number) for number in range(records)]

@@ -23,7 +23,7 @@ SMALL_LOG: dict[str, Any] = {
 class Writer:
     """Appends records until it is told to stop; ``offsets`` maps each acknowledged value to its offset."""
 
-    def __init__(self, cluster: Cluster, size_bytes: int = 2000) -> None:
+    def __init__(self, cluster: Cluster, size_bytes: int = 8000) -> None:
         self._cluster = cluster
         self._filling = "v" * size_bytes
         self.offsets: dict[str, int] = {}
@@ -102,15 +102,15 @@ def wait_collected(cluster: Cluster, names: list[str], index: int) -> None:
 def leave_behind(cluster: Cluster, writer: Writer) -> tuple[str, list[str], int]:
     """A follower is killed, the others go on and collect what it lacks: (its name, the others, where the topic begins now)."""
     create(cluster)
-    writer.write(60)
+    writer.write(15)
     lacks = cluster.wait_agreed().commit_index
     leader = cluster.wait_leader()
     away = next(name for name in cluster.names if name != leader)
     cluster.kill(away)
-    writer.write(300)
-    start = 250
+    writer.write(75)
+    start = 62
     trim(cluster, start)
-    writer.write(100)
+    writer.write(25)
     others = cluster.running
     wait_collected(cluster, others, lacks + 1)
     return away, others, start

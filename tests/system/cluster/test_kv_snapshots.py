@@ -22,18 +22,18 @@ def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Pat
     with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         create(cluster)
-        writer, keys = Writer(cluster, 8000), Keys(cluster)
+        writer, keys = Writer(cluster, 32_000), Keys(cluster)
         keys.write(150)
-        writer.write(15)
+        writer.write(4)
         lacks = cluster.wait_agreed().commit_index
         leader = cluster.wait_leader()
         away, other = [name for name in cluster.names if name != leader]
         cluster.kill(away)
         for _ in range(2):
             keys.write(40)
-            writer.write(180)
-            trim(cluster, len(writer.offsets) - 20)
-            writer.write(30)
+            writer.write(45)
+            trim(cluster, len(writer.offsets) - 5)
+            writer.write(8)
             for name in (leader, other):
                 collect(cluster, name)
         wait_collected(cluster, [leader, other], lacks + 1)

@@ -13,6 +13,7 @@ import pytest
 
 from ayder.storage.start_record import StartFile
 from tests.support.slots import newest_state
+from tests.support.soak import in_soak
 from tests.system.cluster.calls import create, linearizable, local, produce
 from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
 from tests.system.cluster.repairs import wait_same, wait_whole
@@ -81,7 +82,7 @@ class Copies(Cluster):
 
 @pytest.mark.parametrize(
     ("cold", "leads"),
-    [(True, False), (False, False), (False, True)],
+    [(True, False), in_soak(False, False), (False, True)],
     ids=["cold copy", "hot copy", "hot copy of the leader"],
 )
 def test_an_older_copy_is_recognised_by_the_node_that_has_all_and_repaired(tmp_path: Path, cold: bool, leads: bool) -> None:
@@ -135,7 +136,7 @@ def wait_written_down(cluster: Cluster, name: str) -> None:
 
 @pytest.mark.parametrize(
     ("size", "stands_still"),
-    [(10, False), (10, True), (12_000, False), (12_000, True)],
+    [in_soak(10, False), (10, True), (12_000, False), in_soak(12_000, True)],
     ids=["killed", "paused", "killed, sealed segments", "paused, sealed segments"],
 )
 def test_who_has_what_the_cluster_lost_stays_out_and_keeps_it(tmp_path: Path, size: int, stands_still: bool) -> None:

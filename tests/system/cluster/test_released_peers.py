@@ -2,30 +2,24 @@
 
 from __future__ import annotations
 
-import subprocess
 from pathlib import Path
 
 import pytest
 
+from tests.support.releases import released_source
 from tests.system.cluster.calls import create, linearizable, produce
 from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
 from tests.system.cluster.repairs import wait_same, wait_whole
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
-RELEASED = "a7dacb2"
-REPOSITORY = Path(__file__).parents[3]
 
 
 @pytest.fixture
 def released(tmp_path: Path) -> Path:
     """The source of the released version."""
-    archive = subprocess.run(["git", "archive", RELEASED, "ayder"], cwd=REPOSITORY, capture_output=True, check=False)
-    if archive.returncode:
-        pytest.skip(f"{RELEASED} is not in this checkout")
     source = tmp_path / "released"
     source.mkdir()
-    subprocess.run(["tar", "x"], cwd=source, input=archive.stdout, check=True)
-    return source
+    return released_source("0.1.0", source)
 
 
 def running(released: Path) -> str:

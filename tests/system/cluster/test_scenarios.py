@@ -81,6 +81,7 @@ def fail_over_s(directory: Path, entries: int) -> float:
         return time.monotonic() - started
 
 
+@pytest.mark.soak
 def test_fail_over_takes_as_long_with_a_long_history(tmp_path: Path) -> None:
     """It does not grow with the number of entries."""
     short, long = fail_over_s(tmp_path / "short", 100), fail_over_s(tmp_path / "long", 2_000)

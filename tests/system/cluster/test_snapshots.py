@@ -37,7 +37,7 @@ def test_a_follower_that_was_away_while_the_log_was_collected_gets_a_snapshot(tm
         assert metric(cluster, away, "ayder_raft_snapshots_installed_total") == 0, "a restart needed a snapshot again"
         others = [name for name in cluster.names if name != away]
         cluster.kill(others[0])
-        assert len(writer.offsets) > 460
+        assert len(writer.offsets) > 115
         writer.write(5)
         check_running = {value: offset for value, offset in writer.offsets.items() if offset >= start}
         cluster.wait_agreed()

@@ -10,6 +10,7 @@ import pytest
 from ayder.broker.erased_records import ErasedRecords
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.model.erasing import Mask
+from tests.support.soak import short_and_long
 from tests.system.sim.knobs import Knobs
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
@@ -32,9 +33,10 @@ def erasures(seeds: Iterable[int]) -> tuple[int, int]:
     return answered, done
 
 
-def test_what_was_erased_is_gone_and_nothing_else() -> None:
-    answered, done = erasures(SEEDS)
-    assert answered > 50 and done > 50
+@short_and_long("seeds", SEEDS[:2], SEEDS)
+def test_what_was_erased_is_gone_and_nothing_else(seeds: tuple[int, ...]) -> None:
+    answered, done = erasures(seeds)
+    assert answered > 10 * len(seeds) and done > 10 * len(seeds)
 
 
 async def _erases_nothing(self: LogCleaner, mask: Mask, until: int) -> bool:

@@ -12,6 +12,7 @@ from ayder.raft.messages import PeerReport
 from ayder.raft.peer_memory import PeerMemory
 from ayder.raft.raft_log import RaftLog
 from ayder.raft.rollback import RollbackCheck
+from tests.support.soak import short_and_long
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
 from tests.system.sim.older_copies import run, run_unjudged
@@ -23,20 +24,23 @@ OUTSIDE = (*range(80, 92), 218)
 """In 91 two nodes lead one term, in 218 a member hears of a new beginning before it knows that there is one."""
 
 
-def test_older_copies_are_recognised_and_nothing_is_lost() -> None:
+@short_and_long("seeds", SEEDS[:4], SEEDS)
+def test_older_copies_are_recognised_and_nothing_is_lost(seeds: range) -> None:
     returned = recognised = 0
-    for seed in SEEDS:
+    for seed in seeds:
         _, returns, known = run(seed, kills=False)
         returned, recognised = returned + returns, recognised + known
-    assert returned == recognised > 20
+    assert returned == recognised > 1.7 * len(seeds)
 
 
-def test_older_copies_among_kills_and_partitions_lose_nothing() -> None:
+@short_and_long("seeds", 10, 25)
+def test_older_copies_among_kills_and_partitions_lose_nothing(seeds: int) -> None:
     totals: collections.Counter[str] = collections.Counter()
-    for seed in range(25):
+    for seed in range(seeds):
         outcome, returns, known = run(seed, kills=True)
         totals.update(crashes=outcome.crashes, returns=returns, known=known, appends=outcome.appends)
-    assert totals["returns"] > 6 and totals["known"] > 6 and totals["crashes"] > 60 and totals["appends"] > 800
+    assert min(totals["returns"], totals["known"]) > seeds // 4 and totals["crashes"] > 2.4 * seeds
+    assert totals["appends"] > 32 * seeds
 
 
 def test_where_nobody_could_know_entries_are_lost_but_no_node_crashes() -> None:
@@ -44,9 +48,10 @@ def test_where_nobody_could_know_entries_are_lost_but_no_node_crashes() -> None:
         run_unjudged(seed)
 
 
-def test_no_other_fault_is_taken_for_an_older_copy() -> None:
+@short_and_long("seeds", 6, 25)
+def test_no_other_fault_is_taken_for_an_older_copy(seeds: int) -> None:
     """Emptied disks, founding, snapshots, members that come and go, suffixes that are truncated."""
-    for seed in range(25):
+    for seed in range(seeds):
         run_seed(seed, StartingNode)
 
 

@@ -15,6 +15,7 @@ import pytest
 from ayder.broker.operations import Append, Commit
 from ayder.broker.transactions import Transaction
 from ayder.model.entries import EntryKind, HardState, LogEntry
+from tests.support.soak import short_and_long
 from tests.system.sim import corpus, mutants
 from tests.system.sim.corpus import Script, ddmin, failure_of, run_script, shrink
 from tests.system.sim.disk import Disk
@@ -39,7 +40,11 @@ FAULTS = (
 # -- what broke once ----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("name", SCRIPTS)
 def test_a_run_that_was_kept_passes_and_fails_again_under_its_mistake(name: str) -> None:
-    """Where the code has changed since, the same knobs find the mistake with another seed."""
+    """After a change to the code, the same knobs may need another seed to detect the mutant.
+
+    The search for that seed is slow. If this test shows up in ``--durations``, refresh the kept runs with
+    ``python -m tests.system.sim --mutants --keep all``.
+    """
     script = SCRIPTS[name]
     run_script(script)
     if not script.mutant:
@@ -100,16 +105,17 @@ def test_transactions_are_judged_on_the_state_they_find(monkeypatch: pytest.Monk
         transactions(range(12))
 
 
-def test_a_seed_is_one_run_for_ever() -> None:
-    """Eight seeds, two processes, two hash seeds: equal traces."""
-    program = "from tests.system.sim.world import run_seed\nprint([run_seed(seed).trace for seed in range(8)])"
+@short_and_long("seeds", 3, 8)
+def test_a_seed_is_one_run_for_ever(seeds: int) -> None:
+    """Two processes with different hash seeds produce equal traces."""
+    program = f"from tests.system.sim.world import run_seed\nprint([run_seed(seed).trace for seed in range({seeds})])"
     command = [sys.executable, "-c", program]
     processes = [
         subprocess.Popen(command, env={**os.environ, "PYTHONHASHSEED": hash_seed}, stdout=subprocess.PIPE, text=True)
         for hash_seed in ("1", "4242")
     ]
     traces = [process.communicate(timeout=300)[0] for process in processes]
-    assert traces[0] == traces[1] and len(set(traces[0].split(","))) == 8
+    assert traces[0] == traces[1] and len(set(traces[0].split(","))) == seeds
 
 
 def test_a_failing_seed_says_which_and_with_what_knobs() -> None:
