@@ -32,6 +32,8 @@ DRAWN_TIMES = "10"
 """Multiplier for the number of examples in property tests (``tests/support/drawn.py``)."""
 TEST_S = "1200"
 """Timeout for one test, in seconds, which allows for the extra examples and for building an image."""
+MIN_S = 30.0
+"""Every search gets at least this many seconds, so that none is reported as clean without having run."""
 FIXED_S = 3600.0
 """Time allowed, in seconds, for a search that runs to completion."""
 GRACE_S = 900.0
@@ -130,7 +132,7 @@ def _run_lane(searches: Sequence[Search], seconds: float, logs: Path, results: l
     ends = time.monotonic() + seconds
     shares = sum(search.share for search in searches)
     for search in sorted(searches, key=lambda one: one.share > 0):
-        own = max(0.0, ends - time.monotonic()) * search.share / shares if search.share else 0.0
+        own = max(MIN_S, (ends - time.monotonic()) * search.share / shares) if search.share else 0.0
         shares -= search.share
         log = logs / f"{search.name.replace(' ', '-').replace(',', '')}.log"
         print(f"{search.name} …", flush=True)

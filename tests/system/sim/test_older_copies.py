@@ -97,7 +97,7 @@ def notices(seeds: Iterable[int], look: Callable[[int], object]) -> int | None:
 def test_a_mistake_in_the_rule_loses_entries(mutant: Mutant) -> None:
     with applied(mutant):
         assert (
-            notices(range(60), lambda seed: run(seed, kills=True)) is not None
+            notices((0, 8, *range(60)), lambda seed: run(seed, kills=True)) is not None
             or notices(SEEDS, lambda seed: run(seed, kills=False)) is not None
         )
 
