@@ -5,7 +5,7 @@ import gc
 import os
 import subprocess
 import tracemalloc
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from types import SimpleNamespace
 from typing import Any
 
@@ -24,7 +24,7 @@ pytest.register_assert_rewrite(
 import tests.support.drawn  # noqa: E402, F401 - the settings of every property test
 from tests.support.time_limit import pytest_timeout_cancel_timer, pytest_timeout_set_timer  # noqa: E402, F401 - hooks
 
-_SLOW_SHARE = 0.6
+_SLOW_SHARE = 0.5
 """Every slow test has started by the time that this share of the other modules has."""
 
 
@@ -60,9 +60,16 @@ def _uses_a_module_fixture(item: pytest.Item) -> bool:
     return any(definitions[-1].scope == "module" for definitions in item._fixtureinfo.name2fixturedefs.values())
 
 
-def pytest_collection_finish() -> None:
-    """Keep the garbage collector from walking the modules and the collected tests again and again."""
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from repeatedly walking the modules and the collected tests."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(autouse=True, scope="session")
