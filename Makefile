@@ -113,7 +113,7 @@ K8S_ALERTS := deploy/kubernetes/monitoring/alerts.yaml
 docs: $(VENV)/.dev
 	@{ sed '/^spec:/q' $(K8S_ALERTS); sed -n '/^groups:/,$$s/^/  /p' deploy/alerts.yml; } >$(K8S_ALERTS).new
 	@mv $(K8S_ALERTS).new $(K8S_ALERTS)
-	$(BIN)/python -m ayder.config.report docs/configuration.md
+	$(BIN)/python -m ayder.config.report docs/reference/configuration.md
 	$(BIN)/python -m ayder.http.routes docs/openapi.json
 
 # Needs uv. The files name packages, versions and hashes, and no index. Pinned versions stay as they are where they can:

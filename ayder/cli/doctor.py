@@ -1,11 +1,11 @@
-"""``ayder doctor``: looks for what an operator should mend, at a running node, at the machine of one, or at both.
+"""``ayder doctor``: check a running node, this machine, or both for problems.
 
-Owns: where the facts come from. Must not know: which of them is a problem (``diagnosis.py``). It changes nothing, and calls no
-other host than the node that was named, which says what it hears of the others. Only for the machine is the server's code loaded.
+This module collects the data and ``diagnosis.py`` evaluates it. The command changes nothing and contacts only the given node,
+which reports on the other members. Server code is imported only to check the machine.
 
 Examples:
-  ayder doctor                                  the node that other commands ask, too
-  ayder doctor --config /etc/ayder/ayder.toml   this machine, as a node with these settings finds it
+  ayder doctor                                  check the default node
+  ayder doctor --config /etc/ayder/ayder.toml   check this machine against these settings
   ayder doctor --data /var/lib/ayder -s http://127.0.0.1:1109
 """
 
@@ -19,33 +19,33 @@ from typing import Any, Final
 from ayder.cli.commands import Options
 from ayder.cli.diagnosis import PROBLEM, Finding, findings
 from ayder.cli.listing import print_json
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended, WrongUsage
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.targets import find_target
 from ayder.cli.values import duration_ms
 
 __all__ = ["add_arguments", "run"]
 
-_CALLS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
+_ENDPOINTS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """The flags of ``ayder doctor``."""
-    parser.add_argument("--data", metavar="DIR", help="look at this machine, and measure the disk with this data directory")
-    parser.add_argument("--config", metavar="FILE.toml", help="look at this machine, as a node with these settings finds it")
-    parser.add_argument("--json", action="store_true", help="as -o json: an object for each finding")
+    """Add the arguments of ``ayder doctor``."""
+    parser.add_argument("--data", metavar="DIR", help="check this machine, and measure the disk that holds this data directory")
+    parser.add_argument("--config", metavar="FILE.toml", help="check this machine against the settings in this file")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per finding (same as -o json)")
 
 
 def run(options: Options) -> int:
-    """Print the findings; 1 if one of them is a problem."""
+    """Print the findings. Return 1 if any of them is a problem."""
     if options.curl:
-        raise WrongUsage("a diagnosis is several calls")
+        raise UsageError("--curl is not supported, because `ayder doctor` sends several requests")
     is_local = options.data is not None or options.config is not None
-    measured = _of_machine(options) if is_local else {}
-    facts = measured
-    if not is_local or options.server or options.context:  # a node knows its own limits, and this command has those of a shell
-        facts = measured | _of_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
-    found = list(findings({**facts, "now_s": time.time()}))
+    measured = _inspect_machine(options) if is_local else {}
+    data = measured
+    if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
+        data = measured | _inspect_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
+    found = list(findings({**data, "now_s": time.time()}))
     if options.json or options.output == "json":
         print_json(one._asdict() for one in found)
     else:
@@ -54,56 +54,58 @@ def run(options: Options) -> int:
 
 
 def _line(one: Finding) -> str:
-    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Mend: {one.mend}' if one.mend else ''}"
+    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Fix: {one.mend}' if one.mend else ''}"
 
 
-def _of_machine(options: Options) -> dict[str, Any]:
-    """What a node with these settings finds on this machine."""
+def _inspect_machine(options: Options) -> dict[str, Any]:
+    """Collect data about this machine, as a node with the given settings would see it."""
     from ayder.config.launch import config_from_process  # noqa: PLC0415
     from ayder.config.loading import ConfigError  # noqa: PLC0415
     from ayder.http.exposure import prefix_warnings  # noqa: PLC0415
     from ayder.http.routes import table  # noqa: PLC0415
-    from ayder.node.machine import machine_facts, sync_times  # noqa: PLC0415
+    from ayder.node.machine import machine_info, sync_times  # noqa: PLC0415
 
     flags = {} if options.data is None else {"storage.data_dir": options.data}
     try:
         config = config_from_process(flags, config_path=options.config)
     except ConfigError as error:
-        raise WrongUsage(str(error)) from None
-    facts = machine_facts(config)
-    facts["anonymous_scopes"] = config.auth.anonymous_scopes
-    facts["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
-    if facts["disk"] is not None:
+        raise UsageError(str(error)) from None
+    data = machine_info(config)
+    data["anonymous_scopes"] = config.auth.anonymous_scopes
+    data["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
+    if data["disk"] is not None:
         try:
-            facts["sync_s"] = sync_times(config.storage.data_dir)
+            data["sync_s"] = sync_times(config.storage.data_dir)
         except OSError as error:
-            raise Ended(REFUSED, f"{config.storage.data_dir}: {error.strerror}: run it as the user of the node") from None
-    return facts
+            raise CommandExit(
+                REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user"
+            ) from None
+    return data
 
 
-def _of_node(options: Options) -> dict[str, Any]:
-    """What a running node says. Raises ``Ended``."""
+def _inspect_node(options: Options) -> dict[str, Any]:
+    """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
     target = find_target(options.server, options.context, options.token_file)
     url, timeout_s = target.urls[0], duration_ms(options.timeout) / 1000
     try:
-        facts = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
-        for name, path in _CALLS.items():
+        data = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
+        for name, path in _ENDPOINTS.items():
             status, body = get(url, path, target.token, timeout_s=timeout_s)
-            answer = json.loads(body)
+            response = json.loads(body)
             if status in (401, 403):
-                raise Ended(REFUSED, f"{answer['message']}: the scope admin is needed")
+                raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
             if status == 200:
-                facts[name] = answer
-    except (NoAnswer, ValueError) as error:
-        raise Ended(UNAVAILABLE, f"no answer: {error}") from None
-    if "nodes" in facts:
-        facts["nodes"] = facts["nodes"]["nodes"]
-    about: dict[str, Any] = facts.pop("checkup", {})
-    return facts | about | _synced(facts.get("history"))
+                data[name] = response
+    except (NoResponse, ValueError) as error:
+        raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
+    if "nodes" in data:
+        data["nodes"] = data["nodes"]["nodes"]
+    about: dict[str, Any] = data.pop("checkup", {})
+    return data | about | _synced(data.get("history"))
 
 
 def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:
-    """How long writes to the log took in the last hour, if there were any: the median of each interval, and the slowest."""
+    """Return the last hour's log append times as ``sync_s``: the median of each interval, plus the highest p99."""
     if history is None:
         return {}
     medians, slowest = (

@@ -1,7 +1,4 @@
-"""``ayder group``: lists, shows, moves and deletes consumer groups.
-
-Owns: its flags. Must not know: how a group reads (``consume.py``).
-"""
+"""``ayder group``: list, show, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -10,9 +7,9 @@ import time
 
 from ayder.cli.calls import Call, json_call, path_of
 from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import each, print_json, print_table, tell
+from ayder.cli.listing import paginate, print_json, print_table, report_result
 from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, WrongUsage
+from ayder.cli.outcomes import DONE, REFUSED, UsageError
 from ayder.cli.progress import amount, records_text
 from ayder.cli.values import position
 
@@ -23,7 +20,7 @@ _GROUPS = path_of("broker", "groups")
 
 def _list(options: Options) -> int:
     node = Node(options)
-    groups = [one for one in each(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
+    groups = [one for one in paginate(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
     if options.output == "json":
         print_json(groups)
     elif not options.long:
@@ -38,14 +35,14 @@ def _list(options: Options) -> int:
 
 
 def _show(options: Options) -> int:
-    answer = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
+    response = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
         return DONE
-    print(f"{options.group}: {records_text(answer['lag'])} to process")
+    print(f"{options.group}: {records_text(response['lag'])} to process")
     rows = [
         (one["topic"], one["partition"], _next(one["committed_offset"]), one["high_watermark"], one["lag"])
-        for one in answer["partitions"]
+        for one in response["partitions"]
     ]
     print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
     return DONE
@@ -61,27 +58,29 @@ def _seek(options: Options) -> int:
         body = {"topic": options.topic, "to": place.word} | (
             {} if options.partition is None else {"partition": options.partition}
         )
-        answer = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
+        response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
     elif options.partition is None:
-        raise WrongUsage("an offset is one of a partition: add --partition")
+        raise UsageError("an offset applies to one partition; add --partition")
     else:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
-        answer = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
-        answer = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **answer}
-    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in answer["partitions"])
-    tell(options, answer, f"{options.group} goes on in {options.topic} at (partition: offset) {places}")
+        response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
+        response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
+    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in response["partitions"])
+    report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
     return DONE
 
 
 def _remove(options: Options) -> int:
-    answer = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
-    tell(options, answer, f"{options.group} deleted" if answer["deleted"] else f"there was no group {options.group}")
-    return DONE if answer["deleted"] else REFUSED
+    response = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
+    report_result(
+        options, response, f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
+    )
+    return DONE if response["deleted"] else REFUSED
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="only names that begin with it")
-    parser.add_argument("-l", "--long", action="store_true", help="a table with topics and lag")
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with topics and lag")
 
 
 def _group(parser: argparse.ArgumentParser) -> None:
@@ -92,13 +91,15 @@ def _seek_flags(parser: argparse.ArgumentParser) -> None:
     _group(parser)
     parser.add_argument("topic", metavar="TOPIC")
     place = value_of(lambda text: position(text, time.time()))
-    parser.add_argument("place", metavar="PLACE", type=place, help="earliest, latest, -10, @2h, @2026-12-01T08:00Z, or an offset")
-    parser.add_argument("-p", "--partition", metavar="N", type=int, help="only in this one")
+    parser.add_argument(
+        "place", metavar="POSITION", type=place, help="an offset, earliest, latest, -10, @2h or @2026-12-01T08:00Z"
+    )
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 
 
 ACTIONS = {
-    "ls": Action("list the names of groups", _list, _list_flags),
-    "show": Action("show where a group is, and how far behind", _show, _group),
-    "seek": Action("move a group to another place of a topic", _seek, _seek_flags),
-    "rm": Action("forget a group", _remove, _group),
+    "ls": Action("list consumer groups", _list, _list_flags),
+    "show": Action("show a group's offsets and lag", _show, _group),
+    "seek": Action("move a group to another position in a topic", _seek, _seek_flags),
+    "rm": Action("delete a group and its offsets", _remove, _group),
 }

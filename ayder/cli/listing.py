@@ -1,7 +1,4 @@
-"""How answers are printed: lists, which come page after page, as tables or as the API's own objects; a change as a sentence.
-
-Owns: the columns' width, following ``next_after``. Must not know: what is listed.
-"""
+"""Fetches paginated lists, and prints results as tables, JSON lines or one-line summaries."""
 
 from __future__ import annotations
 
@@ -14,13 +11,13 @@ from ayder.cli.commands import Options
 from ayder.cli.node import Node
 from ayder.cli.progress import say
 
-__all__ = ["each", "print_json", "print_table", "table", "tell"]
+__all__ = ["paginate", "print_json", "print_table", "report_result", "table"]
 
 _PAGE: Final = 1000
 
 
-def each(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
-    """The elements of a list that the API gives in pages."""
+def paginate(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
+    """Yield the items in ``field`` from every page of a list endpoint."""
     after = None
     while True:
         page = node.json(Call("GET", path, {"limit": _PAGE, **query, "after": after}))
@@ -31,26 +28,26 @@ def each(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
 
 
 def print_json(documents: Iterable[Any]) -> None:
-    """An object a line."""
+    """Print one JSON object per line."""
     for document in documents:
         print(json.dumps(document, ensure_ascii=False, separators=(",", ":")))
 
 
-def tell(options: Options, answer: Any, sentence: str) -> None:
-    """What came of a change."""
+def report_result(options: Options, response: Any, sentence: str) -> None:
+    """Report the result of a change: the response with ``-o json``, otherwise ``sentence`` on standard error."""
     if options.output == "json":
-        print_json([answer])
+        print_json([response])
     elif not options.quiet:
         say(sentence)
 
 
 def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Aligned columns under their names."""
+    """Print a table with aligned columns."""
     print("\n".join(table(heads, rows)))
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """The lines of a table; a column of numbers is aligned on the right, ``None`` is a dash."""
+    """Return the lines of a table. Numeric columns are right-aligned, and ``None`` is shown as a dash."""
     texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(heads, *texts, strict=True)]
     numeric = [

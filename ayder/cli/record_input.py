@@ -1,9 +1,7 @@
-"""Turns what is piped into ``ayder produce`` into batches: lines become records, byte for byte.
+"""Splits the input of ``ayder produce`` into batches and encodes them. Each line becomes a record, byte for byte.
 
-Owns: where a line ends, keys within lines, which body says exactly that. Must not know: topics, calls, flags.
-
-Invariant: ``batches`` cuts by number and size alone when it may not wait, so the same input gives the same batches again; that is
-what ``--once`` stands on.
+Without a linger time, ``batches`` splits only by count and size, so the same input always gives the same batches. ``--once``
+depends on this.
 """
 
 from __future__ import annotations
@@ -23,40 +21,40 @@ from ayder.cli.json_input import begins_document, read_document, records_of
 if TYPE_CHECKING:
     from ayder.model.csv_numbers import Decimals
 
-__all__ = ["Batch", "NoCsv", "NoKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
+__all__ = ["Batch", "InvalidCsv", "MissingKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
 
 MAX_BATCH_BYTES: Final = 4 << 20
-"""Half of what a request may have: base64 and JSON make some records longer."""
+"""Maximum batch size: half of the default body limit, because base64 and JSON escaping enlarge some records."""
 _READ_BYTES: Final = 1 << 18
 _LINES: Final = "application/x-ndjson"
-_NOT_AS_IT_STANDS: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
-"""Where the API would read a line as something else than itself: a JSON string, blanks, JSON over several lines."""
+_NOT_VERBATIM: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
+"""Matches input that the API would not store verbatim: JSON strings, leading whitespace, BOMs, multi-line JSON."""
 
 
-class NoKey(ValueError):
-    """A record without the separator that ends its key."""
+class MissingKey(ValueError):
+    """An input line lacks the key separator."""
 
     def __init__(self, number: int) -> None:
-        super().__init__(f"record {number} has no key: the separator is not in its line")
+        super().__init__(f"record {number} has no key, because its line does not contain the separator")
 
 
-class NoCsv(ValueError):
-    """What should be a CSV file is none, or leaves open what its numbers mean."""
+class InvalidCsv(ValueError):
+    """The input is not valid CSV, or its decimal separator is ambiguous."""
 
 
 class RecordForm(NamedTuple):
-    """What is said about each record beside its value."""
+    """How input lines become records: their key, headers and format."""
 
     key: str = ""
     separator: bytes = b""
-    """Ends the key at the beginning of a line; empty: lines have none."""
+    """Separates the key from the value in each line. It is empty if lines have no key."""
     headers: Mapping[str, str] = {}
     is_typed: bool = False
-    """The lines are those of a typed batch already."""
+    """Whether the lines are already JSON objects in the typed batch format."""
 
 
 class Batch(NamedTuple):
-    """Records that are sent in one call. ``first`` is the number of the first one, from 1."""
+    """Records to send in one request. ``first`` is the 1-based position of the first record in the input."""
 
     lines: list[bytes]
     first: int
@@ -67,23 +65,22 @@ class Batch(NamedTuple):
         return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle)
 
 
-def input_batches(descriptor: int, most: int, linger_s: float | None) -> Iterator[Batch]:
-    """The lines of a file or pipe, see ``batches``, or the records of JSON over several lines. Raises ``BrokenDocument``."""
+def input_batches(descriptor: int, limit: int, linger_s: float | None) -> Iterator[Batch]:
+    """Batch the lines of a file or pipe, or the records of a multi-line JSON document. May raise ``BrokenDocument``."""
     beginning = os.read(descriptor, _READ_BYTES)
     if begins_document(beginning):
         beginning, is_all = read_document(descriptor, beginning)
         records = records_of(beginning) if is_all else None
         if records is not None:
-            return _cut(records, most)
-    return batches(descriptor, most, linger_s, beginning)
+            return _cut(records, limit)
+    return batches(descriptor, limit, linger_s, beginning)
 
 
-def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
-    """The lines of a file or pipe, at most ``most`` at a time; empty lines are skipped, CRLF ends a line too.
+def batches(descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
+    """Yield the non-empty lines (ending in LF or CRLF) of a file or pipe, in batches of at most ``limit``.
 
-    ``beginning`` was read already.
-
-    With ``linger_s`` a batch that is not full is given out when nothing more came for so long; without, only at the end.
+    ``beginning`` is data that was already read. A partial batch is yielded after ``linger_s`` seconds without input or, if
+    that is ``None``, only at the end.
     """
     waiting: list[bytes] = []
     rest, size, number = b"", 0, 1
@@ -98,7 +95,7 @@ def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes
             value = line.removesuffix(b"\r")
             if not value:
                 continue
-            if len(waiting) == most or (waiting and size + len(value) > MAX_BATCH_BYTES):
+            if len(waiting) == limit or (waiting and size + len(value) > MAX_BATCH_BYTES):
                 yield Batch(waiting, number)
                 number, waiting, size = number + len(waiting), [], 0
             waiting.append(value)
@@ -109,23 +106,23 @@ def batches(descriptor: int, most: int, linger_s: float | None, beginning: bytes
         yield Batch(waiting, number)
 
 
-def csv_batches(data: bytes, most: int, decimals: Decimals | None) -> Iterator[Batch]:
-    """The rows of a CSV file as JSON objects, at most ``most`` at a time. Raises ``NoCsv`` before the first batch."""
+def csv_batches(data: bytes, limit: int, decimals: Decimals | None) -> Iterator[Batch]:
+    """Batch the rows of a CSV file as JSON objects. Invalid input raises ``InvalidCsv`` before the first batch."""
     from ayder.model.csv_text import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
         rows = csv_objects(data, sys.maxsize, decimals)
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
-        raise NoCsv(f"not a CSV file: {said}") from None
-    return _cut(rows, most)
+        raise InvalidCsv(f"cannot read the input as CSV: {said}") from None
+    return _cut(rows, limit)
 
 
-def _cut(rows: Iterable[bytes], most: int) -> Iterator[Batch]:
+def _cut(rows: Iterable[bytes], limit: int) -> Iterator[Batch]:
     """Group records into batches by number and size."""
     waiting, size, number = list[bytes](), 0, 1
     for row in rows:
-        if len(waiting) == most or (waiting and size + len(row) > MAX_BATCH_BYTES):
+        if len(waiting) == limit or (waiting and size + len(row) > MAX_BATCH_BYTES):
             yield Batch(waiting, number)
             number, waiting, size = number + len(waiting), [], 0
         waiting.append(row)
@@ -135,7 +132,7 @@ def _cut(rows: Iterable[bytes], most: int) -> Iterator[Batch]:
 
 
 def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
-    """The body of the call and its content type. Raises ``NoKey``."""
+    """Return the request body and content type for a batch. Raise ``MissingKey`` if a line lacks the separator."""
     if form.is_typed:
         return b"\n".join(batch.lines), RECORDS
     if not (form.key or form.separator or form.headers):
@@ -146,12 +143,12 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 
 def _is_plain(body: bytes, count: int) -> bool:
-    """Whether the API stores exactly these lines if they are sent as they are, which costs both sides less."""
+    """Return whether the API would store these lines verbatim as plain NDJSON, which is cheaper than a typed batch."""
     if not body or body.count(b"\n") != count - 1:
-        return False  # a value from the command line may hold line feeds
+        return False  # A value given as an argument may contain line feeds.
     if body.startswith(b"{") and body.count(b"\n{") == count - 1 and b"}{" not in body:
         return b"\r" not in body and _is_utf8(body)
-    return _NOT_AS_IT_STANDS.search(body) is None and b"\r" not in body
+    return _NOT_VERBATIM.search(body) is None and b"\r" not in body
 
 
 def _is_utf8(body: bytes) -> bool:
@@ -166,7 +163,7 @@ def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
     if form.separator:
         key, found, line = line.partition(form.separator)
         if not found:
-            raise NoKey(number)
+            raise MissingKey(number)
     fields: dict[str, object] = {**_text_or_base64("value", line)}
     if key:
         fields |= _text_or_base64("key", key)

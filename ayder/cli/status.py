@@ -1,7 +1,4 @@
-"""``ayder status``: nodes, leader, warnings and disk; 0 if every node serves, 1 if something is wrong.
-
-Owns: what counts as wrong. Must not know: how the members came to be.
-"""
+"""``ayder status``: show the state of each node. Exits with 0 if all nodes are ready without warnings and one leads."""
 
 from __future__ import annotations
 
@@ -14,22 +11,22 @@ from ayder.cli.commands import Options
 from ayder.cli.listing import print_json, print_table
 from ayder.cli.metrics_text import samples
 from ayder.cli.node import Node
-from ayder.cli.one_node import NoAnswer, get
-from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, Ended
+from ayder.cli.one_node import NoResponse, get
+from ayder.cli.outcomes import DONE, REFUSED, UNAVAILABLE, CommandExit
 from ayder.cli.progress import amount, bytes_text
 from ayder.client import Refused
 
 __all__ = ["add_arguments", "members", "run"]
 
-_PATIENCE_S: Final = 2.0
+_TIMEOUT_S: Final = 2.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """``ayder status`` has no flags of its own."""
+    """Add nothing: ``ayder status`` takes only the common options."""
 
 
 class Member(NamedTuple):
-    """A node as the cluster knows it."""
+    """A cluster member, as listed by the membership endpoint."""
 
     name: str
     url: str
@@ -37,48 +34,54 @@ class Member(NamedTuple):
 
 
 def members(node: Node) -> list[Member]:
-    """The members, if the token may know them; else the addresses that were given."""
+    """Return the cluster's members, or the configured URLs if the token may not list the members."""
     try:
         known = node.json(Call("GET", path_of("ha", "membership")))["membership"]["nodes"]
     except Refused:
         return [Member("", url) for url in node.target.urls]
-    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # a removed one may still be in `cluster.nodes`
-    if len(shown) == 1:  # it may be reached by another address than it knows
+    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # A removed member may still be in `cluster.nodes`.
+    if len(shown) == 1:  # A standalone node may not know the address that reaches it.
         return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
     return [Member(one["node_id"], one["http_url"], one["is_leader"]) for one in shown]
 
 
 def run(options: Options) -> int:
-    """Print a line for each node, then what is wrong."""
-    found = [_facts(member) for member in members(Node(options))]
-    if all("error" in facts for facts in found):
-        raise Ended(UNAVAILABLE, "; ".join(facts["error"] for facts in found))
+    """Print a table of the nodes, followed by their warnings and errors."""
+    found = [_node_status(member) for member in members(Node(options))]
+    if all("error" in status for status in found):
+        raise CommandExit(UNAVAILABLE, "; ".join(status["error"] for status in found))
     if options.output == "json":
         print_json(found)
     else:
-        newest = max(facts.get("commit_index", 0) for facts in found)
-        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(facts, newest) for facts in found])
-        for facts in found:
-            for text in (*facts.get("reasons", ()), *facts.get("warnings", ()), *([facts["error"]] if "error" in facts else ())):
-                print(f"{facts['node']}: {text}")
-    is_well = all(facts.get("ready") and not facts["warnings"] for facts in found) and any(facts.get("leader") for facts in found)
-    return DONE if is_well else REFUSED
+        newest = max(status.get("commit_index", 0) for status in found)
+        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(status, newest) for status in found])
+        for status in found:
+            for text in (
+                *status.get("reasons", ()),
+                *status.get("warnings", ()),
+                *([status["error"]] if "error" in status else ()),
+            ):
+                print(f"{status['node']}: {text}")
+    is_healthy = all(status.get("ready") and not status["warnings"] for status in found) and any(
+        status.get("leader") for status in found
+    )
+    return DONE if is_healthy else REFUSED
 
 
-def _facts(member: Member) -> dict[str, Any]:
-    """What a node says about itself; ``error`` if it says nothing."""
+def _node_status(member: Member) -> dict[str, Any]:
+    """Return a node's self-reported status, or a dictionary with ``error`` if the node does not respond."""
     about = {"node": member.name or member.url, "url": member.url}
     try:
-        state = json.loads(get(member.url, "/ready", timeout_s=_PATIENCE_S)[1])
-        metrics = samples(get(member.url, "/metrics", timeout_s=_PATIENCE_S)[1].decode())
-    except (NoAnswer, ValueError) as error:
+        state = json.loads(get(member.url, "/ready", timeout_s=_TIMEOUT_S)[1])
+        metrics = samples(get(member.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+    except (NoResponse, ValueError) as error:
         return {**about, "error": f"no answer: {error}"}
     return {**about, **state, "log_bytes": int(metrics["ayder_log_bytes", ""])}
 
 
-def _row(facts: dict[str, Any], newest: int) -> tuple[object, ...]:
-    if "error" in facts:
-        return facts["node"], facts["url"], None, "no answer", None, None
-    state = "ready" if facts["ready"] else "not ready"
-    behind = amount(newest - facts["applied_index"])
-    return facts["node"], facts["url"], facts["role"], state, behind, bytes_text(facts["log_bytes"])
+def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:
+    if "error" in status:
+        return status["node"], status["url"], None, "no answer", None, None
+    state = "ready" if status["ready"] else "not ready"
+    lag = amount(newest - status["applied_index"])
+    return status["node"], status["url"], status["role"], state, lag, bytes_text(status["log_bytes"])

@@ -1,6 +1,6 @@
-"""Tells the user of a terminal that a command waits for a node, and why: otherwise it would be silent until its ``--timeout``.
+"""Tells an interactive user why a command is retrying, instead of staying silent until ``--timeout``.
 
-Owns: when that is said. Must not know: when the client library waits; it notes each pause in its log.
+Retries are detected from the client library's debug log.
 """
 
 from __future__ import annotations
@@ -13,32 +13,32 @@ from typing import Final
 
 from ayder.cli.progress import say
 
-__all__ = ["waits_are_told"]
+__all__ = ["report_retries"]
 
 _SILENT_S: Final = 0.5
-"""A leader that is just being elected is there sooner."""
+"""Seconds of retrying before the user is told. A leader election usually finishes sooner."""
 
 
 @contextmanager
-def waits_are_told(limit: str) -> Iterator[None]:
-    """While this is open. ``limit`` is how long the command tries, as the user wrote it."""
-    logger, teller = logging.getLogger("ayder.client"), _Teller(limit)
+def report_retries(limit: str) -> Iterator[None]:
+    """Report retries inside the ``with`` block. ``limit`` is the ``--timeout`` value as the user wrote it."""
+    logger, reporter = logging.getLogger("ayder.client"), _RetryReporter(limit)
     before = logger.level
-    logger.addHandler(teller)
+    logger.addHandler(reporter)
     logger.setLevel(logging.DEBUG)
     try:
         yield
     finally:
-        logger.removeHandler(teller)
+        logger.removeHandler(reporter)
         logger.setLevel(before)
 
 
-class _Teller(logging.Handler):
+class _RetryReporter(logging.Handler):
     def __init__(self, limit: str) -> None:
         super().__init__()
         self._limit = limit
         self._waited_s = 0.0
-        self._has_told = False
+        self._has_reported = False
 
     def emit(self, record: logging.LogRecord) -> None:
         if record.levelno >= logging.WARNING:
@@ -48,6 +48,6 @@ class _Teller(logging.Handler):
         if not isinstance(pause, float):
             return
         self._waited_s += pause
-        if self._waited_s >= _SILENT_S and not self._has_told:
-            self._has_told = True
-            say(f"{problem}. Trying again for up to {self._limit}; Ctrl-C ends it")
+        if self._waited_s >= _SILENT_S and not self._has_reported:
+            self._has_reported = True
+            say(f"{problem}. Retrying for up to {self._limit}; press Ctrl-C to cancel")

@@ -1,6 +1,10 @@
-"""The Python client of ayder: topics, groups, keys and queries of a node or a cluster.
+"""The Python client for ayder: topics, consumer groups, queues, the KV store, transactions and queries.
 
-It imports nothing of the server, so that it can become a package of its own.
+Start with ``Client`` (blocking) or ``AsyncClient`` (Trio and asyncio). Their methods return resources such as ``Topic`` and
+``Queue``.
+
+Each operation is written once, as a generator without I/O (``plans``). The retry policy turns it into HTTP requests, and a
+blocking or an async backend sends them. The package imports nothing from the server, so it could be distributed separately.
 """
 
 from ayder.client.client import AsyncClient, Client
@@ -12,7 +16,7 @@ from ayder.client.keys import Keys
 from ayder.client.locks import Lock, LockLost
 from ayder.client.plans import Awaits, Blocks, Reply
 from ayder.client.producer import Producer
-from ayder.client.queues import Job, Queue
+from ayder.client.queues import Job, Queue, Worker
 from ayder.client.records import Message, Record
 from ayder.client.topics import Receipt, Topic
 from ayder.client.transactions import Transaction
@@ -20,5 +24,5 @@ from ayder.client.transactions import Transaction
 __all__ = [
     "AsyncClient", "Awaits", "AyderError", "Blocks", "Change", "Client", "Conflict", "Entry", "Erasure", "Forbidden",
     "Group", "GroupRecord", "Invalid", "Job", "Keys", "Lock", "LockLost", "Message", "NotFound", "OutcomeUnknown", "Producer",
-    "Queue", "Receipt", "Record", "Refused", "Reply", "Topic", "Transaction", "Unavailable",
+    "Queue", "Receipt", "Record", "Refused", "Reply", "Topic", "Transaction", "Unavailable", "Worker",
 ]  # fmt: skip

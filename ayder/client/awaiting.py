@@ -1,7 +1,4 @@
-"""The awaiting world: plans are carried out by ``await``, under Trio or asyncio.
-
-Owns: waiting. Must not know: what plans are about.
-"""
+"""The async backend, which runs plans under Trio or asyncio."""
 
 from __future__ import annotations
 
@@ -15,56 +12,55 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from ayder.client.awaiting_http import AwaitingHttp
-from ayder.client.plans import Course, Effect, Exchange, Pages, Pause, Plan, Wait
+from ayder.client.awaiting_http import AsyncTransport
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
 
-__all__ = ["Awaiting"]
+__all__ = ["AsyncBackend"]
 
 T = TypeVar("T")
 
-LAST_WORDS_S = 2.0
-"""Who is cancelled may still use so much time, to give back what it holds."""
+CLEANUP_TIMEOUT_S = 2.0
+"""Maximum time, in seconds, that a cancelled block spends releasing its lock or lease."""
 
 
-class Awaiting:
-    """Under Trio or asyncio."""
+class AsyncBackend:
+    """The ``Backend`` of ``AsyncClient``."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
-        self.http = AwaitingHttp(verify)
+        self.http = AsyncTransport(verify)
 
     async def run(self, plan: Plan[T]) -> T:
-        """Carry out a plan; returns its result."""
-        course = Course(plan)
-        while course.goes_on():
-            with course:
-                course.result = await self._wait_for(course.effect)
-        return course.returned
+        """Run a plan and return its result."""
+        runner = PlanRunner(plan)
+        while runner.advance():
+            with runner:
+                runner.result = await self._wait_for(runner.effect)
+        return runner.returned
 
     async def close(self) -> None:
-        """Close the connections, also when cancelled."""
-        with anyio.move_on_after(LAST_WORDS_S, shield=True):
-            await self.http.close()
+        """Close the connections, even if the caller has been cancelled."""
+        await self.http.close()
 
     async def checkpoint(self) -> None:
-        """Let others run."""
+        """Let other tasks run."""
         await anyio.lowlevel.checkpoint()
 
-    def iterate(self, items: Pages[T]) -> _AwaitedItems[T]:
-        """The items of all pages."""
-        return _AwaitedItems(self, items)
+    def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
+        """Return an async iterator over the items of all pages."""
+        return _AsyncItems(self, items)
 
-    async def start(self, plan: Plan[bool]) -> Companion:
-        """Carry out a plan in a task of its own."""
-        companion = Companion(self, anyio.create_task_group())
-        await companion.start(plan)
-        return companion
+    async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
+        """Run a plan in a new task. Tasks are cheap, so it starts at once, whatever ``idle_s`` is."""
+        task = BackgroundTask(self, anyio.create_task_group())
+        await task.start(plan)
+        return task
 
-    def bell(self) -> TaskBell:
-        """For a plan that runs in another task."""
-        return TaskBell()
+    def event(self) -> TaskEvent:
+        """Return an event that wakes a plan in another task."""
+        return TaskEvent()
 
     def lock(self) -> nullcontext[None]:
-        """Nothing: between two waits a task is alone."""
+        """Return a lock that does nothing, because tasks switch only where a plan waits."""
         return nullcontext()
 
     async def _wait_for(self, effect: Effect) -> object:
@@ -73,78 +69,82 @@ class Awaiting:
                 return await self.http.exchange(effect)
             case Pause(seconds):
                 await anyio.sleep(seconds)
-            case Wait(TaskBell() as bell, seconds):
-                await bell.wait(seconds)
+            case Wait(TaskEvent() as wakeup, seconds):
+                await wakeup.wait(seconds)
             case Wait():
-                raise TypeError("a bell of another world")
+                raise TypeError("the event belongs to a different backend")
             case _:
                 assert_never(effect)
         return None
 
 
-class _AwaitedItems(Generic[T]):
-    """An iterator for ``async for``; no generator, so that leaving the loop early leaves nothing to clean up."""
+class _AsyncItems(Generic[T]):
+    """An async iterator over pages. It is not a generator, so leaving the loop early needs no cleanup."""
 
-    def __init__(self, world: Awaiting, items: Pages[T]) -> None:
-        self._world = world
+    def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
+        self._backend = backend
         self._items = items
         self._page: deque[T] = deque()
 
-    def __aiter__(self) -> _AwaitedItems[T]:
+    def __aiter__(self) -> _AsyncItems[T]:
         return self
 
     async def __anext__(self) -> T:
         while not self._page:
-            page = await self._world.run(self._items.next_page())
+            page = await self._backend.run(self._items.next_page())
             if page is None:
                 raise StopAsyncIteration
             self._page.extend(page)
         return self._page.popleft()
 
 
-class Companion:
-    """A task beside a block. The block is cancelled if the plan says that it makes no sense any more."""
+class BackgroundTask:
+    """A task that runs concurrently with an ``async with`` block, and cancels the block if its plan returns ``True``."""
 
-    def __init__(self, world: Awaiting, group: TaskGroup) -> None:
-        self._world = world
+    def __init__(self, backend: AsyncBackend, group: TaskGroup) -> None:
+        self._backend = backend
         self._group = group
 
     async def start(self, plan: Plan[bool]) -> None:
-        """Begin."""
+        """Enter the task group and start the plan."""
         await self._group.__aenter__()
         self._group.start_soon(self._work, plan)
 
     async def _work(self, plan: Plan[bool]) -> None:
-        if await self._world.run(plan):
+        if await self._backend.run(plan):
             self._group.cancel_scope.cancel()
 
     async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
-        """Wait for the task, then carry out ``end``. Returns whether ``error``, which left the block, came from here."""
+        """Wait for the task, then run ``end``.
+
+        ``error`` is the exception that left the block. Return whether it is this task's own cancellation, which must be
+        suppressed.
+        """
         cancelled = error if isinstance(error, anyio.get_cancelled_exc_class()) else None
-        try:  # the group sees cancellations only: it would wrap any other error
+        try:  # pass only cancellations to the task group, which would wrap any other error in an exception group
             caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
         except BaseException as outer:
-            with anyio.move_on_after(LAST_WORDS_S, shield=True):
-                await self._world.run(end(outer))
+            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
+                await self._backend.run(end(outer))
             raise
         ours = cancelled is not None and bool(caught)
-        await self._world.run(end(None if ours else error))
+        await self._backend.run(end(None if ours else error))
         return ours
 
 
-class TaskBell:
-    """Wakes a task."""
+class TaskEvent:
+    """An ``Event`` for tasks."""
 
     def __init__(self) -> None:
         self._event = anyio.Event()
 
-    def ring(self) -> None:
+    def set(self) -> None:
         self._event.set()
 
     async def wait(self, seconds: float) -> None:
-        """Until it rings, or rang since the last wait."""
+        """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
         event = self._event
         with anyio.move_on_after(seconds):
             await event.wait()
-            if self._event is event:  # no other waiter was quicker
+            if self._event is event:  # unless another waiter has already cleared it
                 self._event = anyio.Event()

@@ -1,7 +1,6 @@
-"""Gives a node its archive: opens the place that the configuration names, and shows the archive what it needs of the node.
+"""Opens the configured archive and connects it to a node.
 
-Owns: which parts of the node the archive sees. Must not know: objects, formats, HTTP. The libraries of the extra
-``ayder[archive]`` are loaded only where an archive is opened.
+The libraries of the ``ayder[archive]`` extra are imported only when an archive is opened.
 """
 
 from __future__ import annotations
@@ -12,12 +11,12 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from ayder.archive.bucket import bucket_of
-from ayder.archive.copier import Copier
-from ayder.archive.course import CourseLimits
+from ayder.archive.cursor import SnapshotSchedule
 from ayder.archive.eraser import ArchiveEraser
-from ayder.archive.layout import Mark, Position
+from ayder.archive.layout import EntryId, Position
 from ayder.archive.log_writer import LogWriter
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
+from ayder.archive.uploader import SnapshotUploader
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
 from ayder.broker.eraser import Eraser
@@ -31,11 +30,11 @@ from ayder.storage.snapshots.snapshot_set import PinnedSet
 
 __all__ = ["node_archive", "open_archive"]
 
-_MISSING = "{} is not installed, which archives need: pip install backports-zstd cryptography obstore"
+_MISSING = "archives need {}, which is not installed; run: pip install backports-zstd cryptography obstore"
 
 
 class _Archived:
-    """See ``ArchivedNode``."""
+    """Implementation of ``ArchivedNode`` for a running node."""
 
     def __init__(self, broker: Broker, backups: Backups, eraser: Eraser) -> None:
         self._broker = broker
@@ -44,18 +43,15 @@ class _Archived:
 
     @property
     def node_id(self) -> str:
-        """See ``ArchivedNode.node_id``."""
         return self._broker.config.raft.node_id
 
     @property
     def leads(self) -> bool:
-        """See ``ArchivedNode.leads``."""
         return self._broker.driver.ready
 
     def position(self) -> Position:
-        """See ``ArchivedNode.position``."""
         state = self._broker.state
-        mark = Mark(state.applied_index, state.applied_term, state.log_time_ms)
+        mark = EntryId(state.applied_index, state.applied_term, state.log_time_ms)
         return Position(
             mark,
             state.timestamps.correction_ms,
@@ -66,64 +62,61 @@ class _Archived:
 
     @property
     def is_following(self) -> bool:
-        """See ``ArchivedNode.is_following``."""
         driver = self._broker.driver
         return not driver.alone and driver.consensus.leader_id != driver.consensus.node_id
 
     @property
     def is_erasing(self) -> bool:
-        """See ``ArchivedNode.is_erasing``."""
         known = self._broker.state.erasures.known
         return bool(known) and known[-1].index > self._broker.erased.done_index
 
     def oldest_held(self) -> LogIndex:
-        """See ``ArchivedNode.oldest_held``."""
-        room = self._broker.config.archive.max_lag_bytes
+        remaining = self._broker.config.archive.max_lag_bytes
         for info in reversed(self._broker.store.segments()):
-            room -= info.size_bytes
-            if room < 0:
+            remaining -= info.size_bytes
+            if remaining < 0:
                 return info.end_index
         return 0
 
     def erased_everywhere(self) -> LogIndex:
-        """See ``ArchivedNode.erased_everywhere``."""
         return min(self._eraser.reached().values())
 
     def pinned(self) -> AbstractAsyncContextManager[tuple[BackupManifest, PinnedSet]]:
-        """See ``ArchivedNode.pinned``."""
         return self._backups.pinned()
 
 
-def open_archive(url: str, config: ArchiveConfig) -> Archived:
-    """The archive at ``url``, with the keys in ``config``. It is not called yet.
+def open_archive(url: str, config: ArchiveConfig) -> ArchiveCatalog:
+    """Return a handle for the archive at ``url``, using the keys in ``config``. No request is sent yet.
 
-    Raises ``ConfigError`` where a key is missing, or the extra is not installed.
+    Raises ``ConfigError`` if the URL is invalid, a key is missing, or the ``archive`` extra is not installed.
     """
-    if mistake := archive_url(url) or ("" if url else "no archive is named"):
+    if mistake := archive_url(url) or ("" if url else "no archive URL was given"):
         raise ConfigError([f"{url}: {mistake}"])
     if url.startswith("s3:") and not (config.access_key_id and config.secret_access_key):
-        raise ConfigError(["archive.access_key_id and archive.secret_access_key must be set for a bucket"])
+        raise ConfigError(["archive.access_key_id and archive.secret_access_key must be set for an S3 archive"])
     try:
         from ayder.archive.envelope import Envelope  # noqa: PLC0415  (optional)
 
-        return Archived(bucket_of(url, config), Envelope(bytes.fromhex(config.encryption_key)))
+        return ArchiveCatalog(bucket_of(url, config), Envelope(bytes.fromhex(config.encryption_key)))
     except ImportError as missing:
         raise ConfigError([f"archive: {_MISSING.format(missing.name)}"]) from missing
 
 
 def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Callable[[], int]) -> ArchiveWriter | None:
-    """The archive of a node; ``None`` where none is configured. ``clock_ms`` is the wall clock.
+    """Return the node's archive writer, or ``None`` if no archive is configured. ``clock_ms`` is the wall clock.
 
-    Raises as ``open_archive`` does, and ``ConfigError`` for a log store that makes no snapshots.
+    Raises ``ConfigError`` in the same cases as ``open_archive``, and if the log store does not support snapshots.
     """
     config = broker.config.archive
     if not config.url:
         return None
     if not backups.possible:
-        raise ConfigError([f"archive.url: the log store {broker.config.storage.log!r} makes no snapshots to archive"])
+        raise ConfigError(
+            [f"archive.url: archiving needs snapshots, which the log store {broker.config.storage.log!r} does not support"]
+        )
     archived = open_archive(config.url, config)
     node, new_nonce = _Archived(broker, backups, eraser), partial(secrets.token_hex, 4)
-    limits = CourseLimits(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
+    limits = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(
         archived, broker.store, limits, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known
     )
@@ -131,6 +124,6 @@ def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Cal
         node,
         log,
         ArchiveEraser(node, archived, log.erasures, new_nonce),
-        Copier(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
+        SnapshotUploader(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
         config.interval_ms / 1000,
     )

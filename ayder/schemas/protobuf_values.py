@@ -1,12 +1,10 @@
-"""Turns Protobuf messages into plain values.
+"""Converts Protobuf messages to plain values, and limits the number of values per payload.
 
-Owns: how Protobuf types look as plain values, and how many values one payload may have. Must not know: bytes, framing, queries.
-
-Messages look as in canonical JSON (names in lowerCamelCase, enums by name, bytes as Base64, ``Timestamp`` as RFC 3339), with one
-difference: 64-bit integers stay integers, so that they compare and join with those of other formats. A field that a request calls
-by its name in the schema has that name. Fields that are not set are left out. Proto3 scalars, lists and maps are not written if
-they hold their default: ``apply_defaults`` adds them all, and a request those scalars whose value it needs.
-Source: Protocol Buffers, "ProtoJSON Format", "Field Presence".
+The output follows canonical JSON (lowerCamelCase names, enums by name, Base64 bytes, RFC 3339 timestamps), except that 64-bit
+integers stay integers so that they compare and join with other formats. A field that the request refers to by its ``.proto``
+name keeps that name. Unset fields are omitted. Proto3 does not encode scalars, lists and maps that hold their default:
+``apply_defaults`` restores all of them, and otherwise only the scalars that the request needs are restored. See Protocol
+Buffers, "ProtoJSON Format" and "Field Presence".
 """
 
 from __future__ import annotations
@@ -22,16 +20,16 @@ from ayder.schemas.descriptors import WELL_KNOWN
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.single_precision import shortest_decimal
 
-__all__ = ["PlainMessages", "Present"]
+__all__ = ["Converter", "PlainMessages"]
 
-Present = Callable[[Any], Any]
-"""Library value → plain value."""
+Converter = Callable[[Any], Any]
+"""Converts a value from the Protobuf library to a plain value."""
 _MAX_VALUES: Final = 20_000
-"""Messages, items and defaults of one payload: more would hold the event loop for too long."""
+"""Maximum number of messages, items and defaults per payload, so that decoding does not block the event loop."""
 _SCALARS_PER_VALUE: Final = 8
-"""So many numbers or texts of a list count as one value: they take as long as one message."""
+"""This many scalars in a list count as one value, because they take as long to convert as one message."""
 _JSON_BYTES_PER_VALUE: Final = 8
-"""So many bytes of a ``Struct`` or ``Any``, which the library converts, count as one value."""
+"""This many bytes of a ``Struct`` or ``Any``, which the library converts, count as one value."""
 _AS_JSON: Final = frozenset(
     f"{WELL_KNOWN}{name}" for name in ("Timestamp", "Duration", "FieldMask", "Struct", "Value", "ListValue", "Any")
 )
@@ -42,7 +40,7 @@ _Field = descriptor.FieldDescriptor
 
 
 class PlainMessages:
-    """Makes plain values of the messages of one schema."""
+    """Converts the messages of one schema to plain values."""
 
     def __init__(
         self,
@@ -52,26 +50,26 @@ class PlainMessages:
         names: Collection[str],
         valued: Collection[str] = (),
     ) -> None:
-        """``names`` and ``valued``: see ``ReadOptions``."""
+        """``names`` and ``valued`` have the same meaning as in ``ReadOptions``."""
         self._pool = pool
         self._apply_defaults = apply_defaults
         self._names = frozenset(names)
         self._valued = frozenset(valued)
         self._values = 0
-        """Values of the present payload, as ``_MAX_VALUES`` counts them."""
-        self._present: dict[str, Present] = {}
-        """By the full name of a message type."""
+        """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
+        self._convert: dict[str, Converter] = {}
+        """Converters by full message name."""
         self._unfinished: list[Callable[[], None]] = []
-        """Each adds the fields to a function in ``_present``. A work list, because references may form chains of any length."""
-        self._enums: dict[str, Present] = {}
+        """Callbacks that add the fields to declared converters. A work list avoids recursing down long chains of references."""
+        self._enums: dict[str, Converter] = {}
         self._json_names: dict[str, set[str]] = {}
 
     def begin_payload(self) -> None:
-        """Count the values of the next payload from 0."""
+        """Reset the value count for the next payload."""
         self._values = 0
 
     def names_of(self, field: descriptor.FieldDescriptor) -> list[str]:
-        """The names of a field in a plain message: mostly one; two if the request calls it by either."""
+        """Return a field's output names. There are two only if the request uses both its ``.proto`` and its JSON name."""
         kind = field.containing_type
         assert kind is not None
         if field.name not in self._names:
@@ -82,36 +80,36 @@ class PlainMessages:
             return [field.json_name]
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
-    def of_type(self, kind: descriptor.Descriptor) -> Present:
-        """The function for messages of this type; made once for each type, so that types may contain themselves."""
-        present = self._declare(kind)
+    def of_type(self, kind: descriptor.Descriptor) -> Converter:
+        """Return the converter for a message type. Each is built only once, which allows recursive types."""
+        convert = self._declare(kind)
         while self._unfinished:
             self._unfinished.pop()()
-        return present
+        return convert
 
-    def _declare(self, kind: descriptor.Descriptor) -> Present:
-        """The function for messages of this type, which must not be called until ``_unfinished`` is empty."""
+    def _declare(self, kind: descriptor.Descriptor) -> Converter:
+        """Return the converter for a message type. It must not be called until ``_unfinished`` is empty."""
         name = kind.full_name
-        if name in self._present:
-            return self._present[name]
+        if name in self._convert:
+            return self._convert[name]
         if name in _WRAPPERS:
             inner = _scalar(kind.fields_by_name["value"])
             return lambda value: value.value if inner is None else inner(value.value)
         if name in _AS_JSON:
             return self._canonical
-        fields: dict[int, tuple[str, Present | None]] = {}
+        fields: dict[int, tuple[str, Converter | None]] = {}
         missing: list[tuple[str, Any]] = []
         second_names: list[tuple[str, str]] = []
 
-        def present(value: message.Message) -> dict[str, Any]:
+        def convert(value: message.Message) -> dict[str, Any]:
             self._count(1 + (len(missing) if self._apply_defaults else len(missing) // _SCALARS_PER_VALUE))
             plain: dict[str, Any] = {name: default() if callable(default) else default for name, default in missing}
             for field, one in value.ListFields():
                 if field.number not in fields:  # an extension, written as in canonical JSON
                     fields[field.number] = (f"[{field.full_name}]", self._field(field))
                     self.of_type(kind)  # finishes the types that the extension uses
-                field_name, present_field = fields[field.number]
-                plain[field_name] = one if present_field is None else present_field(one)
+                field_name, convert_field = fields[field.number]
+                plain[field_name] = one if convert_field is None else convert_field(one)
             for field_name, second in second_names:
                 if field_name in plain:
                     plain[second] = plain[field_name]
@@ -125,12 +123,12 @@ class PlainMessages:
                 if not field.has_presence and (self._apply_defaults or self._has_value(field)):
                     missing.append((field_name, _default(field, fields[field.number][1])))
 
-        self._present[name] = present
+        self._convert[name] = convert
         self._unfinished.append(add_fields)
-        return present
+        return convert
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
-        """Whether the request needs the value of a scalar, also where it is the default."""
+        """Return whether the request needs this scalar field even when it holds its default."""
         return not field.is_repeated and not self._valued.isdisjoint((field.name, field.json_name))
 
     def _scalars(self, values: Any) -> list[Any]:
@@ -142,25 +140,25 @@ class PlainMessages:
         return json_format.MessageToDict(value, descriptor_pool=self._pool)
 
     def _count(self, more: int) -> None:
-        """Count values. Raises ``Undecodable``: two bytes may be a message with all its defaults."""
+        """Count values and raise ``Undecodable`` at the limit. Two bytes can expand to a message with all its defaults."""
         self._values += more
         if self._values > _MAX_VALUES:
-            raise Undecodable(f"more than {_MAX_VALUES} messages, items and defaults")
+            raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
 
-    def _field(self, field: descriptor.FieldDescriptor) -> Present | None:
-        """The function for the values of a field; ``None``: they are plain."""
+    def _field(self, field: descriptor.FieldDescriptor) -> Converter | None:
+        """Return the converter for a field, or ``None`` if its values are already plain."""
         kind = field.message_type
         if kind is not None and kind.GetOptions().map_entry:
             key, value = kind.fields_by_name["key"], self._field(kind.fields_by_name["value"])
             text = _map_key(key)
 
-            def present_map(entries: Any) -> dict[str, Any]:
+            def convert_map(entries: Any) -> dict[str, Any]:
                 self._count(len(entries))
                 return {text(one): entries[one] if value is None else value(entries[one]) for one in entries}
 
-            return present_map
+            return convert_map
         if field.enum_type is not None:
-            each: Present | None = self._enum(field.enum_type)
+            each: Converter | None = self._enum(field.enum_type)
         else:
             each = _scalar(field) if kind is None else self._declare(kind)
         if not field.is_repeated:
@@ -168,13 +166,13 @@ class PlainMessages:
         if each is None:
             return self._scalars
 
-        def present(values: Any) -> list[Any]:
+        def convert(values: Any) -> list[Any]:
             self._count(len(values))
             return [each(one) for one in values]
 
-        return present
+        return convert
 
-    def _enum(self, enum: descriptor.EnumDescriptor) -> Present:
+    def _enum(self, enum: descriptor.EnumDescriptor) -> Converter:
         if enum.full_name == f"{WELL_KNOWN}NullValue":
             return lambda _: None
         if enum.full_name not in self._enums:
@@ -183,8 +181,8 @@ class PlainMessages:
         return self._enums[enum.full_name]
 
 
-def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
-    """The function for a field that holds neither a message nor an enum; ``None``: its value is plain."""
+def _scalar(field: descriptor.FieldDescriptor) -> Converter | None:
+    """Return the converter for a scalar field, or ``None`` if its values are already plain."""
     if field.type == _Field.TYPE_BYTES:
         return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == _Field.CPPTYPE_FLOAT:
@@ -193,7 +191,7 @@ def _scalar(field: descriptor.FieldDescriptor) -> Present | None:
 
 
 def _floating(value: float) -> float | str:
-    """The number; as a text if it is infinite or NaN, which JSON cannot write."""
+    """Return the number, or a string for infinities and NaN, which JSON cannot represent."""
     if math.isfinite(value):
         return value
     return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
@@ -203,8 +201,8 @@ def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
     return (lambda one: "true" if one else "false") if key.type == _Field.TYPE_BOOL else str
 
 
-def _default(field: descriptor.FieldDescriptor, present: Present | None) -> Any:
-    """The value of a field without presence that was not set; a constructor where each message needs an object of its own."""
+def _default(field: descriptor.FieldDescriptor, convert: Converter | None) -> Any:
+    """Return the default of an unset field without presence, or a constructor if the default is a mutable container."""
     if field.is_repeated:
         return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
-    return field.default_value if present is None else present(field.default_value)
+    return field.default_value if convert is None else convert(field.default_value)

@@ -1,15 +1,11 @@
-"""The machine behind ``POST /broker/join``: it is fed with the records of both sides and gives rows, and where to read on.
+"""The operator for ``POST /broker/join``. It consumes both sides and produces rows and continuation offsets.
 
-Owns: decoding and projection of both sides, the order of rows, where an answer ends and from where the next request continues.
-Must not know: where records come from, how pairs are found (``windowed_join.py``).
+Rows follow the arrival order of the driving side, which is the left side except in a right join. The rows of one event follow
+the arrival order of its partners. In a full join, the other side's unmatched events come last.
 
-Rows come by the events of the driving side (the left one; of a right join the right one) in the order of arrival, those of one
-event in the order in which its partners came; in a full join the other side's events without a partner come last. Every row
-belongs to one driving event, so a truncated answer can be continued exactly: from the first event whose rows were not all sent,
-skipping the number of its rows that were, and on the other side from the first partner that is still needed. A full join has
-rows without a driving event: it continues from where it began, and skips the rows that were sent.
-
-Source: docs/streams.md (``next_offsets``).
+Every row belongs to one driving event, so a truncated response can be continued exactly: the driving side resumes at the
+first event with unsent rows and skips the rows already sent, and the other side resumes at the first partner still needed. A
+full join has rows without a driving event, so it restarts from the original offsets and skips all rows already sent.
 """
 
 from __future__ import annotations
@@ -22,36 +18,36 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.event_time import EARLY_1970, time_of
 from ayder.streams.expressions import getter, projection
 from ayder.streams.group_keys import group_key
-from ayder.streams.json_rows import Pieces, encode_or_null, join_key_fields, join_row
+from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, join_key_fields, join_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
 from ayder.streams.omissions import Omissions
 from ayder.streams.spec import JoinRequest
-from ayder.streams.windowed_join import AT_ONCE, LEFT, RIGHT, WindowedJoin, join_key
+from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, WindowedJoin, join_key
 
 __all__ = ["JoinMachine", "SidePartition"]
 
 MAX_PAIRS: Final = 2_000_000
 _EVENTS_AT_ONCE: Final = 64
-"""Events without a row that are passed over in one step."""
+"""Number of unmatched events to skip between chances to pause."""
 SidePartition = tuple[int, int]
-"""A side and a partition of it."""
+"""A ``(side, partition number)`` pair."""
 
 
 class JoinMachine:
-    """``feed`` it all records, then run ``emit`` and ``find_next`` to their end."""
+    """Runs one join request. Call ``feed`` with all records, then exhaust ``emit`` and ``find_next``."""
 
     def __init__(self, request: JoinRequest, left: Codec, right: Codec) -> None:
         self.stopped_by: str | None = None
-        self.rows = Pieces()
+        self.rows = JsonArrayChunks()
         self.scanned = [0, 0]
-        self.keyless = [Omissions(explain=request.explain) for _ in range(2)]
+        self.missing_key = [Omissions(explain=request.explain) for _ in range(2)]
         """Records without a key, by side."""
-        self.timeless = [Omissions(explain=request.explain) for _ in range(2)]
+        self.missing_time = [Omissions(explain=request.explain) for _ in range(2)]
         """Records without an event time, by side."""
         self.in_early_1970 = [0, 0]
-        """Event times that may be seconds, read as milliseconds, by side."""
-        self.alone = [0, 0]
-        """Rows of events without a partner, by side."""
+        """Number of event times that fell in early 1970, and so were probably not milliseconds, by side."""
+        self.unmatched = [0, 0]
+        """Number of rows for unmatched events, by side."""
         self.next_offsets: dict[SidePartition, int] = {}
         self.next_skip_rows = 0
         kind = request.join.type
@@ -75,21 +71,20 @@ class JoinMachine:
         self._outer = kind != "inner"
         self._full = kind == "full"
         self._last_key_fields = (-1, b"")
-        """Number and encoded fields of the last row's key: the rows of an event follow each other."""
+        """Key number and encoded key fields of the last row, cached because an event's rows are consecutive."""
         self.is_cut = False
-        """Whether rows were found that are not in the answer."""
+        """Whether some rows did not fit in the response."""
         self._cut_event: int | None = None
         """The driving event whose rows did not all fit."""
 
     def feed(self, batch: Batch) -> int:
-        """See ``Machine``."""
-        side, join, is_over = batch.source, self.join, batch.is_over
+        side, join, slice_ended = batch.source, self.join, batch.slice_ended
         key_of, event_time, project = self._keys[side], self._times[side], self._projections[side]
         decoder = self.decoders[side]
         decode = decoder.codec.decode
         taken = 0
         for index, value in enumerate(batch.values):
-            if (taken and is_over()) or (join.unpaired is not None and not self._settle(is_over)):
+            if (taken and slice_ended()) or (join.unpaired is not None and not self._pair_pending(slice_ended)):
                 break
             if join.memory_bytes > MEMORY_BYTES or join.pairs > MAX_PAIRS:
                 self.stopped_by = "memory"
@@ -108,9 +103,9 @@ class JoinMachine:
             key = key_of(found)
             time_ms = event_time(found, batch.times[index])
             if key is None:
-                self._miss(self.keyless[side], self._key_paths[side], batch, index, found)
+                self._miss(self.missing_key[side], self._key_paths[side], batch, index, found)
             elif time_ms is None:
-                self._miss(self.timeless[side], self._time_paths[side], batch, index, found)
+                self._miss(self.missing_time[side], self._time_paths[side], batch, index, found)
             else:
                 if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
                     self.in_early_1970[side] += 1
@@ -120,24 +115,24 @@ class JoinMachine:
         return taken
 
     def _miss(self, omitted: Omissions, paths: Sequence[str], batch: Batch, index: int, found: dict[str, Any]) -> None:
-        """Count a record that cannot be joined for what the first useless one of these fields holds."""
+        """Count a record that cannot be joined, giving the first unusable field in ``paths`` as the reason."""
         values = [(path, getter(path)(found)) for path in paths]
         path, value = next((each for each in values if group_key(each[1]) is None), values[0])
         omitted.add_value(batch.partition, batch.first_offset + index, path, value)
 
-    def _settle(self, is_over: Callable[[], bool]) -> bool:
-        """Pair the newest event with its partners. False if the time slice ended before it had them all."""
+    def _pair_pending(self, slice_ended: Callable[[], bool]) -> bool:
+        """Pair the newest event with its partners. Return false if the time slice ended first."""
         while self.join.unpaired is not None:
-            self.join.settle()
-            if is_over():
+            self.join.pair_pending()
+            if slice_ended():
                 return False
         return True
 
     # -- rows -----------------------------------------------------------------------------------------------------
     def emit(self) -> Iterator[None]:
-        """Fill ``rows`` as far as the bounds of the answer allow. Yields where the caller may pause."""
+        """Fill ``rows`` up to the response limits, yielding where the caller may pause."""
         while self.join.unpaired is not None:
-            self.join.settle()
+            self.join.pair_pending()
             yield
         to_skip = self._request.emit.skip_rows
         position = 0
@@ -152,17 +147,17 @@ class JoinMachine:
             yield
 
     def _add(self, left: int | None, right: int | None) -> bool:
-        """Add a row. False if there is no room for it."""
+        """Add a row, or return false if the response is full."""
         row = self._row(left, right)
         if self._is_full(row):
             return False
         self.rows.add(row)
         if left is None or right is None:
-            self.alone[RIGHT if left is None else LEFT] += 1
+            self.unmatched[RIGHT if left is None else LEFT] += 1
         return True
 
     def _all_rows(self) -> Iterator[tuple[int | None, int | None, int] | None]:
-        """Left event, right event, and which row of its driving event this is; ``None`` where the caller may pause."""
+        """Yield ``(left event, right event, row index within the driving event)``, or ``None`` where the caller may pause."""
         join = self.join
         by_right = join.driver == RIGHT
         partners_of = join.sides[join.driver].partners
@@ -177,7 +172,7 @@ class JoinMachine:
             elif event % _EVENTS_AT_ONCE == 0:
                 yield None
         if self._full:
-            for event in join.alone(RIGHT):
+            for event in join.unmatched(RIGHT):
                 yield None, event, 0
 
     def _is_full(self, row: bytes) -> bool:
@@ -207,9 +202,9 @@ class JoinMachine:
             self._last_key_fields = (key, join_key_fields(self.join.key_parts(side, event)))
         return self._last_key_fields[1]
 
-    # -- where to read on -----------------------------------------------------------------------------------------
+    # -- continuation ---------------------------------------------------------------------------------------------
     def find_next(self, starts: Mapping[SidePartition, int], ends: Mapping[SidePartition, int]) -> Iterator[None]:
-        """Set ``next_offsets``: ``ends``, if all rows fitted. Yields where the caller may pause."""
+        """Compute ``next_offsets``, which equals ``ends`` if all rows fitted. Yields where the caller may pause."""
         self.next_offsets = dict(starts if self.is_cut and self._full else ends)
         if self._cut_event is None or self._full:
             return
@@ -221,11 +216,11 @@ class JoinMachine:
                 self._read_again((driver, own.partitions[event]), own.offsets[event])
                 for count, partner in enumerate(partners, 1):
                     self._read_again((other, others.partitions[partner]), others.offsets[partner])
-                    if count % AT_ONCE == 0:
+                    if count % PARTNERS_PER_CALL == 0:
                         yield
             yield
 
     def _read_again(self, partition: SidePartition, offset: int) -> None:
-        """Have the next request read from this offset, or from a lower one."""
+        """Make the next request start at or before this offset."""
         if offset < self.next_offsets[partition]:
             self.next_offsets[partition] = offset

@@ -1,7 +1,4 @@
-"""A bucket in memory that fails when it is told to, logs that are collected, and copies of some hundred bytes.
-
-Owns: the stand-ins of the tests in this folder. Must not know: what is right.
-"""
+"""Fakes for the archive tests: an in-memory bucket with fault injection, compactable logs, and tiny snapshots."""
 
 from __future__ import annotations
 
@@ -12,29 +9,29 @@ from typing import Any
 
 from crc32c import crc32c
 
-from ayder.archive.bucket import BucketError, MissingObject, Stored
-from ayder.archive.copy_writer import CopyWriter
-from ayder.archive.course import CourseLimits
+from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
+from ayder.archive.copy_writer import SnapshotWriter
+from ayder.archive.cursor import SnapshotSchedule
 from ayder.archive.envelope import Envelope
-from ayder.archive.layout import CopyName, LineName, Mark, Position
+from ayder.archive.layout import EntryId, HistoryId, Position, SnapshotId
 from ayder.archive.log_writer import LogWriter
-from ayder.archive.survey import Archived
+from ayder.archive.survey import ArchiveCatalog
 from ayder.model.commands import RUN, Erase, decode_block, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.erasing import Erasure, digest_of
 from ayder.model.records import Record
 from ayder.model.runs import encode_records
-from ayder.storage.snapshots.archive import BackupManifest, PartFacts
+from ayder.storage.snapshots.archive import BackupManifest, BackupPart
 from ayder.storage.snapshots.checkpoints import checkpoint_name
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
 HOUR = 3_600_000
 SALT = b"s" * 16
-LIMITS = CourseLimits(copy_bytes=1 << 20, copy_interval_ms=24 * HOUR)
+LIMITS = SnapshotSchedule(snapshot_bytes=1 << 20, snapshot_interval_ms=24 * HOUR)
 
 
 class MemoryBucket:
-    """See ``Bucket``. ``fails`` is asked before and after each write, and before everything else."""
+    """An in-memory ``Bucket``. ``fails`` is consulted before every operation, and also after each write."""
 
     def __init__(self, clock_ms: Callable[[], int]) -> None:
         self.held: dict[str, tuple[bytes, int]] = {}
@@ -59,10 +56,10 @@ class MemoryBucket:
             raise MissingObject(name)
         return self.held[name][0]
 
-    def objects(self, prefix: str, after: str = "") -> Iterator[Stored]:
+    def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         self._ask("list")
         names = sorted(name for name in self.held if name.startswith(f"{prefix}/") and name > after)
-        return iter([Stored(name, len(self.held[name][0]), self.held[name][1]) for name in names])
+        return iter([ObjectInfo(name, len(self.held[name][0]), self.held[name][1]) for name in names])
 
     def folders(self) -> list[str]:
         self._ask("list")
@@ -75,7 +72,7 @@ class MemoryBucket:
 
 
 class Log:
-    """What ``LogWriter`` asks of a log store. Every node has the same entries and has collected others of them."""
+    """The part of a log store that ``LogWriter`` uses. All nodes have the same entries, but compact them differently."""
 
     def __init__(self, history: list[LogEntry]) -> None:
         self.history = history
@@ -86,31 +83,31 @@ class Log:
     def read_entries(self, first: int, last: int, max_bytes: int) -> list[LogEntry]:
         if not self.first_index <= first <= last <= len(self.history):
             raise LookupError
-        return self.history[first - 1 : min(last, first + max_bytes % 7)]  # as many as fit: never many here
+        return self.history[first - 1 : min(last, first + max_bytes % 7)]  # all of them fit, because these logs are small
 
     @property
     def position(self) -> Position:
         return Position(mark_of(self.history[self.applied - 1]), self.correction_ms)
 
 
-def mark_of(entry: LogEntry) -> Mark:
-    return Mark(entry.index, entry.term, entry.log_time_ms)
+def mark_of(entry: LogEntry) -> EntryId:
+    return EntryId(entry.index, entry.term, entry.log_time_ms)
 
 
 def entry(index: int, term: int, time_ms: int) -> LogEntry:
-    """A record of one of three customers."""
+    """Build a record for one of three customers."""
     run = encode_records(1, 0, [Record(b"%d/%d" % (index, term), b"customer %d" % (index % 3))])
     return LogEntry(index, term, EntryKind.BLOCK, time_ms, encode_block([(RUN, run)]))
 
 
 def erasure(index: int, term: int, time_ms: int, customer: int) -> LogEntry:
-    """The entry that erases a customer."""
+    """Build the entry that erases a customer."""
     command = encode_command(Erase((1,), SALT, (digest_of(SALT, b"customer %d" % customer),)))
     return LogEntry(index, term, EntryKind.BLOCK, time_ms, encode_block([command]))
 
 
 def erasures_until(log: Log) -> list[Erasure]:
-    """What the state of a node knows of them."""
+    """Return the erasures as a node's state would list them."""
     found = []
     for one in log.history[: log.applied]:
         for _, _, _, command in decode_block(one.payload):
@@ -120,14 +117,14 @@ def erasures_until(log: Log) -> list[Erasure]:
 
 
 class World:
-    """Time, one bucket, and whatever writes to it."""
+    """A fake clock, one bucket, and the archive writers that use it."""
 
     def __init__(self, seed: int = 0, key: bytes = b"") -> None:
         self.now_ms = 1_000 * HOUR
         self.release = "0"
         self.chance = random.Random(seed)
         self.bucket = MemoryBucket(lambda: self.now_ms)
-        self.archived = Archived(self.bucket, Envelope(key))
+        self.archived = ArchiveCatalog(self.bucket, Envelope(key))
 
     def nonce(self) -> str:
         return f"{self.chance.getrandbits(32):08x}"
@@ -136,18 +133,18 @@ class World:
         known = partial(erasures_until, log)
         return LogWriter(self.archived, log, LIMITS, clock_ms=lambda: self.now_ms, new_nonce=self.nonce, known=known)
 
-    def copy(self, line: LineName, log: Log, known: Any = None, node_id: str = "n") -> CopyWriter:
-        """A copy of a node at what it has applied; its segment has the number of its entries in it."""
+    def copy(self, line: HistoryId, log: Log, known: Any = None, node_id: str = "n") -> SnapshotWriter:
+        """Archive a snapshot of a node at its applied index. The fake segment contains its number of entries."""
         mark = log.position.mark
         trailer = b"%d entries of %s " % (mark.index, node_id.encode()) * 20
         data = [b"state %d" % mark.index, trailer]
         names = [f"{CHECKPOINTS}/{checkpoint_name(mark.index)}", f"{LOG}/seg-0000000000000001.log"]
-        parts = tuple(PartFacts(name, len(one), f"{crc32c(one):08x}") for name, one in zip(names, data, strict=True))
+        parts = tuple(BackupPart(name, len(one), f"{crc32c(one):08x}") for name, one in zip(names, data, strict=True))
         backup = BackupManifest(
             1, self.release, self.now_ms, node_id, False, "0" * 32, mark.index, mark.term, mark.log_time_ms, "", parts
         )
-        name = CopyName(mark.index, log.position.timestamp_ms, self.nonce())
-        return CopyWriter(self.archived, line, name, backup, _Pinned(data), dict(known or {}), lambda: self.now_ms)
+        name = SnapshotId(mark.index, log.position.timestamp_ms, self.nonce())
+        return SnapshotWriter(self.archived, line, name, backup, _Pinned(data), dict(known or {}), lambda: self.now_ms)
 
 
 class _Pinned:

@@ -1,4 +1,4 @@
-"""The bytes of an archive: what this release wrote when the format was made is read for ever, and a later format is refused."""
+"""Archive objects in the first format version stay readable, and objects in a later format are rejected."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 import msgspec
 
 from ayder.archive import copy_manifest, envelope
-from ayder.archive.copy_manifest import CopyManifest
+from ayder.archive.copy_manifest import SnapshotManifest
 from ayder.archive.envelope import DamagedObject, Envelope
-from ayder.archive.layout import Mark
+from ayder.archive.layout import EntryId
 from ayder.archive.log_object import LogObject
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import CorruptLog
@@ -19,7 +19,7 @@ from tests.archive.small_world import Log, World, entry
 
 NAME = "a/log/7"
 OBJECT = LogObject(
-    Mark(6, 2, 1000),
+    EntryId(6, 2, 1000),
     [LogEntry(7, 3, EntryKind.NOOP, 1001, b""), LogEntry(8, 3, EntryKind.BLOCK, 1002, b"payload")],
     written_ms=5000,
     correction_ms=-3,
@@ -42,7 +42,7 @@ def test_objects_of_the_first_version_are_read() -> None:
     assert Envelope(bytes(range(32))).open(NAME, bytes.fromhex(ENCRYPTED)).hex() == CONTENT
 
 
-def test_every_changed_or_missing_byte_of_an_object_is_found() -> None:
+def test_every_changed_or_missing_byte_of_an_object_is_detected() -> None:
     data = bytes.fromhex(PLAIN)
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
@@ -53,23 +53,23 @@ def test_every_changed_or_missing_byte_of_an_object_is_found() -> None:
             LogObject.decode(NAME, bytes.fromhex(CONTENT)[:at])
 
 
-def test_what_a_later_release_wrote_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_objects_of_a_later_release_are_rejected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     writer = world.writer(log)
     log.applied = 1
     writer.write_next(log.position)
-    assert writer.course is not None
-    copy = world.copy(writer.course.line, log)
+    assert writer.cursor is not None
+    copy = world.copy(writer.cursor.history_id, log)
     while copy.step():
         pass
-    manifest = world.archived.read_copy(writer.course.line, copy.name)
-    assert CopyManifest.decode(NAME, manifest.encode()) == manifest
-    with pytest.raises(CorruptLog, match=f"{NAME}: format version 77"):
-        CopyManifest.decode(NAME, msgspec.structs.replace(manifest, format=77).encode())
+    manifest = world.archived.read_snapshot(writer.cursor.history_id, copy.name)
+    assert SnapshotManifest.decode(NAME, manifest.encode()) == manifest
+    with pytest.raises(CorruptLog, match=f"{NAME}: has format version 77"):
+        SnapshotManifest.decode(NAME, msgspec.structs.replace(manifest, format=77).encode())
     with monkeypatch.context() as later:
         later.setattr(envelope, "FORMAT_VERSION", 77)
         written = Envelope().close(NAME, b"x")
-    with pytest.raises(DamagedObject, match=f"{NAME}: format version 77"):
+    with pytest.raises(DamagedObject, match=f"{NAME}: has format version 77"):
         Envelope().open(NAME, written)
     assert copy_manifest.FORMAT_VERSION == 1

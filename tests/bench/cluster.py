@@ -1,14 +1,12 @@
-"""Three nodes: ``python -m tests.bench.cluster [--seconds 5] [--kills 10] [--records 8000000] [--only PARTS]``.
+"""Latency and recovery of three nodes: ``python -m tests.bench.cluster [--only rate,idle,failover,catchup]``.
 
-Measures (parts ``load,half,idle,failover,catchup``): one record a request at 1, 64 and 256 connections and NDJSON of 1000, on the
-leader; p99 / p50 at half of the peak of 64 connections; processor time of idle nodes; seconds without an acknowledged write after
-SIGKILL of the leader, N times; seconds from the start of a follower that was killed with SIGKILL at so many offsets under load
-until it is healthy again, while writes go on.
+* rate: latency percentiles of 64-byte records at fixed request rates.
+* idle: the CPU usage of idle nodes.
+* failover: the time from SIGKILL of the leader to the next acknowledged write.
+* catchup: the time from a killed follower's restart, under load, until it is ready and within 1000 entries of the leader.
 
-How: three processes with their default settings (``sync-majority``, fdatasync on every node) and the load generator on one
-machine, data below ``--data-root``. *Healthy* is: ready, and at most 1000 entries behind what the leader has committed.
-
-Meaningless when: the data directory is on a RAM disk; anything else runs (see the load in the first line); a line says FAILED.
+The nodes have default settings (``sync-majority``, with fdatasync on every node) and share the machine with the load generator.
+The results are invalid if the data directory is on a RAM disk, the machine is busy or a line says FAILED.
 """
 
 from __future__ import annotations
@@ -18,6 +16,8 @@ import http.client
 import json
 import os
 import statistics
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -39,7 +39,7 @@ NEAR_ENTRIES = 1000
 
 
 def machine_line(root: Path) -> str:
-    """What a figure of a cluster must be quoted with besides."""
+    """Describe the CPU, the memory and the disk's fdatasync latency."""
     model = next(
         line.partition(":")[2].strip() for line in Path("/proc/cpuinfo").read_text().splitlines() if "model name" in line
     )
@@ -62,12 +62,12 @@ def machine_line(root: Path) -> str:
 
 @attrs.define(eq=False)
 class Nodes:
-    """The cluster, by name."""
+    """The nodes of a cluster, by name."""
 
     nodes: dict[str, Node]
 
     def standing(self, name: str) -> dict[str, Any] | None:
-        """What ``/ready`` says, whatever its status; ``None`` without an answer."""
+        """Return the body and status of ``/ready``, or ``None`` if the node does not respond."""
         try:
             status, body, _ = ask(self.nodes[name].port, "GET", "/ready")
         except (OSError, http.client.HTTPException):
@@ -75,7 +75,7 @@ class Nodes:
         return {**json.loads(body), "status": status}
 
     def leader(self) -> str:
-        """Until one leads and is ready. Raises ``RuntimeError``."""
+        """Wait for a ready leader and return its name."""
         deadline = time.monotonic() + WAIT_S
         while time.monotonic() < deadline:
             for name in self.nodes:
@@ -86,14 +86,13 @@ class Nodes:
         raise RuntimeError("nobody leads")
 
     def healthy(self, name: str) -> bool:
-        """Whether it follows, and how closely."""
+        """Return whether the node is ready and has nearly caught up with the leader."""
         mine, lead = self.standing(name), self.standing(self.leader())
         if mine is None or lead is None or mine["status"] != 200:
             return False
         return bool(mine["applied_index"] + NEAR_ENTRIES >= lead["commit_index"])
 
     def wait_healthy(self, name: str) -> None:
-        """Raises ``RuntimeError``."""
         deadline = time.monotonic() + WAIT_S
         while not self.healthy(name):
             if time.monotonic() > deadline:
@@ -102,7 +101,7 @@ class Nodes:
 
 
 def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, bytes, dict[str, str]]:
-    """One call on a connection of its own. Raises ``OSError``, ``http.client.HTTPException``."""
+    """Send one request on a new connection."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=5)
     try:
         connection.request(method, target, body, AUTH)
@@ -114,7 +113,7 @@ def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, by
 
 @contextmanager
 def cluster(root: Path) -> Iterator[Nodes]:
-    """Three nodes that have settled, and a topic of one partition."""
+    """Run three healthy nodes, with a single-partition topic."""
     with fresh_directory(root) as directory:
         nodes = {}
         members = [{"id": name, "host": "127.0.0.1", "raft_port": free_port()} for name in NAMES]
@@ -139,33 +138,21 @@ def cluster(root: Path) -> Iterator[Nodes]:
                 node.kill()
 
 
-# -- what is measured ---------------------------------------------------------------------------------------------------
-def measure_load(nodes: Nodes, seconds: float) -> None:
-    """On the leader, so that nothing is redirected."""
+def measure_fixed_rate(nodes: Nodes, rates: list[int], seconds: float) -> None:
+    """Measure latency at each fixed rate with ``ayder bench``, which counts from the time that a request was scheduled."""
     url = nodes.nodes[nodes.leader()].url
-    for connections in (1, 64, 256):
-        print(f"one record a request, {connections:>3} connections  {wrk.produce(url, connections=connections, seconds=seconds)}")
-    print(f"NDJSON of 1000, 8 connections           {wrk.ndjson(url, lines=1000, connections=8, seconds=seconds)}", flush=True)
-
-
-def measure_half(nodes: Nodes, seconds: float) -> None:
-    """64 connections that pause between requests, so that together they send half of what they could."""
-    url = nodes.nodes[nodes.leader()].url
-    peak = wrk.produce(url, connections=64, seconds=seconds)
-    period_ms = 64 / (peak.requests_per_s / 2) * 1000
-    delay_ms, seen = period_ms - peak.p50_ms / 2, peak
-    for part in (seconds / 3, seconds / 3, seconds):  # the pause is found by trying
-        seen = wrk.fire(
-            url, [TARGET], connections=64, seconds=part, METHOD="POST", BODY_LINE=wrk.VALUE, DELAY_MS=f"{delay_ms:.3f}"
-        )
-        delay_ms = max(0.0, delay_ms + period_ms - 64 / seen.requests_per_s * 1000)
-    ratio = seen.p99_ms / seen.p50_ms
-    share = seen.requests_per_s / peak.requests_per_s
-    print(f"at {share:.2f} of the peak, 64 connections       {seen}  p99 / p50 = {ratio:.1f}", flush=True)
+    for rate in rates:
+        command = [sys.executable, "-m", "ayder", "bench", "produce", "--request", "app", "-q", "-o", "json"]
+        command += ["--rate", str(rate), "--duration", f"{seconds:g}s"]
+        output = subprocess.check_output(command, env=os.environ | {"AYDER_URL": url, "AYDER_TOKEN": "dev"}, timeout=WAIT_S)
+        result = json.loads(output)
+        latency = "  ".join(f"{name} {result['latency_ms'][name]:.1f} ms" for name in ("p50", "p99", "p99.9"))
+        failed = f"  FAILED {result['failed']}" if result["failed"] else ""
+        print(f"{rate:>6,} requests/s offered, {result['records_per_s']:>6,} achieved  {latency}{failed}", flush=True)
 
 
 def measure_idle(nodes: Nodes, seconds: float) -> None:
-    """Nobody asks for anything."""
+    """Measure the CPU usage of idle nodes."""
     time.sleep(2)
     before, began = {name: node.cpu_s() for name, node in nodes.nodes.items()}, time.perf_counter()
     leader = nodes.leader()
@@ -173,11 +160,11 @@ def measure_idle(nodes: Nodes, seconds: float) -> None:
     took = time.perf_counter() - began
     shares = {name: 100 * (node.cpu_s() - before[name]) / took for name, node in nodes.nodes.items()}
     said = ", ".join(f"{share:.2f} %{' (leader)' if name == leader else ''}" for name, share in shares.items())
-    print(f"idle, processor time of each node: {said}", flush=True)
+    print(f"idle, CPU time of each node: {said}", flush=True)
 
 
 def measure_fail_over(nodes: Nodes, kills: int) -> None:
-    """From the SIGKILL to the first write acknowledged by another node; the killed one comes back each time."""
+    """Time SIGKILL of the leader to the next acknowledged write. The killed node is restarted each time."""
     times = []
     for _ in range(kills):
         leader = nodes.leader()
@@ -200,7 +187,7 @@ def measure_fail_over(nodes: Nodes, kills: int) -> None:
 
 
 def first_acknowledged(ports: list[int]) -> None:
-    """As a client that goes from node to node does. Raises ``RuntimeError``."""
+    """Try the nodes in rotation until one acknowledges a write."""
     deadline, turn = time.monotonic() + WAIT_S, 0
     while time.monotonic() < deadline:
         port, turn = ports[turn % len(ports)], turn + 1
@@ -217,7 +204,7 @@ def first_acknowledged(ports: list[int]) -> None:
 
 
 def measure_catch_up(nodes: Nodes, records: int, seconds: float) -> None:
-    """A follower dies at so many offsets and misses some seconds of 64 connections' writes, which do not stop."""
+    """Kill a follower of a large log under continuous load, restart it, and time its recovery."""
     leader = nodes.leader()
     node = nodes.nodes[leader]
     began = time.perf_counter()
@@ -244,16 +231,15 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--records", type=int, default=8_000_000)
-    parser.add_argument("--only", default="load,half,idle,failover,catchup")
+    parser.add_argument("--only", default="rate,idle,failover,catchup")
+    parser.add_argument("--rates", default="1000,5000,10000")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
     print(f"{interpreter_line()}\n{machine_line(options.data_root)}\nthree nodes, sync-majority, records of 64 bytes", flush=True)
     only = options.only.split(",")
     with cluster(options.data_root) as nodes:
-        if "load" in only:
-            measure_load(nodes, options.seconds)
-        if "half" in only:
-            measure_half(nodes, options.seconds)
+        if "rate" in only:
+            measure_fixed_rate(nodes, [int(rate) for rate in options.rates.split(",")], options.seconds)
         if "idle" in only:
             measure_idle(nodes, options.seconds)
         if "failover" in only:

@@ -1,7 +1,6 @@
-"""wrk, the load generator (Debian's package ``wrk``), and what it saw.
+"""Runs the wrk load generator and parses its results.
 
-Owns: the command line and the environment of ``load.lua``. Must not know: what a figure is for. wrk takes about half a
-processor for 50,000 requests/s, on the same machine as the node: figures are of both together.
+wrk needs about half a CPU for 50,000 requests per second, and shares the machine with the node.
 """
 
 from __future__ import annotations
@@ -9,6 +8,7 @@ from __future__ import annotations
 import json
 import math
 import os
+import random
 import subprocess
 import tempfile
 from collections.abc import Sequence
@@ -16,12 +16,16 @@ from pathlib import Path
 
 import attrs
 
-__all__ = ["Seen", "consume", "fire", "ndjson", "produce", "queue", "start"]
+__all__ = ["Seen", "consume", "fire", "ndjson", "produce", "produce_app", "queue", "start"]
 
 LUA = Path(__file__).with_name("load.lua")
 QUEUE_LUA = Path(__file__).with_name("queue.lua")
 VALUE = "x" * 64
 LINE = '{"v":"' + "x" * 56 + '"}'
+APP = "library,sizes,request_id,traceparent,key"
+"""The ``FEATURES`` of a typical application's produce request."""
+APP_HEADERS = "library,request_id,traceparent"
+"""The ``FEATURES`` of a typical application's other requests."""
 
 
 @attrs.frozen
@@ -35,6 +39,7 @@ class Seen:
     max_ms: float
     mb_per_s: float
     failed: int
+    requests: int = 0
 
     def __str__(self) -> str:
         unit = "/s" if self.records_per_s == self.requests_per_s else "records/s"
@@ -44,7 +49,7 @@ class Seen:
 
 
 class Run:
-    """wrk while it runs."""
+    """A running wrk process."""
 
     def __init__(
         self, url: str, targets: Sequence[str], connections: int, seconds: float, environment: dict[str, str], script: Path = LUA
@@ -53,11 +58,10 @@ class Run:
             file.write("\n".join(targets) + "\n")
         self._targets = Path(file.name)
         self._limit_s = seconds + 30
-        environment = os.environ | environment | {"TARGETS": file.name}
         words = ["wrk", "-t1", f"-c{connections}", f"-d{math.ceil(seconds)}s", "--timeout", "10s", "-s", str(script), url]
         self._process = subprocess.Popen(
             words,
-            env=os.environ | environment | {"TARGETS": file.name},
+            env=os.environ | environment | {"TARGETS": file.name, "SEED": str(random.getrandbits(31))},
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
@@ -77,12 +81,12 @@ class Run:
 
 
 def start(url: str, targets: Sequence[str], *, connections: int, seconds: float, **environment: object) -> Run:
-    """Begin to send ``targets`` in turn; ``environment`` in capitals as ``load.lua`` says."""
+    """Start sending ``targets`` in rotation. ``environment`` holds the settings of ``load.lua``."""
     return Run(url, targets, connections, seconds, {name: str(value) for name, value in environment.items()})
 
 
 def fire(url: str, targets: Sequence[str], *, connections: int, seconds: float, **environment: object) -> Seen:
-    """The same, to its end."""
+    """Like ``start``, but wait for the result."""
     return start(url, targets, connections=connections, seconds=seconds, **environment).result()
 
 
@@ -96,13 +100,26 @@ def queue(url: str, path: str, *, limit: int, connections: int, seconds: float, 
 
 
 def produce(url: str, *, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:
-    """One record of 64 bytes a request."""
+    """Produce one 64-byte record per minimal request."""
     target = f"/broker/topics/{topic}/produce?partition={partition}"
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=VALUE)
 
 
+def produce_app(url: str, *, connections: int, seconds: float) -> Seen:
+    """Produce one record per request, as a typical application does."""
+    return fire(
+        url,
+        ["/broker/topics/bench/produce"],
+        connections=connections,
+        seconds=seconds,
+        METHOD="POST",
+        FEATURES=APP,
+        BODY_LINE=VALUE,
+    )
+
+
 def ndjson(url: str, *, lines: int, connections: int, seconds: float, topic: str = "bench", partition: int = 0) -> Seen:
-    """``lines`` records of 64 bytes a request."""
+    """Produce ``lines`` 64-byte records per request."""
     target = f"/broker/topics/{topic}/produce-ndjson?partition={partition}"
     body = {"BODY_LINE": LINE, "LINES": lines, "PER_REQUEST": lines}
     return fire(url, [target], connections=connections, seconds=seconds, METHOD="POST", **body)

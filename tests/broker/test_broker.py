@@ -1,4 +1,4 @@
-"""What gathers, what is on its way and who waits for it: order, exactly one answer each, and the account of bytes."""
+"""Pending and in-flight blocks: ordering, exactly one result per waiter, and accounting of queued bytes."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ from ayder.config.loading import load_config
 from ayder.model.commands import BLOCK_HEADER_BYTES, CreateTopic, DeleteTopic, Retention
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import Record
 from ayder.model.runs import KEYS, Run, encode_values
 from ayder.raft.driver import Driver
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
@@ -26,7 +25,7 @@ NO_ROOM = AyderError(ErrorCode.STORAGE_FULL, "full")
 
 
 def broker_by_hand(**settings_: int) -> Broker:
-    """A broker whose driver is ready and does nothing: the test takes blocks and applies them. Topic ``t`` of 2 partitions."""
+    """A broker with a ready but inactive driver; the test takes and applies blocks. Topic ``t`` has two partitions."""
     flags = {"storage.log": "memory", **{f"raft.{name}": str(value) for name, value in settings_.items()}}
     store = MemoryLogStore(MemoryDisk(), MemoryOptions())
     broker = Broker(config=load_config(flags, {}, None), store=store)
@@ -57,7 +56,7 @@ def write(broker: Broker) -> None:
 
 
 class Queue(RuleBasedStateMachine):
-    """Any order of producing, taking, applying, refusing and giving up."""
+    """Produces, proposes, applies, rejects and times out in any order."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -65,7 +64,7 @@ class Queue(RuleBasedStateMachine):
         self.now_ns = 0
         self.taken: LogEntry | None = None
         self.asked: list[tuple[int, list[bytes], list[Waiter]]] = []
-        """Partition, values, waiter of each, in the order they were handed in."""
+        """The partition, values and waiter of each request, in submission order."""
         self.waiters: list[Waiter] = []
         self.fresh = 0
 
@@ -86,21 +85,10 @@ class Queue(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, 1), wait_ns=st.integers(1, 9))
     def keyed(self, number: int, wait_ns: int) -> None:
-        """It joins bare values in one run."""
+        """A record with a key shares a run with value-only records."""
         (value,) = self.values(1)
         waiter = self.waiter(wait_ns)
-        self.broker.produce_record(self.broker.topic("t"), number, Record(value, b"k" + value, b""), waiter)
-        self.asked.append((number, [value], [waiter]))
-
-    @rule(number=st.integers(0, 1), wait_ns=st.integers(1, 9))
-    def value_without_asking(self, number: int, wait_ns: int) -> None:
-        """As a client does that repeats a request."""
-        (value,) = self.values(1)
-        waiter, runs, uid = self.waiter(wait_ns), self.broker.proposals.open_runs, 1 << 16 | number
-        run = runs.get(uid)
-        if run is None or run.block.size_bytes + len(value) > run.most_bytes:
-            run = runs[uid] = self.broker.proposals.open_run(1, number, len(value))
-        run.add(value, waiter)
+        self.broker.produce_value(self.broker.topic("t"), number, value, waiter, b"k" + value)
         self.asked.append((number, [value], [waiter]))
 
     @rule(number=st.integers(0, 1), count=st.integers(1, 3), wait_ns=st.integers(1, 9))
@@ -179,21 +167,21 @@ Queue.TestCase.settings = drawn(100, stateful_step_count=50)
 TestQueue = Queue.TestCase
 
 
-def test_records_that_gathered_are_one_run() -> None:
+def test_batched_records_form_one_run() -> None:
     broker = broker_by_hand()
     waiters = [Waiter() for _ in range(100)]
     for n, waiter in enumerate(waiters):
         if n % 3:
             broker.produce_value(broker.topic("t"), 0, b"%d" % n, waiter)
         else:
-            broker.produce_record(broker.topic("t"), 0, Record(b"%d" % n, b"key", b""), waiter)
+            broker.produce_value(broker.topic("t"), 0, b"%d" % n, waiter, b"key")
     write(broker)
     assert [waiter.told for waiter in waiters] == [[(n, 1, 2, False)] for n in range(100)]
     (read,) = broker.store.read_runs(1 << 16, 0, max_records=1000, max_bytes=10**6)
     assert read.entry.count == 100
 
 
-def test_overload_is_refused_and_leaves_no_trace() -> None:
+def test_overload_is_rejected_without_side_effects() -> None:
     broker = broker_by_hand(max_queued_bytes=8 << 20)
     refused = Waiter()
     for _ in range(7):
@@ -207,7 +195,7 @@ def test_overload_is_refused_and_leaves_no_trace() -> None:
     assert broker.topic("t").partitions[0].next_offset == 7
 
 
-def test_a_block_closes_at_its_size_and_one_larger_record_is_a_block_alone() -> None:
+def test_a_block_closes_at_its_size_limit_and_a_larger_record_gets_its_own_block() -> None:
     broker = broker_by_hand(max_block_bytes=64 << 10)
     for size in (30_000, 30_000, 30_000, 200_000, 10):
         broker.produce_value(broker.topic("t"), 0, bytes(size), Waiter())
@@ -218,7 +206,53 @@ def test_a_block_closes_at_its_size_and_one_larger_record_is_a_block_alone() -> 
     assert sizes == [6, 3, 20, 0]
 
 
-def test_the_gathered_size_is_that_of_the_block() -> None:
+def test_small_records_and_runs_stop_at_the_queue_limit() -> None:
+    broker = broker_by_hand(max_queued_bytes=8 << 20)
+    topic, run = broker.topic("t"), encode_values(1, 0, [bytes(1000)], producer=b"d" * 17)
+    broker.produce_value(topic, 0, bytes((8 << 20) - 50_000), Waiter())
+
+    def fill() -> None:
+        for _ in range(50):
+            broker.produce_run(1 << 16, run, Waiter())
+            broker.produce_value(topic, 1, bytes(1000), Waiter(), b"key")
+
+    with pytest.raises(AyderError) as caught:
+        fill()
+    assert caught.value.code is ErrorCode.OVERLOADED
+    assert (8 << 20) - 2000 < broker.proposals.queued_bytes <= 8 << 20
+
+
+def test_an_open_block_takes_no_records_once_the_node_is_stopping() -> None:
+    broker = broker_by_hand()
+    broker.produce_value(broker.topic("t"), 0, b"admitted", Waiter())
+    broker.begin_stop()
+    with pytest.raises(AyderError, match="stopping"):
+        broker.produce_value(broker.topic("t"), 0, b"late", Waiter())
+    with pytest.raises(AyderError, match="stopping"):
+        broker.produce_run(1 << 16, encode_values(1, 0, [b"late"]), Waiter())
+
+
+def test_a_record_does_not_overtake_a_command_that_started_a_new_block() -> None:
+    broker = broker_by_hand(max_block_bytes=64 << 10)
+    topic, late = broker.topic("t"), Waiter()
+    broker.produce_value(topic, 0, bytes(30_000), Waiter())
+    broker.proposals.admit(40_000).add_command(DeleteTopic("t"), Waiter())
+    broker.produce_value(topic, 0, b"late", late)
+    write(broker)
+    assert late.told == [ErrorCode.TOPIC_NOT_FOUND]
+
+
+def test_no_record_joins_a_block_that_failed_on_a_full_disk() -> None:
+    broker = broker_by_hand()
+    first = Waiter()
+    broker.produce_value(broker.topic("t"), 0, b"first", first)
+    vars(broker.driver).update(alone=False, refuse_until_ns=1 << 62)
+    assert take(broker) is None and first.told == [ErrorCode.STORAGE_FULL]
+    with pytest.raises(AyderError, match="disk is full"):
+        broker.produce_value(broker.topic("t"), 0, b"second", Waiter())
+
+
+def test_the_estimated_size_matches_the_encoded_block() -> None:
     block = PendingBlock()
     block.add_value(1, 0, b"abc", Waiter())
     block.add_value(1, 0, b"", Waiter())
@@ -230,7 +264,7 @@ def test_the_gathered_size_is_that_of_the_block() -> None:
     assert PendingBlock().size_bytes == BLOCK_HEADER_BYTES == len(PendingBlock().encode())
 
 
-def test_records_for_a_topic_deleted_meanwhile_are_refused_and_its_successor_takes_none() -> None:
+def test_records_for_a_deleted_topic_are_rejected_even_if_it_is_recreated() -> None:
     broker = broker_by_hand()
     topic = broker.topic("t")
     early, late = Waiter(), Waiter()

@@ -1,4 +1,4 @@
-"""The tests of queues notice when a rule is broken: each rule is broken here, on purpose, and a test against the model fails."""
+"""Mutation tests for queues: each mutant breaks one rule, and a model-based test must then fail."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from hypothesis.stateful import run_state_machine_as_test
 
 from ayder.broker.queues import shelf
 from ayder.broker.state import ledger, queues
-from ayder.broker.state.ledger import Ledger
+from ayder.broker.state.ledger import InFlightRecords
 from tests.broker import test_queue_shelf, test_queue_state
 from tests.support.drawn import drawn
 
@@ -19,21 +19,21 @@ Patch = Callable[[pytest.MonkeyPatch], None]
 
 
 def replaced(owner: Any, name: str, make: Callable[[Any], Any]) -> Patch:
-    """Put what ``make`` makes of a function in its place."""
+    """Return a patch that replaces a function with ``make(function)``."""
     return lambda patch: patch.setattr(owner, name, make(getattr(owner, name)))
 
 
 def in_state(name: str, make: Callable[[Any], Any]) -> Patch:
-    return replaced(Ledger, name, make)
+    return replaced(InFlightRecords, name, make)
 
 
-def in_shelf(name: str, make: Callable[[Any], Any]) -> Patch:
-    return replaced(shelf.Shelf, name, make)
+def in_shared_partition(name: str, make: Callable[[Any], Any]) -> Patch:
+    return replaced(shelf.SharedPartition, name, make)
 
 
 STATE = {
     "a late worker is not recognised": in_state("held", lambda _real: lambda self, first, count, _lease: bool(count)),
-    "a record with a worker can be taken away": in_state(
+    "a leased record can be leased again": in_state(
         "lease_again", lambda real: lambda self, first, count, now, until, lease: real(self, first, count, 1 << 60, until, lease)
     ),
     "a receipt of one record is not compared": in_state(
@@ -45,21 +45,25 @@ STATE = {
     "a whole lease is not compared": in_state(
         "finish_all", lambda real: lambda self, first, leases: bool(self.size) and (self.finish(first, len(leases)), True)[1]
     ),
-    "records behind one that went back stay with their worker": in_state("end_leases", lambda _real: lambda self, _offset: None),
+    "records after a nacked one stay leased": in_state("end_leases", lambda _real: lambda self, _offset: None),
     "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.chunks[:]),
-    "the committed offset runs ahead": replaced(ledger.Ledger, "floor", lambda _real: property(lambda self: self.frontier)),
+    "the committed offset runs ahead": replaced(
+        ledger.InFlightRecords, "floor", lambda _real: property(lambda self: self.frontier)
+    ),
     "retention forgets to count": in_state("trim", lambda real: lambda self, log_start: real(self, log_start) * 0),
     "plain commits do not wait for workers": in_state("busy", lambda _real: lambda self, _now: False),
-    "the first backoff is for all": replaced(queues, "BACKOFF_MS", lambda _real: -2),
+    "the configured backoff is ignored": replaced(queues, "BACKOFF_MS", lambda _real: -2),
 }
-SHELF = {
-    "keys are not looked at": in_shelf("_enqueue", lambda _real: lambda self, _key, _offset: True),
-    "the next of a key is forgotten": in_shelf("_dequeue", lambda _real: lambda self, _key, _offset: None),
-    "a record is promised twice": in_shelf(
-        "_make_ready", lambda real: lambda self, first, count: (self._spoken_for.clear(), real(self, first, count))[1]
+SHARED_PARTITION = {
+    "keys are ignored": in_shared_partition("_enqueue", lambda _real: lambda self, _key, _offset: True),
+    "the next of a key is forgotten": in_shared_partition("_dequeue", lambda _real: lambda self, _key, _offset: None),
+    "a record is reserved twice": in_shared_partition(
+        "_make_ready", lambda real: lambda self, first, count: (self._reserved.clear(), real(self, first, count))[1]
     ),
-    "what waits is forgotten": in_shelf("waits", lambda _real: lambda self, _first, _count, _until: None),
-    "a new leader looks at nothing": in_shelf("look_on", lambda _real: lambda self: setattr(self, "is_complete", True)),
+    "waiting records are lost": in_shared_partition("waits", lambda _real: lambda self, _first, _count, _until: None),
+    "a new leader skips its scan": in_shared_partition(
+        "scan_more", lambda _real: lambda self: setattr(self, "is_complete", True)
+    ),
 }
 
 
@@ -68,13 +72,13 @@ SHELF = {
     ("machine", "patch"),
     [
         *(pytest.param(test_queue_state.Machine, patch, id=name) for name, patch in STATE.items()),
-        *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHELF.items()),
+        *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
     ],
 )
-def test_a_broken_rule_is_noticed(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ledger, "CHUNK_RECORDS", 8)
     monkeypatch.setattr(ledger, "_SPARSE_RECORDS", 3)
     patch(monkeypatch)
     quick = settings(drawn(3000, stateful_step_count=50), phases=[Phase.generate], database=None, report_multiple_bugs=False)
-    with pytest.raises(Exception, match=r"(?s).*"):  # what fails first depends on the mistake
+    with pytest.raises(Exception, match=r"(?s).*"):  # the first failure depends on the mutant
         run_state_machine_as_test(machine, settings=quick)

@@ -1,4 +1,4 @@
-"""Transactions against a serial model: it is as if one request came after the other, also after any restart."""
+"""Transactions are serialisable: their results match a serial model, including after restarts."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 from ayder.broker.broker import Broker
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, KeyChange, Operation, Settle
 from ayder.broker.state.machine import StateMachine
-from ayder.broker.state.queues import StepsTaken
+from ayder.broker.state.queues import OpsApplied
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.config.loading import load_config
 from ayder.kv.commands import ANY_VERSION, KvDecided, KvDeleted, KvStored, encode_delete, encode_put, namespace_prefix, stored_key
@@ -27,7 +27,7 @@ from ayder.kv.transactions import NO_USE
 from ayder.model.commands import (
     KV_DELETE,
     KV_PUT,
-    QUEUE_STEPS,
+    QUEUE_OPS,
     CommitOffset,
     CommitOffsets,
     CreateTopic,
@@ -39,9 +39,9 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, Step, StepKind, encode_step
+from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
-from ayder.model.runs import encode_records
+from ayder.model.runs import encode_records, encode_values
 from ayder.raft.driver import Driver
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 from tests.broker.model import Sink
@@ -54,7 +54,7 @@ GROUPS = ("g", "h")
 
 
 class Told:
-    """A waiter that hands on what it is told. Implements ``ResultWaiter`` and ``AppendWaiter``."""
+    """A waiter that forwards its result to a callback. Implements ``ResultWaiter`` and ``AppendWaiter``."""
 
     early = False
 
@@ -92,7 +92,7 @@ class Node:
             self.broker.proposals.added(block)
 
     def propose(self) -> bool:
-        """Have the next block become an entry; False if there is none to take."""
+        """Turn the next block into an entry. Return False if there is none."""
         payload = self.broker.proposals.take_block()
         if payload is None:
             return False
@@ -138,7 +138,7 @@ def commit(uid: int, group: str, offset: int, expected: int = ANY) -> Commit:
 # -- the model ----------------------------------------------------------------------------------------------------
 @attrs.define
 class Model:
-    """One request after the other, in dictionaries."""
+    """Executes requests serially, using dictionaries."""
 
     ends: dict[int, int] = attrs.field(factory=lambda: dict.fromkeys(UIDS, 0))
     committed: dict[tuple[str, int], int] = attrs.field(factory=dict)
@@ -147,9 +147,9 @@ class Model:
     held: dict[int, int] = attrs.field(factory=dict)
     """The leases of records of the queue, by offset in the first partition."""
     waiting: set[int] = attrs.field(factory=set)
-    """Those that were given back."""
+    """Offsets of the records that were nacked."""
     read: int = 0
-    """How many records of the queue were given out."""
+    """Number of queue records delivered so far."""
     leases: int = 0
     remembered: dict[bytes, tuple[bytes, object]] = attrs.field(factory=dict)
 
@@ -166,7 +166,7 @@ class Model:
         return self.revision
 
     def transact(self, wanted: Transaction) -> object:
-        """What must be answered: ``("refused", number)``, the code of an error, or the results."""
+        """Return the expected result: ``("refused", number)``, an error code, or the operations' results."""
         identity, digest = wanted.use.identity, wanted.use.digest
         if identity in self.remembered:
             first_digest, first = self.remembered[identity]
@@ -180,7 +180,7 @@ class Model:
         return answer
 
     def lease(self, offset: int) -> int:
-        """The number of the lease, 0 where the record is not free."""
+        """Return the lease number, or 0 if the record is not available."""
         is_next = offset == self.read < self.ends[UIDS[0]]
         if not is_next and offset not in self.waiting:
             return 0
@@ -208,7 +208,7 @@ class Model:
                 if self.held.get(offset) != lease:
                     return ("refused", number)
                 del self.held[offset]
-                self.waiting |= {offset} if one.kind is StepKind.NACK else set()
+                self.waiting |= {offset} if one.kind is QueueOpKind.NACK else set()
             else:
                 assert isinstance(one, Commit)
                 place = (one.command.group, one.command.topic_id << 16 | one.command.partition)
@@ -220,13 +220,13 @@ class Model:
 
 
 def answered(wanted: Transaction, result: object) -> object:
-    """An answer in the words of the model."""
+    """Convert a result to the model's representation."""
     if isinstance(result, AyderError):
         return result.code.wire
     assert isinstance(result, KvDecided)
     outcome = decode_outcome(result.outcome)
     if outcome.error is not None:
-        return ("refused", outcome.error.facts["operation"])
+        return ("refused", outcome.error.details["operation"])
     offsets, versions = iter(outcome.offsets), iter(result.versions)
     return [
         next(offsets)[1] if isinstance(one, Append) else next(versions)
@@ -236,11 +236,11 @@ def answered(wanted: Transaction, result: object) -> object:
 
 
 near = st.sampled_from([None, None, 0, 0, 0, 1, -1])
-"""No condition, the right one, one that is a little wrong."""
+"""Choose no condition, a correct one, or one that is slightly wrong."""
 
 
 class Serial(RuleBasedStateMachine):
-    """Transactions and single calls, many at a time; entries in flight; flushes and checkpoints at different entries."""
+    """Concurrent transactions and single requests, with entries in flight and flushes and checkpoints at varying indexes."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -257,7 +257,7 @@ class Serial(RuleBasedStateMachine):
         return self.node.broker.state
 
     def expect(self, wanted: object) -> Callable[[Any], None]:
-        """Tell the model of a single call at the moment when its answer comes, and compare."""
+        """Apply a single request to the model when its result arrives, and compare the two."""
         self.waiting += 1
 
         def tell(result: Any) -> None:
@@ -274,7 +274,7 @@ class Serial(RuleBasedStateMachine):
             max_size=2,
             unique_by=lambda one: one[:2],
         ),
-        settled=st.dictionaries(st.integers(0, 3), st.sampled_from([StepKind.ACK, StepKind.NACK]), max_size=2),
+        settled=st.dictionaries(st.integers(0, 3), st.sampled_from([QueueOpKind.ACK, QueueOpKind.NACK]), max_size=2),
         key=st.sampled_from([b"", b"", b"k1", b"k2"]),
         order=st.randoms(use_true_random=False),
     )
@@ -325,7 +325,8 @@ class Serial(RuleBasedStateMachine):
             self.model.ends[uid] += count
             return self.model.ends[uid] - count, count
 
-        self.node.broker.produce_records(topic, number, [Record(b"v")] * count, Told(self.expect(appended)))
+        run = encode_values(topic.topic_id, number, [b"v"] * count)
+        self.node.broker.produce_run(topic.partitions[number].uid, run, Told(self.expect(appended)))
 
     @rule(key=st.sampled_from(KEYS), puts=st.booleans())
     def change_key(self, key: bytes, puts: bool) -> None:
@@ -349,8 +350,8 @@ class Serial(RuleBasedStateMachine):
     @rule(offset=st.integers(0, 3))
     def lease(self, offset: int) -> None:
         body = QUEUE_HEAD.pack(self.state.queues.by_name[1, "q"].queue_id)
-        body += encode_step(Step(StepKind.LEASE, 0, offset, 1, 0, 1 << 40))
-        self.node.broker.submit(QUEUE_STEPS, body, Told(self.expect(lambda: StepsTaken([self.model.lease(offset)]))))
+        body += encode_op(QueueOp(QueueOpKind.LEASE, 0, offset, 1, 0, 1 << 40))
+        self.node.broker.submit(QUEUE_OPS, body, Told(self.expect(lambda: OpsApplied([self.model.lease(offset)]))))
 
     @rule()
     def propose(self) -> None:
@@ -381,21 +382,21 @@ class Serial(RuleBasedStateMachine):
                 self._restart(index, image, backend)
 
     def _restart(self, index: int, image: bytes, backend: MemoryKv) -> None:
-        """The state from a checkpoint, the keys from a store that stands elsewhere."""
+        """Restore the state from a checkpoint, with a KV store that is at a different log index."""
         again = StateMachine(Sink(), KvStateMachine(copy.deepcopy(backend)))
         again.restore(image)
         for entry in self.node.entries[again.kv.applied_index : index]:
             again.kv.replay(entry)
         for entry in self.node.entries[index:]:
             again.apply(entry, NOWHERE)
-        assert (again.capture(), again.kv.facts) == (self.state.capture(), self.state.kv.facts)
+        assert (again.capture(), again.kv.stats) == (self.state.capture(), self.state.kv.stats)
 
 
 TestSerial = Serial.TestCase
 TestSerial.settings = drawn(100, stateful_step_count=40)
 
 
-# -- when they are judged -----------------------------------------------------------------------------------------
+# -- when transactions are evaluated ------------------------------------------------------------------------------
 def test_a_transaction_waits_until_everything_before_it_is_applied() -> None:
     node, told = Node(), list[Any]()
     topic = node.broker.state.catalogue.by_name["t"]
@@ -425,7 +426,7 @@ def test_transactions_and_other_writes_take_turns() -> None:
     assert order == ["transaction", "value", "value", "transaction", "transaction"]
 
 
-def test_those_that_do_not_touch_each_other_share_a_block() -> None:
+def test_transactions_that_do_not_conflict_share_a_block() -> None:
     node, told = Node(), list[Any]()
     for key in KEYS:
         node.broker.proposals.transact(transaction(Append(UIDS[0], 0, None), put(key, 0), waiter=Told(told.append)))
@@ -438,7 +439,7 @@ def test_those_that_do_not_touch_each_other_share_a_block() -> None:
 
 
 @pytest.mark.parametrize("ends_by", ["leadership", "full disk", "deadline"])
-def test_a_transaction_that_was_not_judged_did_not_happen(ends_by: str) -> None:
+def test_a_transaction_that_was_not_evaluated_has_no_effect(ends_by: str) -> None:
     node, told = Node(), list[Any]()
     node.broker.produce_value(node.broker.state.catalogue.by_name["t"], 0, b"v", Told(lambda _: None))
     node.propose()
@@ -459,14 +460,14 @@ def test_a_transaction_that_was_not_judged_did_not_happen(ends_by: str) -> None:
     assert not node.broker.state.kv.revision and len(told) == 1
 
 
-def test_a_topic_that_is_deleted_meanwhile_refuses_everything() -> None:
+def test_a_concurrent_topic_deletion_rejects_the_whole_transaction() -> None:
     node, told = Node(), list[Any]()
     node.command(DeleteTopic("t"))
     node.propose()
     node.broker.proposals.transact(transaction(put(KEYS[0]), Append(UIDS[0], 0, None), waiter=Told(told.append)))
     node.write()
     error = decode_outcome(told[0].outcome).error
-    assert error is not None and (error.code, error.facts["operation"]) == (ErrorCode.TOPIC_NOT_FOUND, 1)
+    assert error is not None and (error.code, error.details["operation"]) == (ErrorCode.TOPIC_NOT_FOUND, 1)
     assert not node.broker.state.kv.revision
 
 
@@ -481,7 +482,7 @@ def test_a_key_has_expired_at_the_time_of_the_entry() -> None:
         assert (decode_outcome(told[-1].outcome).error is not None) == refused
 
 
-def test_remembered_keys_are_forgotten_by_the_bounds_of_the_window() -> None:
+def test_idempotency_keys_expire_at_the_bounds_of_the_window() -> None:
     node, told = Node(), list[Any]()
 
     def again(number: int) -> bool:

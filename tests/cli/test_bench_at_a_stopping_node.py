@@ -1,4 +1,4 @@
-"""``ayder bench`` while a node stops: behind an answer that ends its connection it opens another one, and loses no request."""
+"""``ayder bench`` reconnects after a response that closes the connection, and loses no request."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ REQUESTS = 20
 
 
 def answer_once_a_connection(listener: socket.socket) -> None:
-    """Closes each connection behind its first answer, as a node does that stops."""
+    """Closes each connection after its first response, like a node that is shutting down."""
     for _ in range(REQUESTS):
         with listener.accept()[0] as peer:
             received = b""
@@ -22,12 +22,12 @@ def answer_once_a_connection(listener: socket.socket) -> None:
             peer.sendall(b"HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 2\r\n\r\n{}")
 
 
-def test_no_request_is_sent_on_a_connection_that_the_node_ends() -> None:
+def test_no_request_is_sent_on_a_connection_that_the_node_closes() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         server = threading.Thread(target=answer_once_a_connection, args=(listener,))
         server.start()
         url = f"http://127.0.0.1:{listener.getsockname()[1]}"
-        load = Load(ProduceJob("t", 1, NumberedRecords(16, 1), None, most=REQUESTS), lambda: url, "", 1)
+        load = Load(ProduceJob("t", 1, NumberedRecords(16, 1), None, limit=REQUESTS), lambda: url, "", 1)
         load.run(60.0, None)
         server.join(30)
     assert load.statuses == {200: REQUESTS}

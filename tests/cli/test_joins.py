@@ -1,4 +1,4 @@
-"""Joins in a line of text: what is asked, and what is printed."""
+"""One-line joins: the request body and the printed output."""
 
 from __future__ import annotations
 
@@ -28,11 +28,11 @@ def facts(text: str) -> tuple[Any, ...]:
         ("a join a.eu on a.x = a.eu.y select a.eu.m, a.n", ("a", "a.eu", "x", "y", "inner", ["n"], ["m"])),
     ],
 )
-def test_joins(text: str, expected: tuple[Any, ...]) -> None:
+def test_join_syntax(text: str, expected: tuple[Any, ...]) -> None:
     assert is_join(text) and facts(text) == expected
 
 
-def test_the_time_between_two_records_and_the_number_of_rows() -> None:
+def test_within_and_limit_clauses() -> None:
     free, bound = parse_join("a join b on x = y select a.n"), parse_join("a join b on x = y within 1h select a.n limit 7")
     assert (free.body["window"]["size_ms"], free.limit) == (10 * 366 * 86_400_000, None)
     assert (bound.body["window"]["size_ms"], bound.limit) == (3_600_000, 7)
@@ -41,27 +41,27 @@ def test_the_time_between_two_records_and_the_number_of_rows() -> None:
 @pytest.mark.parametrize(
     ("text", "says"),
     [
-        ("a join b", "a join is written as"),
-        ("a join b on x = y where n > 3 select a.n", "a join is written as"),
-        ("a join b on x = y", "say which fields are shown"),
-        ("a join b on x = y select n", "say which fields are shown"),
-        ("a join b on a.x = a.y select a.n", "both fields behind `on` are of a"),
-        ("a join a on x = y select a.n", "joined with itself"),
-        ("a join b on x = y within soon select a.n", "no duration"),
+        ("a join b", "invalid join; write it like"),
+        ("a join b on x = y where n > 3 select a.n", "invalid join; write it like"),
+        ("a join b on x = y", "a join must select fields"),
+        ("a join b on x = y select n", "a join must select fields"),
+        ("a join b on a.x = a.y select a.n", "both fields after `on` belong to a"),
+        ("a join a on x = y select a.n", "joining a topic with itself"),
+        ("a join b on x = y within soon select a.n", "not a duration"),
     ],
 )
-def test_mistakes(text: str, says: str) -> None:
+def test_invalid_joins_are_explained(text: str, says: str) -> None:
     with pytest.raises(ValueError, match=says):
         parse_join(text)
 
 
 @pytest.mark.parametrize("text", ["orders", "orders where join = 3", "select a from join", "join where n > 3", "joins join_ b"])
-def test_other_queries(text: str) -> None:
+def test_other_queries_are_not_taken_for_joins(text: str) -> None:
     assert not is_join(text)
 
 
 @pytest.mark.usefixtures("node")
-def test_rows_name_their_topics(cli: Cli) -> None:
+def test_rows_are_keyed_by_topic(cli: Cli) -> None:
     cli("produce", "bought", "-p", "0", '{"who":1,"total":2.50}', '{"who":2,"total":3}')
     cli("produce", "buyers", '{"id":1,"name":"Ann"}')
     join = "bought left join buyers on who = id select bought.total, buyers.name"

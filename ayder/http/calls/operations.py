@@ -21,7 +21,7 @@ import trio
 
 from ayder.broker.queues.facts import sample as sample_queues
 from ayder.broker.state.topics import Topic
-from ayder.http.context import Context, demand_ready
+from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.params import decode_json
 from ayder.http.router import Route, Scope
@@ -139,7 +139,7 @@ def _peers(context: Context) -> dict[str, PeerSample]:
     consensus = context.broker.driver.consensus
     progress = {} if consensus.leadership is None else consensus.leadership.progress
     sampled = {}
-    for name, facts in context.node.peer_facts().items():
+    for name, facts in context.node.peer_status().items():
         match = progress[name].match_index if name in progress else None
         sampled[name] = PeerSample(
             facts.connected,
@@ -221,7 +221,7 @@ async def _sample(context: Context) -> Sample:
     sample.gauges["ayder_scrub_last_pass_seconds"] = scrubber.last_pass_ms / 1000
     sample.gauges["ayder_scrub_damaged_files"] = len(scrubber.damages)
     sample.counters |= {"ayder_scrub_bytes": scrubber.bytes_read, "ayder_scrub_damages": scrubber.damages_found}
-    sample.gauges["ayder_kv_watchers"] = context.watchers.followers
+    sample.gauges["ayder_kv_watchers"] = context.watchers.subscribers
     sample.counters["ayder_schema_mismatches"] = context.schema_check.mismatches
     sample.counters["ayder_kv_changes_sent"] = context.watchers.changes_sent
     context.metrics.forget_topics(catalogue.by_id)
@@ -324,7 +324,7 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
 
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /admin/clock/confirm``: the wall clock is right, so the time during which the machine was off did pass."""
-    demand_ready(context)
+    require_ready(context)
     return json_response({"ok": True, "counted_ms": context.node.confirm_clock()}, headers=_NO_STORE)
 
 
@@ -345,9 +345,9 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
     """``GET /admin/backup``: takes a snapshot and streams it as an archive. One that breaks off has no end marker."""
 
     async def run() -> Response:
-        context.backups.demand_free()
+        context.backups.require_idle()
         taken = await context.backups.snapshot()
-        context.backups.demand_free()  # another backup may have begun during the snapshot
+        context.backups.require_idle()  # another backup may have begun during the snapshot
         named = b'attachment; filename="ayder-%d.tar"' % taken.index
         headers = (*_NO_STORE, (b"content-disposition", named), (b"x-accel-buffering", b"no"))
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)

@@ -9,14 +9,13 @@ Each operation is written as its own call takes it, and needs the scope of that 
 from __future__ import annotations
 
 import hashlib
-import time
 from collections.abc import Iterator, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
-from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Settle
+from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.http.awaiting import response_of
@@ -24,7 +23,7 @@ from ayder.http.calls.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.calls.commit import make_room
 from ayder.http.calls.receipts import WriteReceipt, ack_options
 from ayder.http.calls.transaction_plan import Plan, TransactionBody, begin
-from ayder.http.context import Context, demand_ready
+from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
 from ayder.http.long_work import run_first_steps, run_steps
 from ayder.http.messages import Answer, Request, Response, Work
@@ -36,7 +35,7 @@ from ayder.kv.idempotency import DIGEST_BYTES, Use
 from ayder.kv.transactions import NO_USE, first_outcome
 from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import StepKind
+from ayder.model.queue_steps import QueueOpKind
 
 __all__ = ["ROUTES", "TransactionBody"]
 
@@ -47,16 +46,16 @@ _encode = msgspec.json.Encoder().encode
 
 
 # -- the answer ---------------------------------------------------------------------------------------------------
+class _Summary(NamedTuple):
+    """The parts of a plan that the response needs. The plan itself is not kept, because it holds the records."""
+
+    has_idempotency_key: bool
+    operations: Sequence[Operation]
+    ttls_ms: Sequence[int]
+
+
 class _Receipt(WriteReceipt):
-    """The answer to a transaction. Implements ``ResultWaiter``."""
-
-    __slots__ = ("_keyed", "_operations", "_ttls_ms")
-
-    def __init__(self, context: Context, request: Request, plan: Plan) -> None:
-        super().__init__(context, ack_options(Query(request.query)), None, time.monotonic_ns())
-        self._keyed = bool(plan.idempotency_key)
-        self._operations = plan.operations
-        self._ttls_ms = plan.ttls_ms
+    """The response to a transaction. ``detail`` is a ``_Summary``. Implements ``ResultWaiter``."""
 
     def applied(self, result: Result, log_index: int) -> None:
         """See ``ResultWaiter``."""
@@ -64,21 +63,21 @@ class _Receipt(WriteReceipt):
         outcome = decode_outcome(result.outcome)
         error = outcome.error
         if error is not None:
-            if self._keyed:
-                error.facts["duplicate"] = result.duplicate
+            if self.detail.has_idempotency_key:
+                error.details["duplicate"] = result.duplicate
             self.resolve(error_response(error))
             return
-        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self._keyed else b""
+        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
         results = _encode(self._results(result, outcome.offsets))
-        facts = (results, self._context.claims.committed, log_index, tail)
+        facts = (results, self.context.claims.committed, log_index, tail)
         self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % facts, log_index)
 
     def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
         """What each operation did, in their order."""
         found = list[dict[str, object]]()
-        placed, changed = iter(offsets), iter(zip(result.versions, self._ttls_ms, strict=True))
-        now_ms = result.log_time_ms + self._context.broker.state.timestamps.correction_ms
-        for operation in self._operations:
+        placed, changed = iter(offsets), iter(zip(result.versions, self.detail.ttls_ms, strict=True))
+        now_ms = result.log_time_ms + self.context.broker.state.timestamps.correction_ms
+        for operation in self.detail.operations:
             if isinstance(operation, Append):
                 partition, offset = next(placed)
                 found.append({"partition": partition, "offset": offset})
@@ -89,7 +88,7 @@ class _Receipt(WriteReceipt):
                 else:
                     found.append({"deleted": version > 0, **({"revision": version} if version else {})})
             elif isinstance(operation, Settle):
-                word = "acked" if operation.kind is StepKind.ACK else "nacked"
+                word = "acked" if operation.kind is QueueOpKind.ACK else "nacked"
                 found.append({word: sum(count for _, _, count, _ in operation.held)})
             elif isinstance(operation, CommitAll):
                 found.append({"committed_cursor": operation.cursor})
@@ -102,7 +101,7 @@ class _Receipt(WriteReceipt):
 # -- the call -----------------------------------------------------------------------------------------------------
 def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """``POST /broker/transaction``."""
-    demand_ready(context)
+    require_ready(context)
     if len(request.body) > MAX_INLINE_BYTES:
         return Work(partial(_decode_large, context, request))
     body: TransactionBody = decode_json(_decode, request.body)
@@ -115,14 +114,14 @@ def transaction(context: Context, request: Request, _parameters: tuple[bytes, ..
 
 async def _decode_large(context: Context, request: Request) -> Response:
     body: TransactionBody = await decode_in_thread(_decode, request, context.config.topics.max_batch_records)
-    demand_ready(context)
+    require_ready(context)
     plan = begin(context, request, body)
     return await _read_rest(context, request, plan, plan.read(body.operations))
 
 
 async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iterator[int]) -> Response:
     await run_steps(steps)
-    demand_ready(context)
+    require_ready(context)
     return await response_of(_answer(context, request, plan))
 
 
@@ -149,14 +148,14 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use, room: tuple[CommitOffset, ...]) -> Response:
     """Do what must come before the first transaction, for a new group, or for values that a schema decides on."""
     broker = context.broker
-    for command in context.node.levels.demand(TRANSACTIONS_LEVEL):
+    for command in context.node.levels.require(TRANSACTIONS_LEVEL):
         await broker.execute(command)
     if room:
         await broker.execute(CommitOffsets(room))
     if not _is_known(context, use):
         await _check_values(context, plan)
         await plan.write_dead_letters()
-    demand_ready(context)
+    require_ready(context)
     return await response_of(_submit(context, request, plan, use))
 
 
@@ -172,7 +171,7 @@ async def _check_values(context: Context, plan: Plan) -> None:
                 await context.schema_check.check_all(topic.schema, values)
             except AyderError as error:
                 if error.code is ErrorCode.SCHEMA_MISMATCH:
-                    error.facts["operation"] = numbers[error.facts["record"]]
+                    error.details["operation"] = numbers[error.details["record"]]
                 raise
 
 
@@ -186,10 +185,11 @@ def _is_known(context: Context, use: Use) -> bool:
 
 def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     if (plan.key_bytes or use.identity) and not _is_known(context, use):
-        context.kv.check_room(plan.key_bytes)
+        context.kv.check_capacity(plan.key_bytes)
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
-    receipt = _Receipt(context, request, plan)
+    summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
+    receipt = _Receipt.start(context, ack_options(Query(request.query)), None, summary)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, receipt, size))
     return receipt
 

@@ -147,8 +147,8 @@ KvApi.changes = repeated
 
 CONDITIONS_SEE_THE_EXPIRED = """
 from ayder.kv.state_machine import KvStateMachine
-from ayder.kv.items import item_facts
-KvStateMachine._visible_version = staticmethod(lambda item, _now: 0 if item is None else item_facts(item)[0])
+from ayder.kv.items import item_metadata
+KvStateMachine._visible_version = staticmethod(lambda item, _now: 0 if item is None else item_metadata(item)[0])
 """
 
 
@@ -188,26 +188,26 @@ Broker.step = apart
 
 NO_FENCE = """
 import ayder.kv.state_machine, ayder.broker.state.streams as table
-judge = table.judge
+judge = table.check_fence
 
 def careless(fence, command):
     if fence is not None and type(command) is table.StreamStep:
         return True, fence._replace(seq=command.seq)
     return judge(fence, command)
 
-table.judge = ayder.kv.state_machine.judge = careless
+table.check_fence = ayder.kv.state_machine.check_fence = careless
 """
 
 REPLAYS = """
 from ayder.streams.continuous.runner import StreamRunner
-go_on = StreamRunner._go_to_progress
+go_on = StreamRunner._restore_offsets
 
 def a_little_back(self, inputs):
     go_on(self, inputs)
     for one in inputs:
         one.next_offset = max(0, one.next_offset - 5)
 
-StreamRunner._go_to_progress = a_little_back
+StreamRunner._restore_offsets = a_little_back
 """
 
 FORGETS = """

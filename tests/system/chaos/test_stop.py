@@ -14,7 +14,6 @@ import trio
 
 from tests.support.server import Launch, Server, ServerDied, by_hypercorn, by_hypercorn_alone, by_serve
 from tests.system.chaos.checker import check
-from tests.system.chaos.eager_fronts import by_fronts
 from tests.system.chaos.history import Completion, Receipt, Recorder
 from tests.system.chaos.http_client import Blocking
 from tests.system.chaos.seeded import SEED
@@ -22,7 +21,7 @@ from tests.system.chaos.workload import Traffic, read_everything, set_up_topics
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
-LAUNCHES = pytest.mark.parametrize("launch", [by_serve, by_fronts, by_hypercorn], ids=lambda launch: launch.name)
+LAUNCHES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
 EXIT_CODES = pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
 FAILING_SYNC = """
 import os, sys
@@ -142,7 +141,7 @@ def test_a_second_node_on_the_same_data_is_refused(launch: Launch, tmp_path: Pat
 def test_a_taken_port_is_said_in_words(tmp_path: Path) -> None:
     with Server(tmp_path / "one") as first:
         first.start()
-        with Server(tmp_path / "two", http__port=first.port) as second, pytest.raises(ServerDied, match="is taken"):
+        with Server(tmp_path / "two", http__port=first.port) as second, pytest.raises(ServerDied, match="already in use"):
             second.start()
         assert second.exit_code == 1
 

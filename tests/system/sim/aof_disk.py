@@ -21,7 +21,7 @@ from ayder.broker.broker import Broker, SegmentEnd
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.model.runs import Run
-from ayder.node.data_directory import load_checkpoint, logged_memberships, mend
+from ayder.node.data_directory import load_checkpoint, logged_memberships, reconcile_log
 from ayder.node.members import membership_at
 from ayder.raft.consensus import Ready
 from ayder.raft.disk_calls import placement
@@ -171,7 +171,7 @@ class AofDisk:
         if store.incarnation != self._incarnation and not self._alone:
             assert self.rotten or self._replaced, ("S-1: damaged by a crash alone", self.name, store.report)
             self._incarnation, self._replaced, self.rotten = store.incarnation, False, True
-            self._take_over()
+            self._adopt()
             return
         found = self._all_entries()
         for base, entries, state in self._allowed():
@@ -205,7 +205,7 @@ class AofDisk:
         for count in range(1, len(new) + 1):
             yield base, entries[: new[0].index - base[0] - 1] + new[:count], later or state
 
-    def _take_over(self) -> None:
+    def _adopt(self) -> None:
         """After damage: what is left is a log, of which nobody says that it is what was acknowledged."""
         store = self.index
         self.base = (store.first_index - 1, 0)
@@ -223,7 +223,7 @@ class AofDisk:
         """The way ``ayder.node.node`` goes at start: state from the newest checkpoint, configurations from the log behind it."""
         store, state = self.index, broker.state
         if store.damaged:
-            assert self._alive(lambda: mend(store, self._checkpoints)), ("no state goes with the log", self.name)
+            assert self._alive(lambda: reconcile_log(store, self._checkpoints)), ("no state goes with the log", self.name)
         checkpoint_index = load_checkpoint(state, store, self._checkpoints)
         self.checkpoints_used += bool(checkpoint_index)
         meta = SnapshotMeta(state.applied_index, state.applied_term, membership_at(state.membership, founders), state.log_time_ms)
@@ -288,12 +288,12 @@ class AofDisk:
         assert self._writing is None and snapshot is None, snapshot
         self._writing = Ready(entries, hard_state, repaired=repaired)
 
-    def sync(self, *, makes_room: bool = False) -> None:
+    def sync(self, *, frees_disk: bool = False) -> None:
         """Raises ``StorageFull`` (nothing was written), ``Crash`` (the store is poisoned)."""
         ready = self._writing
         assert ready is not None
         try:
-            placements = self._alive(lambda: self._append_or_use_the_ballast(ready, makes_room))
+            placements = self._alive(lambda: self._append_or_use_the_ballast(ready, frees_disk))
         except StorageFull:
             self._writing = None
             raise
@@ -318,13 +318,13 @@ class AofDisk:
             self.index.mark_repaired()
         return placements
 
-    def _append_or_use_the_ballast(self, ready: Ready, makes_room: bool) -> list[Placement]:
+    def _append_or_use_the_ballast(self, ready: Ready, frees_disk: bool) -> list[Placement]:
         """The rule of ``Driver._may_use_reserve``."""
         try:
             return self._append(ready)
         except StorageFull:
             only_ours = all(entry.kind is not EntryKind.BLOCK for entry in ready.entries)
-            if not (only_ours or makes_room) or not self.index.release_reserve():
+            if not (only_ours or frees_disk) or not self.index.release_reserve():
                 raise
             return self._append(ready)
 

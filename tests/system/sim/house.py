@@ -14,7 +14,7 @@ import attrs
 import trio
 
 from ayder.broker.eraser import Eraser
-from ayder.broker.levels import CommandLevels
+from ayder.broker.levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.timekeeping import Timekeeper
 from ayder.config.loading import load_config
@@ -94,12 +94,12 @@ class House:
         holder = stream_snapshots(broker, self.cleaner, disk.checkpoints, network, node.founders)
         assert holder is not None
         holder.companions.append(KvSnapshots(broker.config.kv, f"{disk.directory}/kv", disk.exports, self.flusher, disk.index))
-        loops = [self.cleaner._seal_loop(), self.flusher._mend_loop()]
+        loops = [self.cleaner._seal_loop(), self.flusher._replace_damaged_export_loop()]
         if world.knobs.collect:
             loops.append(self.cleaner._collect_loop())
         if world.knobs.erasures:
             self.eraser = Eraser(
-                broker, self.cleaner, CommandLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
+                broker, self.cleaner, FeatureLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
                 directory=disk.directory,
             )  # fmt: skip
             self.eraser.done_listeners.append(lambda: world.erasing_clients.done(node))

@@ -14,7 +14,7 @@ import ayder.kv.idempotency as kv_retries
 import ayder.node.data_directory as data_directory
 import ayder.storage.snapshots.install as snapshot_install
 from ayder.broker.timekeeping import Timekeeper
-from ayder.kv.backend import NO_FACTS, KvBatch, KvDamaged
+from ayder.kv.backend import EMPTY_STATS, KvBatch, KvDamaged
 from ayder.kv.expiry_loop import ExpiryLoop
 from ayder.kv.flusher import KvFlusher
 from ayder.kv.items import ChangeKind, encode_item
@@ -119,7 +119,7 @@ def _keep_checkpoints(store: Any, checkpoints: Any, exports: Sequence[int] = ())
     return _mend(_Whole(store), checkpoints, exports)
 
 
-_mend = data_directory.mend
+_mend = data_directory.reconcile_log
 
 
 class _Whole:
@@ -140,7 +140,7 @@ def rotten_export() -> None:
     store = SimLmdb(10)
     item = bytearray(encode_item(b"k", 1, 0, b"value"))
     item[-1] ^= 1
-    store.write(KvBatch({b"k": bytes(item)}, (), (), (), NO_FACTS))
+    store.write(KvBatch({b"k": bytes(item)}, (), (), (), EMPTY_STATS))
     with store.view() as view:
         try:
             found = list(vars(kv_flusher)["_Verified"](view).items())
@@ -159,7 +159,7 @@ def cut_segment() -> None:
         drop_after=lambda index: [stands.pop(at) for at in list(stands) if at > index],
         newest=lambda: max(stands.items(), default=None),
     )
-    assert vars(data_directory)["mend"](store, checkpoints) and not stands, ("S-4: records without an index", stands)
+    assert vars(data_directory)["reconcile_log"](store, checkpoints) and not stands, ("S-4: records without an index", stands)
 
 
 def mixed_set() -> None:
@@ -196,5 +196,9 @@ KEY_MUTANTS: tuple[Mutant, ...] = (
         ((snapshot_install, "_check_is_one_log", lambda *of_a_set: None),),
         directed="mixed_set",
     ),
-    Mutant("a cut segment stays covered by a checkpoint", ((data_directory, "mend", _keep_checkpoints),), directed="cut_segment"),
+    Mutant(
+        "a cut segment stays covered by a checkpoint",
+        ((data_directory, "reconcile_log", _keep_checkpoints),),
+        directed="cut_segment",
+    ),
 )

@@ -84,7 +84,7 @@ class WholeDisk(AofDisk):
         self._checkpoints = _Checkpoints(self.checkpoint_directory, self.switch)
         self._checkpoints.written = lambda index, state: self.captured(index, state)
         self._exports = KvExports(self.checkpoint_directory, self.switch)
-        if not self._alone and not data_directory.mend(self.index, self._checkpoints, self._exports.indexes()):
+        if not self._alone and not data_directory.reconcile_log(self.index, self._checkpoints, self._exports.indexes()):
             assert self.rotten or self.index.damaged, ("S-4: a crash alone left no state that goes with the log", self.name)
             self.index.close()
             self._store = AofLogStore.open(
@@ -104,7 +104,7 @@ class WholeDisk(AofDisk):
         checkpoint_index = self._alive(lambda: load_checkpoint(state, store, self.checkpoints))
         try:
             self._alive(lambda: kv_recovery.catch_up(state.kv, store, checkpoint_index, state.log_time_ms))
-            self._alive(lambda: kv_recovery.demand_keys(state.kv, store, self.checkpoints, checkpoint_index))
+            self._alive(lambda: kv_recovery.require_matching_kv(state.kv, store, self.checkpoints, checkpoint_index))
         except KvDamaged as damage:
             assert self.keys_rotten, ("S-6: keys are damaged and nobody damaged them", self.name, damage)
             raise Crash from damage
@@ -130,10 +130,10 @@ class WholeDisk(AofDisk):
         assert self._writing is None
         self._writing = Ready(entries, hard_state, snapshot, repaired=repaired)
 
-    def sync(self, *, makes_room: bool = False) -> None:
+    def sync(self, *, frees_disk: bool = False) -> None:
         """See ``AofDisk``."""
         ready = self._writing
-        super().sync(makes_room=makes_room)
+        super().sync(frees_disk=frees_disk)
         assert ready is not None
         if ready.snapshot is not None:
             self.installs += 1
