@@ -1,17 +1,15 @@
-"""``make soak``: every long search for faults by chance, for a given time, and a table of what each did and found.
+"""``make soak``: run the long tests and the randomised searches, and print a table of their results.
 
-Owns: which searches there are and their shares of the time. Must not know: what they look for.
-
-Two run side by side: one that works in a single thread, and one that starts whole nodes. What a search prints is kept in a
-file; one that found something says there with which seed, and the others go on. The mistakes made on purpose
-(``tests/system/chaos/mistakes.py``), the chaos cells that ``make test`` leaves out, and the container image take as long as they
-take.
+Two lanes run concurrently: one for searches that use a single thread, and one for those that start node processes. The output
+of each search is kept in a file and names any failing seed; a failure does not stop the other searches. The tests marked
+``soak`` always run to completion, however short the time, and the randomised searches share the time that remains.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -27,51 +25,57 @@ import attrs
 __all__ = ["SEARCHES", "Result", "Search", "run", "table"]
 
 WHEN = (
-    "Run this before a release and after changes of raft/, storage/, kv/, broker/state/ or streams/continuous/; "
-    "it draws other seeds each time."
+    "Run this before a release and after changes to raft/, storage/, kv/, broker/state/ or streams/continuous/; "
+    "it uses new seeds each time."
 )
 DRAWN_TIMES = "10"
-"""How many times as many examples property tests draw as under ``make test`` (``tests/support/drawn.py``)."""
+"""Multiplier for the number of examples in property tests (``tests/support/drawn.py``)."""
 TEST_S = "1200"
-"""The time limit of one test, with so many examples, or an image to build."""
+"""Timeout for one test, in seconds, which allows for the extra examples and for building an image."""
+MIN_S = 30.0
+"""Every search gets at least this many seconds, so that none is reported as clean without having run."""
+FIXED_S = 3600.0
+"""Time allowed, in seconds, for a search that runs to completion."""
 GRACE_S = 900.0
-"""A search that has not ended so long after its time is stopped, and has failed."""
+"""A search that overruns its time by this many seconds is killed and counts as failed."""
 
 
 class Search(NamedTuple):
-    """One program. ``{minutes}`` and ``{seed}`` in its words are filled in."""
+    """One program to run. ``{minutes}`` and ``{seed}`` in its arguments are substituted."""
 
     name: str
     words: str
-    """Behind ``python -m``."""
+    """The arguments after ``python -m``."""
     share: int
-    """Of its lane's time."""
+    """Its share of the lane's time; 0 means that it runs once, to completion."""
     again: bool = False
-    """It does a fixed amount of work, and is started again with another seed until its time is over."""
+    """Whether it does a fixed amount of work and is rerun with new seeds until its time is up."""
 
 
 PYTEST = "pytest -q --no-header -p no:cacheprovider"
 IMAGE = "tests/system/test_image.py"
 IN_ONE_THREAD = (
     Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 6),
-    Search("mistakes in the protocol, by seeds", "tests.system.sim --mutants --mutant-seconds 3", 0),
+    Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' --ignore={IMAGE}", 0),
+    Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0),
     Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0),
     Search("the compiled wheel, quick tests", "tests.system.compiled", 0),
     Search("disks after power cuts", "tests.storage --minutes {minutes}", 5),
     Search("properties, fresh examples", f"{PYTEST} -m hypothesis", 3, True),
     Search("parser fuzzers", f"{PYTEST} tests/fuzz", 1, True),
-    Search("hostile requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True),
+    Search("malformed requests", "tests.http.test_fuzzed_requests {seed} 20000", 1, True),
 )
 WHOLE_NODES = (
-    Search("mistakes in whole nodes, all chaos cells", f"{PYTEST} -m soak --ignore={IMAGE}", 0),
+    Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_war.py", 1, True),
     Search("requests at the documented limits", "tests.system.limits --minutes {minutes} --seed {seed}", 2),
     Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2),
     Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5),
     Search("clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2),
-    Search("leaders that hand over", "tests.system.cluster.hand_over --kills --minutes {minutes}", 1),
-    Search("clusters that burn, and their archives", "tests.archive --minutes {minutes}", 1),
-    Search("clients at war over keys", "tests.system.cluster.kv_war --minutes {minutes}", 2),
+    Search("leadership transfers", "tests.system.cluster.hand_over --kills --minutes {minutes}", 1),
+    Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1),
+    Search("KV clients under faults", "tests.system.cluster.kv_war --minutes {minutes}", 2),
     Search("queries on a node that dies", "tests.system.chaos.stream_war --minutes {minutes}", 1),
     Search("queries on a node without power", "tests.system.chaos.stream_war --power --minutes {minutes}", 1),
     Search("queries while leaders die", "tests.system.cluster.stream_war --minutes {minutes}", 2),
@@ -81,41 +85,41 @@ SEARCHES = (*IN_ONE_THREAD, *WHOLE_NODES)
 
 @attrs.frozen
 class Result:
-    """What came of a search."""
+    """The outcome of a search."""
 
     search: Search
     seconds: float
     clean: bool
     said: str
-    """Its last line."""
+    """The last line of its output."""
 
 
 def run(search: Search, seconds: float, log: Path) -> Result:
-    """One search, until its time is over or it found something."""
+    """Run one search until its time is up or it fails."""
     started, seed, clean = time.monotonic(), time.time_ns() % 1_000_000, True
     rounds = 0
     while clean and (rounds == 0 or (search.again and time.monotonic() < started + seconds)):
-        words = search.words.format(minutes=round(seconds / 60, 2), seed=seed + rounds).split(" ")
-        clean = _ends_well(words, seconds + GRACE_S, log)
+        words = shlex.split(search.words.format(minutes=round(seconds / 60, 2), seed=seed + rounds))
+        clean = _succeeds(words, (seconds if search.share else FIXED_S) + GRACE_S, log, seed + rounds)
         rounds += 1
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
-    last = lines[-1].strip("= ") if lines else "said nothing"
+    last = lines[-1].strip("= ") if lines else "no output"
     return Result(search, time.monotonic() - started, clean, f"{rounds} × {last}" if search.again else last)
 
 
-def _ends_well(words: Sequence[str], seconds: float, log: Path) -> bool:
+def _succeeds(words: Sequence[str], seconds: float, log: Path, seed: int) -> bool:
     with log.open("ab") as output:
         process = subprocess.Popen(
             [sys.executable, "-m", *words],
             stdout=output,
             stderr=output,
             start_new_session=True,
-            env={**os.environ, "DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S},
+            env={**os.environ, "DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S, "CHAOS_SEED": str(seed)},
         )
         try:
             return process.wait(seconds) == 0
         except subprocess.TimeoutExpired:
-            output.write(b"\nstopped: it came to no end\n")
+            output.write(b"\nkilled: it did not finish in time\n")
             return False
         finally:
             if process.poll() is None:
@@ -124,11 +128,11 @@ def _ends_well(words: Sequence[str], seconds: float, log: Path) -> bool:
 
 
 def _run_lane(searches: Sequence[Search], seconds: float, logs: Path, results: list[Result]) -> None:
-    """One after the other. What has no share of the time is done first, and the others share what is left."""
+    """Run searches in sequence. Those without a share run first, and the others divide the remaining time."""
     ends = time.monotonic() + seconds
     shares = sum(search.share for search in searches)
     for search in sorted(searches, key=lambda one: one.share > 0):
-        own = max(0.0, ends - time.monotonic()) * search.share / shares if search.share else 0.0
+        own = max(MIN_S, (ends - time.monotonic()) * search.share / shares) if search.share else 0.0
         shares -= search.share
         log = logs / f"{search.name.replace(' ', '-').replace(',', '')}.log"
         print(f"{search.name} …", flush=True)
@@ -137,7 +141,7 @@ def _run_lane(searches: Sequence[Search], seconds: float, logs: Path, results: l
 
 
 def table(results: Sequence[Result]) -> str:
-    """Name, minutes, verdict and last line of each."""
+    """Format the name, duration, verdict and last output line of each search."""
     rows = [
         f"{one.search.name:42} {one.seconds / 60:5.1f} min  {'clean' if one.clean else 'FOUND'}  {one.said[:150]}"
         for one in results
@@ -146,7 +150,7 @@ def table(results: Sequence[Result]) -> str:
 
 
 def main() -> int:
-    """All searches; 1 when one of them found something."""
+    """Run all searches, and return 1 if any failed."""
     parser = argparse.ArgumentParser(prog="make soak")
     parser.add_argument("--minutes", type=float, default=60.0)
     options = parser.parse_args()
@@ -160,7 +164,7 @@ def main() -> int:
         lane.start()
     for lane in lanes:
         lane.join()
-    print(f"\n{table(sorted(results, key=lambda one: SEARCHES.index(one.search)))}\n\neverything they said: {logs}\n{WHEN}")
+    print(f"\n{table(sorted(results, key=lambda one: SEARCHES.index(one.search)))}\n\nfull output: {logs}\n{WHEN}")
     return 0 if len(results) == len(SEARCHES) and all(one.clean for one in results) else 1
 
 
