@@ -31,6 +31,7 @@ def erases_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
 async def written(client: Client, *values: bytes) -> int:
     """Archive each value in topic ``t``, and return the time of the last one."""
     await client.call("POST", "/broker/topics", b'{"name":"t","partitions":1}')
+    await archived(client)  # times before the first snapshot cannot be restored
     for value in values:
         await trio.sleep(0.002)
         await client.produce("t", value)

@@ -21,16 +21,20 @@ OLD_NODE = """
 import sys, pathlib, trio, ayder
 from tests.archive.test_restore import archived, archiving
 
+async def restorable(client):
+    await archived(client)
+    while client.node.archive._restorable != client.node.broker.applied_index:  # it reports no lag before it has looked
+        await trio.sleep(0.01)
+
 async def main(path, key):
     assert ayder.__version__ == "0.1.0", "the version that release 0.2.0 reports"
     for value, settings in ((b"one", {}), (b"two", {"archive__encryption_key": key})):
         async with archiving(path, **settings) as client:
             await client.call("POST", "/broker/topics", {"name": "t", "partitions": 1})
+            await restorable(client)  # times before the first snapshot cannot be restored
             await client.produce("t", value)
             print(client.node.broker.state.log_time_ms)
-            await archived(client)
-            while client.node.archive._restorable != client.node.broker.applied_index:  # it reports no lag before it has looked
-                await trio.sleep(0.01)
+            await restorable(client)
 
 trio.run(main, pathlib.Path(sys.argv[1]), sys.argv[2])
 """

@@ -24,7 +24,7 @@ def produce(ayder: Client, done: threading.Event, sent: list[str]) -> None:
             number = len(sent)
             producer.send(str(number), key=str(number % KEYS))
             sent.append(str(number))
-            time.sleep(0.0005)
+            time.sleep(0.002)
         for partition in range(PARTITIONS):
             producer.send(END, partition=partition)
 
@@ -50,6 +50,7 @@ def work(ayder: Client, done: threading.Event, asked: list[str], name: str) -> N
         if not done.is_set():
             asked.append(f"{name}-{len(asked)}")
             ayder.topic("questions").send(asked[-1])
+            time.sleep(0.03)
         for job in queue.jobs(lease=10, follow=False):
             try:
                 with job, ayder.transaction() as answer:

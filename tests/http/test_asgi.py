@@ -331,6 +331,7 @@ async def test_tls_chooses_by_alpn(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 async def test_a_failing_node_ends_the_process(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         with contextlib.suppress(trio.BrokenResourceError, AssertionError):
@@ -341,6 +342,7 @@ async def test_a_failing_node_ends_the_process(tmp_path: Path, workers: str) -> 
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 def test_a_node_that_refuses_to_start_says_why_in_one_line(tmp_path: Path, workers: str) -> None:
     command = [
         str(Path(sys.executable).parent / "hypercorn"),
@@ -362,6 +364,7 @@ def test_a_node_that_refuses_to_start_says_why_in_one_line(tmp_path: Path, worke
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 async def test_a_stop_lets_requests_finish(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         async with await running.connect() as idle, await running.connect() as busy:
@@ -391,6 +394,7 @@ async def test_hypercorn_cuts_nothing_off_before_the_node_has_drained(tmp_path: 
 
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
+@pytest.mark.slow
 async def test_a_stop_has_a_hard_deadline_whatever_clients_do(tmp_path: Path, version: str) -> None:
     with launched(tmp_path, TOY_DRAIN_TIMEOUT_MS="500") as running:
         async with await running.connect() as stalled:

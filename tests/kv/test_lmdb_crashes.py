@@ -29,6 +29,7 @@ from tests.kv.crashes import CONFIG, KvJudge, MemoryLog, crash_everywhere, recor
 from tests.kv.log import KvLog, put
 from tests.storage.crash_trees import crash_trees, put_tree, quick_directory
 from tests.storage.recorded_disk import RecordedDisk
+from tests.support.soak import in_soak
 from tests.system.chaos.disks import missing
 from tests.system.chaos.volatile_disk import Tree
 
@@ -51,7 +52,7 @@ def place() -> Iterator[Path]:
         yield directory / "image"
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", [1, in_soak(2)])
 def test_lmdb_matches_its_applied_index_after_every_crash(disk: RecordedDisk, place: Path, seed: int) -> None:
     judge = crash_everywhere(record_kv(disk, seed, 45), place, share=0.4)
     print(f"{judge.images} images: LMDB believed {judge.believed} times, rebuilt {judge.rebuilt} times")
@@ -107,12 +108,11 @@ def condemned(tree: Tree, choose: random.Random) -> None:
     tree[f"kv/{CONDEMNED}"] = b"a reader met a wrong checksum\n"
 
 
-HARMS = [cut_short, no_meta_page, condemned]
 FACTS = b"facts"
 """In a store that has been written to: an empty one loses nothing."""
 
 
-@pytest.mark.parametrize("harm", HARMS)
+@pytest.mark.parametrize("harm", [cut_short, in_soak(no_meta_page), condemned])
 def test_a_damaged_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
     disk: RecordedDisk, place: Path, harm: Callable[[Tree, random.Random], None]
 ) -> None:
@@ -127,7 +127,7 @@ def test_a_damaged_lmdb_is_moved_aside_and_rebuilt_after_any_crash(
     assert judge.rebuilt == judge.images > 60
 
 
-@pytest.mark.parametrize("harm", [*HARMS, None])
+@pytest.mark.parametrize("harm", [in_soak(cut_short), no_meta_page, in_soak(condemned), None])
 def test_a_second_power_failure_during_the_rebuild(disk: RecordedDisk, place: Path, harm: Any) -> None:
     """The startup is recorded too, and each of its crash images must pass the same checks."""
     recording, choose = record_kv(disk, 4, 45), random.Random(2)
@@ -191,6 +191,7 @@ def test_a_store_whose_name_is_not_made_durable_is_noticed(
 
 
 @pytest.mark.parametrize("call", ["fsync", "fsync_dir"])
+@pytest.mark.soak
 def test_an_export_the_log_relies_on_before_it_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, call: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -212,5 +213,6 @@ def test_an_export_the_log_relies_on_before_it_is_durable_is_noticed(
     assert_red(disk, place)
 
 
+@pytest.mark.soak
 def test_without_a_mutation_the_same_runs_are_green(disk: RecordedDisk, place: Path) -> None:
     assert crash_everywhere(record_kv(disk, 4, 45), place, share=0.6).images > 300

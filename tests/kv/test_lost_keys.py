@@ -28,6 +28,7 @@ from tests.kv.log import KvLog, put
 from tests.storage.followers import SMALL
 from tests.support.disks import RecordingFiles, crash_images
 from tests.support.server import ServerDied
+from tests.support.soak import in_soak
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, trim, wait_collected
 from tests.system.cluster.kept_keys import SETTINGS, Keys
@@ -128,20 +129,20 @@ def test_a_power_failure_while_the_log_is_being_reset(tmp_path: Path) -> None:
 
 @pytest.mark.chaos
 @pytest.mark.slow
-@pytest.mark.parametrize("lost", ["rotten", "deleted"])
+@pytest.mark.parametrize("lost", ["rotten", in_soak("deleted")])
 def test_the_other_nodes_restore_a_members_kv_store(tmp_path: Path, lost: str) -> None:
     with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         create(cluster)
-        writer, keys = Writer(cluster, 8000), Keys(cluster)
+        writer, keys = Writer(cluster, 32_000), Keys(cluster)
         keys.write(100)
-        writer.write(15)
+        writer.write(4)
         lacks = cluster.wait_agreed().commit_index
         for _ in range(2):
             keys.write(30)
-            writer.write(180)
-            trim(cluster, len(writer.offsets) - 20)
-            writer.write(30)
+            writer.write(45)
+            trim(cluster, len(writer.offsets) - 5)
+            writer.write(8)
             for name in cluster.names:
                 collect(cluster, name)
         wait_collected(cluster, list(cluster.names), lacks + 1)

@@ -123,7 +123,8 @@ def _logical(value: Any, schema: Any) -> Any:
         case int() if schema.type == "double":
             return float(value)
         case float() if schema.type == "float" and math.isfinite(value):
-            return next(short for digits in range(1, 10) if single(short := float(f"{value:.{digits}g}")) == value)
+            # Six digits are enough for the shortest form of any normal float; a subnormal one may get more than it needs.
+            return next(short for digits in range(6, 10) if single(short := float(f"{value:.{digits}g}")) == value)
     return value
 
 

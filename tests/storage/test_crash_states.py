@@ -20,13 +20,14 @@ from tests.storage.crash_workload import LOG, STEPS, Workload, judge_all
 from tests.storage.filled import fill, seal_all
 from tests.storage.model import Applied, check_entries, check_runs, make_entry, partition, replay
 from tests.support.disks import Killed, KillSwitch, RecordingFiles, crash_images
+from tests.support.soak import in_soak, short_and_long
 
 BATCHES = 4
 WORKLOADS = 40
 """``make soak`` runs more seeds."""
 
 
-@pytest.mark.parametrize("batch", range(BATCHES))
+@pytest.mark.parametrize("batch", [0, *map(in_soak, range(1, BATCHES))])
 def test_every_crash_preserves_acknowledged_data_and_invents_none(batch: int) -> None:
     workloads = range(batch, WORKLOADS, BATCHES)
     judged = sum(judge_all(seed) for seed in workloads)
@@ -53,10 +54,11 @@ def test_the_workloads_cover_every_operation() -> None:
         assert kinds[wanted] > 20, (wanted, kinds)
 
 
-def test_a_crash_during_recovery_is_recovered_from() -> None:
+@short_and_long("seeds", 3, 8)
+def test_a_crash_during_recovery_is_recovered_from(seeds: int) -> None:
     """A second power failure occurs while a crash image is being opened, and the result must still be valid."""
     judged = 0
-    for seed in range(1000, 1000 + 8):
+    for seed in range(1000, 1000 + seeds):
         files = RecordingFiles()
         workload = Workload(seed, files)
         workload.run(STEPS)
@@ -66,7 +68,7 @@ def test_a_crash_during_recovery_is_recovered_from() -> None:
             for _, second in crash_images(start, first.operations, random.Random(seed), 10):
                 workload.judge(done, second)
                 judged += 1
-    assert judged > 500
+    assert judged > 60 * seeds
 
 
 STARTS = {partition(0): 3, partition(1): 0, partition(2): 9}
@@ -251,6 +253,7 @@ def test_a_meta_file_that_rewrites_its_only_good_slot_is_noticed(monkeypatch: py
     assert_red(images=600)
 
 
+@pytest.mark.soak
 def test_without_a_mutation_the_same_workloads_are_green() -> None:
     for seed in range(4):
         judge_all(seed, images=300, steps=60)

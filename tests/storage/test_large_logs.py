@@ -34,6 +34,7 @@ class SparseFiles(RealFiles):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_frames_runs_and_footers_beyond_two_and_four_gibibytes(tmp_path: Path) -> None:
     files = SparseFiles()
     options = AofOptions(segment_bytes=5 * GIB, segment_blocks=135, preallocate_bytes=0, reserve_bytes=0)

@@ -125,6 +125,7 @@ async def assert_follower_red(disk: RecordedDisk, place: Path) -> None:
     pytest.fail("nothing noticed")
 
 
+@pytest.mark.soak
 async def test_removing_a_segment_before_the_checkpoint_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -135,6 +136,7 @@ async def test_removing_a_segment_before_the_checkpoint_is_durable_is_noticed(
     await assert_node_red(disk, place)
 
 
+@pytest.mark.soak
 async def test_keys_that_leave_the_log_without_an_export_are_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +155,7 @@ async def test_a_checkpoint_that_is_renamed_before_its_sync_is_noticed(
     await assert_node_red(disk, place)
 
 
+@pytest.mark.soak
 async def test_a_switch_whose_record_is_not_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -166,6 +169,7 @@ async def test_a_switch_whose_record_is_not_durable_is_noticed(
     await assert_follower_red(disk, place)
 
 
+@pytest.mark.soak
 async def test_renaming_a_part_before_its_data_is_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -182,6 +186,7 @@ async def test_renaming_a_part_before_its_data_is_durable_is_noticed(
     await assert_follower_red(disk, place)
 
 
+@pytest.mark.soak
 async def test_removing_the_install_record_before_the_links_are_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -32,6 +32,7 @@ from tests.storage.followers import (
 )
 from tests.storage.model import partition
 from tests.support.disks import FaultFiles, Killed, KillSwitch, RecordingFiles, crash_images
+from tests.support.soak import in_soak
 
 
 # -- the manifest ---------------------------------------------------------------------------------------------------
@@ -274,7 +275,7 @@ def crash_everywhere(leader: Leader, *, deaf: tuple[str, ...] = (), images: int 
     return found
 
 
-@pytest.mark.parametrize("collected", [False, True])
+@pytest.mark.parametrize("collected", [in_soak(False), True])
 def test_a_power_failure_at_every_step_of_the_switch(collected: bool) -> None:
     found = crash_everywhere(Leader.make(collected=collected), images=500)
     assert found["old"] > 50 and found["new"] > 50, found

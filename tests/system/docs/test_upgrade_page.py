@@ -53,7 +53,8 @@ def test_the_page_and_the_changelog_name_this_version():
     assert (ROOT / "CHANGELOG.md").read_text().partition("\n## ")[2].startswith(ayder.__version__)
 
 
-@pytest.mark.parametrize("release", ["0.2.0", pytest.param("0.1.0", marks=pytest.mark.soak)])
+@pytest.mark.soak
+@pytest.mark.parametrize("release", ["0.2.0", "0.1.0"])
 def test_a_rolling_upgrade_installs_the_new_release_and_loses_no_write(release, tmp_path):
     (tmp_path / "source").mkdir()
     old = build_wheel(released_source(release, tmp_path / "source", paths=()), tmp_path)
