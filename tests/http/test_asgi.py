@@ -331,6 +331,7 @@ async def test_tls_selects_the_protocol_by_alpn(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 async def test_a_node_failure_exits_the_process(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         with contextlib.suppress(trio.BrokenResourceError, AssertionError):
@@ -342,6 +343,7 @@ async def test_a_node_failure_exits_the_process(tmp_path: Path, workers: str) ->
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 def test_a_node_that_refuses_to_start_prints_the_reason_in_one_line(tmp_path: Path, workers: str) -> None:
     command = [
         str(Path(sys.executable).parent / "hypercorn"),
@@ -363,6 +365,7 @@ def test_a_node_that_refuses_to_start_prints_the_reason_in_one_line(tmp_path: Pa
 
 
 @pytest.mark.parametrize("workers", ["0", "1"])
+@pytest.mark.slow
 async def test_shutdown_lets_requests_finish(tmp_path: Path, workers: str) -> None:
     with launched(tmp_path, "--workers", workers) as running:
         async with await running.connect() as idle, await running.connect() as busy:
@@ -392,6 +395,7 @@ async def test_hypercorn_closes_no_connection_before_the_node_has_drained(tmp_pa
 
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
+@pytest.mark.slow
 async def test_shutdown_has_a_hard_deadline_whatever_clients_do(tmp_path: Path, version: str) -> None:
     with launched(tmp_path, TOY_DRAIN_TIMEOUT_MS="500") as running:
         async with await running.connect() as stalled:
