@@ -2,8 +2,8 @@
 
 import sys
 
-from ayder.deprecated_imports import OldModules
+from ayder.deprecated_imports import AliasFinder
 
 __version__ = "0.3.0"
 
-sys.meta_path.append(OldModules())
+sys.meta_path.insert(0, AliasFinder())

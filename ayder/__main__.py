@@ -2,7 +2,7 @@
 
 import sys
 
-from ayder.cli.program import main
+from ayder.cli.main import main
 
 __all__ = ["main"]
 

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 import ayder.broker.log_cleaner
-import ayder.node.survivors
+import ayder.runtime.gc_freeze
 
 # Rewrite the asserts of helper modules too, except in tests/system/sim, where they run millions of times.
 pytest.register_assert_rewrite(
@@ -77,7 +77,7 @@ def nodes_do_not_freeze_the_test_process() -> Iterator[None]:
     """An in-process node would freeze and count every object of the test process each time that it starts."""
     collector = SimpleNamespace(freeze=lambda: None, get_freeze_count=lambda: 0, get_stats=lambda: [{"collections": 0}] * 3)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ayder.node.survivors, "gc", collector)
+        patch.setattr(ayder.runtime.gc_freeze, "gc", collector)
         yield
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
-from ayder.archive.copy_writer import PinnedParts
 from ayder.archive.layout import Position
+from ayder.archive.snapshot_writer import PinnedParts
 from ayder.model.entries import LogIndex
-from ayder.storage.snapshots.archive import BackupManifest
+from ayder.storage.snapshots.backup_tar import BackupManifest
 
 __all__ = ["ArchivedNode"]
 

@@ -14,8 +14,8 @@ from typing import Final
 import msgspec
 
 from ayder.archive.bucket import MissingObject
+from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.layout import HEADS, HistoryId
-from ayder.archive.survey import ArchiveCatalog
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 

@@ -18,13 +18,12 @@ from contextlib import suppress
 from functools import cached_property
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.copy_manifest import SnapshotManifest
-from ayder.archive.erased_files import opened_segment
+from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, snapshots_of
+from ayder.archive.chunked_files import ArchivedFiles, opened_segment
 from ayder.archive.heads import newest_head
 from ayder.archive.layout import BEFORE_ALL, LOG, EntryId, HistoryId, SnapshotId, log_index_of
 from ayder.archive.log_object import LogObject
-from ayder.archive.piece_files import ArchivedFiles
-from ayder.archive.survey import ArchiveCatalog, histories_of, log_of, snapshots_of
+from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.frame import HARD_STATE

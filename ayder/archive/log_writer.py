@@ -9,15 +9,15 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Final
 
+from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import ArchiveCursor, HistorySummary, SnapshotSchedule
-from ayder.archive.erasure_list import ErasureList, archived_erasure, erasures_in
+from ayder.archive.erasure.pending import ErasureList, archived_erasure, erasures_in
 from ayder.archive.heads import Head, write_head
 from ayder.archive.layout import BEFORE_ALL, EntryId, HistoryId, Position, log_name
 from ayder.archive.log_object import LogObject
-from ayder.archive.survey import ArchiveCatalog
 from ayder.broker.state.timestamps import correction_at
 from ayder.model.entries import LogIndex
-from ayder.model.erasing import Erasure
+from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import LogStore
 

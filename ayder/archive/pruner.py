@@ -10,10 +10,10 @@ from collections.abc import Callable
 
 from ayder.archive import pruning_rules
 from ayder.archive.bucket import MissingObject
+from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, snapshots_of
 from ayder.archive.histories import Histories
 from ayder.archive.layout import CHUNKS, ERASURES, HEADS, LOG, SNAPSHOTS, HistoryId, SnapshotId
 from ayder.archive.pruning_rules import HistoryListing
-from ayder.archive.survey import ArchiveCatalog, histories_of, log_of, snapshots_of
 from ayder.model.errors import CorruptLog
 
 __all__ = ["Pruner"]

@@ -15,10 +15,10 @@ import attrs
 from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
-from ayder.archive.copy_manifest import SnapshotManifest
+from ayder.archive.catalog import ArchiveCatalog, log_of
 from ayder.archive.layout import SNAPSHOTS, EntryId, HistoryId, SnapshotId, log_index_of
 from ayder.archive.log_object import LogObject
-from ayder.archive.survey import ArchiveCatalog, log_of
+from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.commands import Command, decode_block
 from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import CorruptLog

@@ -15,12 +15,12 @@ import trio
 
 from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
-from ayder.archive.copy_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
+from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import ArchiveCursor
 from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.pruning_rules import GRACE_PERIOD_MS
-from ayder.archive.survey import ArchiveCatalog
+from ayder.archive.snapshot_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
 from ayder.model.errors import AyderError, CorruptLog
 
 __all__ = ["SnapshotUploader"]

@@ -15,7 +15,7 @@ import trio
 from ayder.archive.archived_node import ArchivedNode
 from ayder.archive.bucket import BucketError
 from ayder.archive.cursor import ArchiveCursor
-from ayder.archive.eraser import ArchiveEraser
+from ayder.archive.erasure.eraser import ArchiveEraser
 from ayder.archive.layout import HistoryId, Position
 from ayder.archive.log_writer import LogWriter
 from ayder.archive.uploader import SnapshotUploader

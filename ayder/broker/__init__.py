@@ -7,7 +7,3 @@ segments, writes checkpoints, enforces retention and reclaims disk space in the 
 
 ``queues/`` leases records to workers. Rocket topics bypass the log and exist only in the leader's memory.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import FeatureLevels
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.state.key_window import KEY_BYTES, CompactWindow
 from ayder.broker.state.partition import Partition
 from ayder.config.settings import Config

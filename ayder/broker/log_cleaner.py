@@ -33,7 +33,7 @@ from ayder.broker.scrubber import Scrubber
 from ayder.model.clocks import next_wake
 from ayder.model.commands import TrimPartitions
 from ayder.model.entries import LogIndex
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.storage.capabilities import erases_records, frees_space
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull

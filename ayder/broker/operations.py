@@ -11,13 +11,13 @@ from typing import Final, Protocol
 
 import attrs
 
-from ayder.broker.state.ledger import TOO_EARLY
+from ayder.broker.state.in_flight import TOO_EARLY
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.kv.backend import KvDamaged
 from ayder.model.commands import QUEUE_OPS, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import partition_uid
 
 __all__ = ["ANY", "NOTHING", "Append", "Commit", "CommitAll", "KeyChange", "Operation", "Settle", "TransactionView"]

@@ -23,7 +23,7 @@ from ayder.broker.rocket import RocketPartition
 from ayder.broker.run_cache import CachedRun, RunCache
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.timestamps import Stretch, correction_at, log_times_from
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.model.runs import Run, merge_runs
 from ayder.storage.interface import RunEntry, RunRead

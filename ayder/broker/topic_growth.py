@@ -13,7 +13,7 @@ from typing import Any, Final
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import FeatureLevels
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.state.machine import TopicChanged
 from ayder.broker.state.topics import Topic
 from ayder.kv.command_waiter import CommandWaiter

@@ -10,7 +10,7 @@ from typing import Any, Protocol, TypeAlias
 from ayder.client.errors import AyderError, Conflict, Refused
 from ayder.client.plans import Event, Plan, Reply, Wait
 from ayder.client.records import as_bytes
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
 
 __all__ = ["ACK_DELAY_S", "AckBuffer", "Messages"]

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from ayder.client.plans import Reply
-from ayder.client.rules import Call
+from ayder.client.retry_policy import Call
 
 __all__ = ["batch_call"]
 

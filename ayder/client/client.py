@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import quote
 
-from ayder.client.blocking import BlockingBackend
+from ayder.client.blocking_backend import BlockingBackend
 from ayder.client.erasures import ErasedKeys, Erasure, erase_call, progress_call
 from ayder.client.groups import Group
 from ayder.client.keys import Keys
@@ -20,7 +20,7 @@ from ayder.client.nodes import Nodes
 from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes
-from ayder.client.rules import Call, RetryPolicy, json_of
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session
 from ayder.client.topics import Topic
 from ayder.client.transactions import Transaction
@@ -267,7 +267,7 @@ class AsyncClient(_Client[Awaits]):
     """
 
     def _open(self, verify: ssl.SSLContext | bool) -> Backend:
-        from ayder.client.awaiting import AsyncBackend  # noqa: PLC0415 - what only async code needs takes its time
+        from ayder.client.async_backend import AsyncBackend  # noqa: PLC0415 - what only async code needs takes its time
 
         self._async_backend = AsyncBackend(verify)
         return self._async_backend

@@ -12,7 +12,7 @@ from urllib.parse import quote
 
 from ayder.client.plans import Reply
 from ayder.client.records import Data, as_bytes
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 
 __all__ = ["Change", "Entry", "delete_call", "get_call", "key_path", "list_call", "put_call", "watch_call"]
 

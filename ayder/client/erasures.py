@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from ayder.client.plans import Pause, Plan, W, call
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
 
 __all__ = ["ErasedKeys", "Erasure", "erase_call", "progress_call"]

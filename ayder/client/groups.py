@@ -10,7 +10,7 @@ from typing import Any, Generic
 from ayder.client.plans import Backend, Pages, Plan, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Record, as_bytes
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Group", "GroupRecord"]

@@ -8,7 +8,7 @@ from ayder.client.entries import Change, Entry, delete_call, get_call, list_call
 from ayder.client.locks import Lock
 from ayder.client.plans import Blocks, Pages, Plan, W, call, pages
 from ayder.client.records import Data
-from ayder.client.rules import RetryPolicy
+from ayder.client.retry_policy import RetryPolicy
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Keys"]

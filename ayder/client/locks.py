@@ -5,11 +5,11 @@ The node measures the TTL, so the lock does not depend on the client's clock.
 
 from __future__ import annotations
 
-from ayder.client.beside import BackgroundContext
+from ayder.client.background import BackgroundContext
 from ayder.client.entries import delete_call, key_path, put_call, watch_call
 from ayder.client.errors import AyderError, Conflict, NotFound
 from ayder.client.plans import Pause, Plan, W, Wait
-from ayder.client.rules import Call
+from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
 __all__ = ["Lock", "LockLost"]

@@ -9,12 +9,12 @@ from collections import deque
 from collections.abc import Mapping, Sequence
 from itertools import islice
 
+from ayder.client.background import BackgroundContext
 from ayder.client.batches import batch_call
-from ayder.client.beside import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.plans import Plan, W, Wait, call
 from ayder.client.records import Data, Message
-from ayder.client.rules import Call
+from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
 __all__ = ["Producer"]

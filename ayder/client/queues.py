@@ -12,11 +12,11 @@ from datetime import timedelta
 from typing import Any, Generic
 
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
-from ayder.client.beside import BackgroundContext
+from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.plans import Pages, Plan, Reply, W, Wait, call, pages
 from ayder.client.records import Record, as_bytes
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Job", "Queue", "Worker"]

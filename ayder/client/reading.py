@@ -19,7 +19,7 @@ from urllib.parse import quote
 from ayder.client.errors import NotFound
 from ayder.client.plans import Pause, Plan, Reply
 from ayder.client.records import Record, records_of
-from ayder.client.rules import Call, RetryPolicy, json_of
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
 __all__ = ["Options", "Reader", "Start", "from_parameter"]
 

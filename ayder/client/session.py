@@ -8,7 +8,7 @@ from datetime import datetime
 from urllib.parse import quote
 
 from ayder.client.plans import Backend, ResourceBase, W
-from ayder.client.rules import RetryPolicy
+from ayder.client.retry_policy import RetryPolicy
 
 __all__ = ["Resource", "Session", "path_segment"]
 

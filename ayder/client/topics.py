@@ -11,7 +11,7 @@ from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter
 from ayder.client.records import Data, Message, Record, as_bytes, key_bytes
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Receipt", "Topic"]

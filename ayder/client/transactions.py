@@ -9,7 +9,7 @@ from typing import Any
 from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
 from ayder.client.queues import Job
 from ayder.client.records import Data, Message, Record, as_bytes, text_or_base64
-from ayder.client.rules import Call, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
 
 __all__ = ["Transaction"]

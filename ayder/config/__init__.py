@@ -4,7 +4,3 @@
 flags into a ``Config`` without doing I/O, ``launch.py`` supplies those inputs from the running process, and ``report.py``
 prints the result.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

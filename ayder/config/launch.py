@@ -13,7 +13,7 @@ import attrs
 
 from ayder.config.loading import CONFIG_FILE_VARIABLE, ConfigError, load_config, token_hash
 from ayder.config.settings import Config, StartedWith, TokenConfig
-from ayder.model.saved_text import decode_text
+from ayder.formats.text_encoding import decode_text
 from ayder.runtime import platform
 
 __all__ = ["TOKEN_FILE", "config_from_process", "module_command", "refuse_optimised", "reload_config", "token_path", "with_token"]

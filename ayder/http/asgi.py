@@ -52,9 +52,9 @@ from ayder.http.messages import Application
 from ayder.http.serve import ServedNode
 from ayder.node.logs import set_up_logging
 from ayder.node.node import open_node
-from ayder.node.process import is_reserved, raise_limit, share_heaps
-from ayder.node.survivors import freeze_survivors
-from ayder.raft.poller import Poller
+from ayder.runtime.gc_freeze import freeze_survivors
+from ayder.runtime.poller import Poller
+from ayder.runtime.process import is_reserved, raise_limit, share_heaps
 from ayder.runtime.tls import TlsSocket, TlsStream
 
 __all__ = ["AsgiLaunch", "GuardedServer", "RunningNode", "app", "install"]

@@ -15,30 +15,30 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
 from ayder.http.awaiting import response_of
-from ayder.http.cursors import TopicCursors
-from ayder.http.durability import DurabilityClaims
-from ayder.http.long_work import LoopBudget
+from ayder.http.encoding.durability import DurabilityClaims
 from ayder.http.messages import Answer, Response, Work
-from ayder.http.params import Query
+from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.params import Query
+from ayder.http.threads import LoopBudget
 
 if TYPE_CHECKING:
     from ayder.archive.writer import ArchiveWriter
     from ayder.broker.broker import Broker
-    from ayder.broker.eraser import Eraser
+    from ayder.broker.erasure import Eraser
+    from ayder.broker.feature_levels import FeatureLevels
     from ayder.broker.group_lag import GroupLag
-    from ayder.broker.levels import FeatureLevels
     from ayder.broker.log_cleaner import LogCleaner
-    from ayder.broker.queues.desk import QueueCoordinator
+    from ayder.broker.queues.coordinator import QueueCoordinator
     from ayder.broker.record_reader import Fetcher
     from ayder.broker.rocket_topics import RocketTopics
     from ayder.http.auth import Authenticator
     from ayder.http.fan_out.keys import Watchers
-    from ayder.http.fan_out.places import StreamLimiter
+    from ayder.http.fan_out.limiter import StreamLimiter
     from ayder.http.fan_out.records import FanOut
-    from ayder.http.rate_limits import RateLimiter
+    from ayder.http.middleware.rate_limits import RateLimiter
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
-    from ayder.node.growth import ClusterConversion
+    from ayder.node.conversion import ClusterConversion
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
     from ayder.raft.peers.network import PeerStatus

@@ -11,36 +11,22 @@ from pathlib import Path
 
 import msgspec
 
-from ayder.deprecated_imports import hand_on_old_names
-from ayder.http.calls import (
-    checkup,
-    cluster,
-    commit,
-    console,
-    consume,
-    consume_topic,
-    erase,
-    groups,
-    kv,
-    member_changes,
-    operations,
-    produce,
-    queries,
-    queue_settings,
-    queues,
-    schemas,
-    streams,
-    topics,
-    transactions,
-)
 from ayder.http.context import Context
+from ayder.http.handlers import erase, schemas, topics, transactions
+from ayder.http.handlers.admin import checkup, cluster, console, membership, operations
+from ayder.http.handlers.consume import commit, groups
+from ayder.http.handlers.consume import partition as consume_partition
+from ayder.http.handlers.consume import topic as consume_topic
+from ayder.http.handlers.kv import routes as kv
+from ayder.http.handlers.produce import routes as produce
+from ayder.http.handlers.queues import routes as queues
+from ayder.http.handlers.queues import settings as queue_settings
+from ayder.http.handlers.streams import continuous, queries
 from ayder.http.messages import Answer, Request, Response
-from ayder.http.openapi import document
+from ayder.http.openapi.builder import document
 from ayder.http.router import Route
 
 __all__ = ["DOCUMENT_ROUTES", "formatted_document", "table"]
-
-hand_on_old_names(__name__)
 
 
 def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -55,7 +41,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
     """Return all routes, in the order in which the OpenAPI document lists them."""
     return (
         *produce.ROUTES,
-        *consume.ROUTES,
+        *consume_partition.ROUTES,
         *consume_topic.ROUTES,
         *topics.ROUTES,
         *erase.ROUTES,
@@ -65,13 +51,13 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *queues.ROUTES,
         *queue_settings.ROUTES,
         *queries.ROUTES,
-        *streams.ROUTES,
+        *continuous.ROUTES,
         *kv.ROUTES,
         *schemas.ROUTES,
         *operations.ROUTES,
         *checkup.ROUTES,
         *cluster.ROUTES,
-        *member_changes.ROUTES,
+        *membership.ROUTES,
         *DOCUMENT_ROUTES,
         *(console.ROUTES if with_console else ()),
     )

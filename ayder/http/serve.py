@@ -15,24 +15,24 @@ import trio
 from ayder.broker.group_lag import GroupLag
 from ayder.config.settings import Config
 from ayder.http import routes
+from ayder.http.access.exposure import prefix_warnings
 from ayder.http.app import HttpApplication
 from ayder.http.auth import Authenticator
 from ayder.http.connection.listener import HttpServer
 from ayder.http.connection.server_state import ServerState
 from ayder.http.context import Context
-from ayder.http.durability import DurabilityClaims
-from ayder.http.exposure import prefix_warnings
+from ayder.http.encoding.durability import DurabilityClaims
 from ayder.http.fan_out.keys import Watchers
-from ayder.http.fan_out.places import StreamLimiter
+from ayder.http.fan_out.limiter import StreamLimiter
 from ayder.http.fan_out.records import FanOut
-from ayder.http.fronts.lending import FrontendPool
-from ayder.http.hang_up import handle_sighup, has_terminal, sighup_receiver
-from ayder.http.rate_limits import RateLimiter
-from ayder.http.renewal import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
+from ayder.http.frontends.pool import FrontendPool
+from ayder.http.middleware.rate_limits import RateLimiter
+from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
+from ayder.http.reload.sighup import handle_sighup, has_terminal, sighup_receiver
 from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
-from ayder.node.process import tune_process
-from ayder.node.survivors import freeze_survivors
+from ayder.runtime.gc_freeze import freeze_survivors
+from ayder.runtime.process import tune_process
 from ayder.schemas.value_check import SchemaCheck
 
 __all__ = ["ServedNode", "run_node"]

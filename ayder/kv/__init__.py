@@ -4,7 +4,3 @@
 which ``flusher`` writes to a ``backend`` in batches. LMDB is only a cache: ``recovery`` and ``repair`` can rebuild it from
 the newest of the ``exports`` and the log entries after it.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

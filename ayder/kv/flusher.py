@@ -25,7 +25,7 @@ import trio
 from ayder.kv.backend import EMPTY_STATS, KvBackend, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import KvExports
 from ayder.kv.items import decode_changes, encode_change, verify_item
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.log_interface import Log
 from ayder.kv.recovery import copy_kv, remove_aside, replace_kv
 from ayder.kv.repair_loop import RepairLoop

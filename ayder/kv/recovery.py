@@ -28,7 +28,7 @@ from ayder.config.settings import KvConfig
 from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import ExportReader, KvExports
 from ayder.kv.items import item_metadata, verify_item
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex

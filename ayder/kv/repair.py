@@ -20,7 +20,7 @@ from typing import Final
 from ayder.config.settings import KvConfig
 from ayder.kv.backend import KvBackend, KvStats
 from ayder.kv.exports import KvExports
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.recovery import REPAIRED, prepare_kv, replace_kv
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex

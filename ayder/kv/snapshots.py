@@ -16,7 +16,7 @@ from functools import partial
 from ayder.config.settings import KvConfig
 from ayder.kv.exports import KvExports
 from ayder.kv.flusher import KvFlusher
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 from ayder.kv.recovery import prepare_kv, replace_kv
 from ayder.model.entries import LogIndex
 from ayder.storage.interface import LogStore

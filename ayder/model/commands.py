@@ -93,7 +93,7 @@ BLOCK_VERSION: Final = 1
 COMMAND_VERSION: Final = 1
 RUN: Final = 1
 QUEUE_OPS: Final = 25
-"""Tag of the command that holds a batch of operations on one queue (``queue_steps.py``)."""
+"""Tag of the command that holds a batch of operations on one queue (``queue_ops.py``)."""
 
 _BLOCK = struct.Struct("<B3xI")
 _COMMAND = struct.Struct("<BBHI")

@@ -3,7 +3,3 @@
 ``node.open_node`` opens the data directory, connects the broker to Raft and runs their background tasks. Other modules give
 it the addresses of its peers, its clocks, snapshots, backups and metrics. Restore and verification run without a node.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

@@ -11,21 +11,21 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 
 from ayder.archive.bucket import bucket_of
+from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import SnapshotSchedule
-from ayder.archive.eraser import ArchiveEraser
+from ayder.archive.erasure.eraser import ArchiveEraser
 from ayder.archive.layout import EntryId, Position
 from ayder.archive.log_writer import LogWriter
-from ayder.archive.survey import ArchiveCatalog
 from ayder.archive.uploader import SnapshotUploader
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
-from ayder.broker.eraser import Eraser
+from ayder.broker.erasure import Eraser
 from ayder.config.archive_settings import archive_url
 from ayder.config.loading import ConfigError
 from ayder.config.settings import ArchiveConfig
 from ayder.model.entries import LogIndex
 from ayder.node.backup import Backups
-from ayder.storage.snapshots.archive import BackupManifest
+from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 
 __all__ = ["node_archive", "open_archive"]

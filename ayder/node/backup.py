@@ -30,7 +30,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.snapshots import NodeSnapshots
 from ayder.storage.interface import StorageFull
-from ayder.storage.snapshots.archive import BackupManifest, archive_pieces, make_backup_manifest
+from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 
 __all__ = ["Backups", "SnapshotTaken"]

@@ -14,14 +14,14 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.levels import FeatureLevels
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.timekeeping import DAY_MS, STEP_MS, Timekeeper
 from ayder.model.clocks import ClockReading, LogClock, log_time_at_start, next_wake
 from ayder.model.commands import CLOCK_LEVEL, CorrectClock
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError
-from ayder.raft import system_clocks
 from ayder.raft.peers.network import PeerClocks, PeerNetwork
+from ayder.runtime import clocks as system_clocks
 from ayder.storage.clock_file import save_clock
 
 __all__ = ["NodeClocks", "start_log_clock"]

@@ -13,7 +13,7 @@ import logging
 import sys
 
 from ayder.config.settings import LoggingConfig
-from ayder.model.printable import printable
+from ayder.formats.printable import printable
 
 __all__ = ["set_up_logging"]
 

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 from ayder.config.loading import DEV_TOKEN, token_hash
 from ayder.config.settings import Config, is_loopback
-from ayder.model.certificates import common_validity
-from ayder.node.process import RESERVED_FILES
+from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
+from ayder.runtime.process import RESERVED_FILES
 
 __all__ = ["machine_info", "sync_times"]
 

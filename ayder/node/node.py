@@ -20,12 +20,12 @@ import trio
 
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
-from ayder.broker.eraser import Eraser
+from ayder.broker.erasure import Eraser
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
-from ayder.broker.levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
-from ayder.broker.queues.desk import QueueCoordinator
+from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.settings import Config
@@ -34,15 +34,15 @@ from ayder.kv.expiry_loop import ExpiryLoop
 from ayder.kv.flusher import KvFlusher
 from ayder.kv.snapshots import KvSnapshots
 from ayder.model.clocks import ClockReading, LogClock
-from ayder.model.erasing import SALT_BYTES
+from ayder.model.erasure import SALT_BYTES
 from ayder.model.errors import AyderError
 from ayder.node import members
 from ayder.node.archiving import node_archive
 from ayder.node.backup import Backups
 from ayder.node.clocks import NodeClocks, start_log_clock
+from ayder.node.conversion import ClusterConversion
 from ayder.node.data_directory import DataDirectory, StartingPoint, open_data_directory, restore_state
 from ayder.node.directory_watch import watch_directory
-from ayder.node.growth import ClusterConversion
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
 from ayder.node.peer_releases import PeerReleases, versions_at_start
@@ -53,7 +53,7 @@ from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
 from ayder.raft.messages import SnapshotMeta
 from ayder.raft.peers.network import PeerNetwork, PeerStatus
-from ayder.raft.system_clocks import wall_clock_ms
+from ayder.runtime.clocks import wall_clock_ms
 from ayder.schemas.registry import SchemaRegistry
 from ayder.storage.capabilities import serves_member
 from ayder.storage.clock_file import load_clock

@@ -1,8 +1,8 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
 Protocol version 3 means feature level 1, and version 4 means level 2. A member that is down counts with the version it last
-announced. That version is saved, so a cluster whose members have all run this release can raise its level (``broker/levels.py``)
-without one of them, even after a restart.
+announced. That version is saved, so a cluster whose members have all run this release can raise its level without
+one of them, even after a restart.
 """
 
 from __future__ import annotations

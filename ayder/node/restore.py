@@ -28,7 +28,7 @@ from ayder.node import members
 from ayder.node.restore_directory import restore_directory
 from ayder.node.verify import Findings, verify_archive
 from ayder.storage.meta import MetaState
-from ayder.storage.snapshots.archive import Archive, BackupManifest
+from ayder.storage.snapshots.backup_tar import Archive, BackupManifest
 from ayder.storage.snapshots.restore import restore_archive
 
 __all__ = ["EXPIRY_NOTICE", "MEMBER_NOTICE", "WrongIdentity", "identity_for", "restore"]

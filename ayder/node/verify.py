@@ -24,7 +24,7 @@ from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import segment_id_of
-from ayder.storage.snapshots.archive import Archive, ArchiveFiles
+from ayder.storage.snapshots.backup_tar import Archive, ArchiveFiles
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
 from ayder.storage.snapshots.stopped_directory import locked_for_reading, open_stopped_log

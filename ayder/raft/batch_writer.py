@@ -23,8 +23,8 @@ import trio
 from ayder.model.entries import Placement
 from ayder.raft.consensus import Ready
 from ayder.raft.interfaces import DriverLog
-from ayder.raft.poller import Poller
 from ayder.raft.wakeups import MaintenanceTimer
+from ayder.runtime.poller import Poller
 from ayder.storage.capabilities import fills_ahead
 from ayder.storage.interface import StorageFull
 from ayder.storage.writer_thread import Job, LogWriter

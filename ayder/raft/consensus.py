@@ -25,7 +25,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Term
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.raft.founding import BootstrapNode
+from ayder.raft.bootstrap import BootstrapNode
 from ayder.raft.history import mark_of
 from ayder.raft.leader import Leader, ReadReady
 from ayder.raft.membership import MemberAddress, Membership

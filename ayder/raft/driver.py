@@ -33,11 +33,11 @@ from ayder.raft.disk_calls import WriteCalls, placement, read_for
 from ayder.raft.half_applied import HalfApplied
 from ayder.raft.interfaces import Applier, BlockSource, DriverLog, Network
 from ayder.raft.messages import AppendEntries, InstallSnapshot, Message, Outbound, SnapshotChunk, SnapshotRequest
-from ayder.raft.poller import Poller
 from ayder.raft.progress import ReadRange, SendSnapshot
 from ayder.raft.reads import PendingReads
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.raft.wakeups import MaintenanceTimer, ReplicationTimer, Ticks, peers_to_wake
+from ayder.runtime.poller import Poller
 from ayder.storage.interface import StorageFull
 from ayder.storage.start_record import StartFile
 

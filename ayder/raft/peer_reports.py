@@ -13,7 +13,7 @@ from ayder.raft.messages import Outbound, PeerReport
 from ayder.raft.node_state import NodeState
 from ayder.raft.peer_memory import PeerMemory
 from ayder.raft.repair import Repair
-from ayder.raft.restored_cluster import RestoreAgreement, restore_agreement
+from ayder.raft.restore_agreement import RestoreAgreement, restore_agreement
 from ayder.raft.rollback import RollbackCheck
 from ayder.storage.start_record import StartRecord
 

@@ -8,7 +8,7 @@ holds:
 * *Barrier*: a leader saw this incarnation, *then* proposed an entry, and a majority of the voters that excludes this node has
   that entry. Once this node's log is verified and synced up to that entry, in that leader's term, the node may vote again.
   Its vote in that term goes to that leader.
-* *Restore agreement*: the whole cluster was restored and resumes together (``restored_cluster.py``).
+* *Restore agreement*: the whole cluster was restored and resumes together (``restore_agreement.py``).
 * *Bootstrap*: every other initial member (founder) has told this incarnation that it has no term, vote or entry. There has
   then been no leader yet, unless more than a minority of the founders lost their disks.
 
@@ -43,7 +43,7 @@ class Repair:
         self._unheard = set(founders)
         self._may_found = bool(founders)
         self.resumes_after_restore = False
-        """Whether all voters resume together from their existing logs (``restored_cluster.py``)."""
+        """Whether all voters resume together from their existing logs (``restore_agreement.py``)."""
 
     # -- bootstrap ------------------------------------------------------------------------------------------------
     @property

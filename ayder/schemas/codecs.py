@@ -14,7 +14,7 @@ from typing import Final, TypeVar
 import msgspec
 import trio
 
-from ayder.model.saved_json import readable
+from ayder.formats.lenient_json import readable
 from ayder.schemas.confluent import HEADER_BYTES, schema_id_of, without_header
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, JsonCodec, ReadOptions
 from ayder.schemas.errors import Mistake, SchemaRefused, SpecRefused, Undecodable

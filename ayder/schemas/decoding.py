@@ -13,9 +13,9 @@ import attrs
 import msgspec
 from msgspec import Meta, Struct
 
-from ayder.model.json_depth import MAX_JSON_DEPTH, TOO_DEEP, nests_too_deeply
+from ayder.formats.json_depth import MAX_JSON_DEPTH, TOO_DEEP, nests_too_deeply
+from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.records import NAME
-from ayder.model.saved_json import describe_value_error, readable
 from ayder.schemas.errors import ALWAYS_READ_BYTES, MAY_BE_FRAMED, SchemaRefused, Undecodable, demand_few_parts
 
 __all__ = ["MAX_VALUE_BYTES", "STRICT", "Codec", "Decode", "Encoding", "Framing", "JsonCodec", "ReadOptions"]

@@ -12,8 +12,8 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
-from ayder.model.saved_json import describe_value_error, with_line
+from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
+from ayder.formats.lenient_json import describe_value_error, with_line
 
 __all__ = [
     "ALWAYS_READ_BYTES",

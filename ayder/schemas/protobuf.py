@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from google.protobuf import descriptor, json_format, message
 
-from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
+from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.schemas.confluent import split_message_indexes
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
 from ayder.schemas.descriptors import files_of, message_called, message_classes, message_name_at, own_file_of, pool_of, widest

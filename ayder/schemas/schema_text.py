@@ -7,8 +7,8 @@ from typing import Final
 
 import msgspec
 
-from ayder.model.json_depth import TOO_DEEP, nests_too_deeply
-from ayder.model.saved_text import decode_text
+from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
+from ayder.formats.text_encoding import decode_text
 from ayder.schemas.errors import SchemaRefused
 
 __all__ = ["plain_schema_text"]

@@ -20,7 +20,7 @@ from typing import TypeVar
 import attrs
 
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.storage import damage
 from ayder.storage.files import REAL_FILES, Files, FreshReads, Poison, replace_file

@@ -34,7 +34,7 @@ from typing import Any, NamedTuple, Protocol
 import attrs
 
 from ayder.model.entries import HardState, LogEntry, LogIndex, NodeId, Placement, Term
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 
 __all__ = [
     "CheckpointStore", "CompactingLogStore", "FillingLogStore", "GrowingLogStore", "LogStore", "LogStoreClass", "MemberLogStore",

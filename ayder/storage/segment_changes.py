@@ -19,7 +19,7 @@ from typing import TypeVar
 import attrs
 
 from ayder.model.entries import LogIndex
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_exists
 from ayder.storage.interface import StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments

@@ -12,9 +12,9 @@ from typing import Any
 
 from ayder.streams.calendar_periods import Periods, zone_named
 from ayder.streams.expressions import getter
-from ayder.streams.moments import EARLY_1970, parse_timestamp
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import TimeUnit, Window
+from ayder.streams.timestamps import EARLY_1970, parse_timestamp
 
 __all__ = ["EARLY_1970", "Assigner", "TimeOf", "Watermark", "assigner", "is_closed", "time_of"]
 

@@ -19,9 +19,9 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
-from ayder.streams.moments import parse_timestamp
 from ayder.streams.rules import FIRST, NEWEST, Rules
 from ayder.streams.spec import Condition, TimeUnit
+from ayder.streams.timestamps import parse_timestamp
 
 __all__ = ["MISSING", "Comparable", "Getter", "Predicate", "comparable", "getter", "predicate", "projection", "segments"]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.partition import Partition
-from ayder.model.erasing import ERASED_HEADERS
+from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
 from ayder.streams.merge import Chunk

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Any, Final
 
+from ayder.formats.lenient_json import readable
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.saved_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregates import TAKE_NUMBERS, Percentile

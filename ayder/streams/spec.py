@@ -12,12 +12,11 @@ from typing import Annotated, Any, Final, Literal
 
 from msgspec import UNSET, Meta, Struct, structs
 
-from ayder.deprecated_imports import hand_on_old_names
 from ayder.model.records import TOPIC_NAME
 from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 from ayder.streams.calendar_periods import PERIODS, zone_named
-from ayder.streams.moments import TimeUnit, parse_timestamp
+from ayder.streams.timestamps import TimeUnit, parse_timestamp
 from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
 
 __all__ = [
@@ -25,7 +24,6 @@ __all__ = [
     "TimeUnit", "Window", "join_mistakes", "query_mistakes", "read_join", "read_query", "refuse", "typed",
 ]  # fmt: skip
 
-hand_on_old_names(__name__)
 
 MAX_RECORDS: Final = 100_000
 MAX_ROWS: Final = 100_000

@@ -10,7 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from tests.archive.burnt_cluster import burn
+from tests.archive.cluster_loss import burn
 
 SLACK_S = 2.0
 

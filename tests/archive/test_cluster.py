@@ -10,13 +10,13 @@ import trio
 
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
-from ayder.broker import eraser
+from ayder.broker import erasure
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
-from ayder.node.restore_moment import restore_moment
-from tests.archive.test_erased import BODY, left_in
+from ayder.node.point_in_time import restore_moment
+from tests.archive.erasure.test_erasure import BODY, left_in
 from tests.archive.test_refusals import fill_table, rows_become
-from tests.broker.test_erase import KEY, VALUE, fill
+from tests.broker.test_erasure import KEY, VALUE, fill
 from tests.support.backups import everything, populate
 from tests.support.lives import SETTINGS
 from tests.support.ports import free_ports
@@ -58,7 +58,7 @@ async def restored(
 
 async def test_erased_data_is_gone_after_a_leader_change(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The archive waits for the member that is down. A member restored from it afterwards has the same data as the others."""
-    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.05)
     archive = tmp_path / "archive"
     archive.mkdir()
     settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}
@@ -130,8 +130,8 @@ async def test_restoring_a_member_and_then_a_new_cluster(tmp_path: Path) -> None
 @pytest.mark.soak
 async def test_an_erasure_and_a_failover_during_an_outage_leave_no_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Members restored to a time during the outage agree on the appended erasure, and drop the erased row."""
-    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
-    monkeypatch.setattr(eraser, "_RETRY_S", 0.1)
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(erasure, "_RETRY_S", 0.1)
     archive = tmp_path / "archive"
     archive.mkdir()
     settings = {**SETTINGS, "archive__url": f"file://{archive}", "archive__interval_ms": 100}

@@ -8,14 +8,14 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 import msgspec
 
-from ayder.archive import copy_manifest, envelope
-from ayder.archive.copy_manifest import SnapshotManifest
+from ayder.archive import envelope, snapshot_manifest
 from ayder.archive.envelope import DamagedObject, Envelope
 from ayder.archive.layout import EntryId
 from ayder.archive.log_object import LogObject
+from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import CorruptLog
-from tests.archive.small_world import Log, World, entry
+from tests.archive.fakes import Log, World, entry
 
 NAME = "a/log/7"
 OBJECT = LogObject(
@@ -72,4 +72,4 @@ def test_objects_of_a_later_release_are_rejected_by_name(monkeypatch: pytest.Mon
         written = Envelope().close(NAME, b"x")
     with pytest.raises(DamagedObject, match=f"{NAME}: has format version 77"):
         Envelope().open(NAME, written)
-    assert copy_manifest.FORMAT_VERSION == 1
+    assert snapshot_manifest.FORMAT_VERSION == 1

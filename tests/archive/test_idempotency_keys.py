@@ -4,12 +4,12 @@ import pytest
 
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
-from ayder.broker import eraser, idempotency
+from ayder.broker import erasure, idempotency
 from ayder.kv.commands import namespace_prefix
 from ayder.kv.idempotency import held_keys
 from ayder.node.verify import verify
 from tests.archive.test_restore import archived, archiving, restored
-from tests.broker.test_erase import holding
+from tests.broker.test_erasure import holding
 from tests.support.clocks import Clocks
 from tests.support.lives import living
 from tests.support.retries import as_retried
@@ -35,7 +35,7 @@ async def test_a_restore_remembers_and_refuses_the_same_keys(tmp_path, monkeypat
     monkeypatch.setattr(idempotency, "configured_policy", lambda _: policy)
     monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 0)
     monkeypatch.setattr(idempotency, "_CHECK_INTERVAL_S", 0.02)
-    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
 
     def held():
         return held_keys(client.node.kv.store, namespace_prefix("app"))

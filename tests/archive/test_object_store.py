@@ -13,13 +13,13 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 from ayder.archive.bucket import Bucket, BucketError, MissingObject, bucket_of
 from ayder.archive.envelope import Envelope
-from ayder.broker import eraser
+from ayder.broker import erasure
 from ayder.config.loading import load_config
-from ayder.node.restore_moment import restore_moment
+from ayder.node.point_in_time import restore_moment
+from tests.archive.erasure.test_erasure import BODY, filled
 from tests.archive.seaweed import BUCKET, PROGRAM, SETTINGS, running_seaweed
-from tests.archive.test_erased import BODY, filled
 from tests.archive.test_restore import archived
-from tests.broker.test_erase import VALUE
+from tests.broker.test_erasure import VALUE
 from tests.support.backups import everything, populate
 from tests.support.lives import living
 
@@ -101,7 +101,7 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
 
 
 async def test_erased_data_is_gone_from_a_bucket(service: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.05)
     place = await trio.to_thread.run_sync(bucket, service, "erased")
     settings = SETTINGS | {"archive__endpoint": service, "archive__encryption_key": "5" * 64}
     envelope = Envelope(b"\x55" * 32)

@@ -14,8 +14,8 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 from ayder.archive.bucket import BucketError, MissingObject
 from ayder.archive.directory import DirectoryBucket
-from ayder.broker import eraser, log_cleaner
-from ayder.cli import serving
+from ayder.broker import erasure, log_cleaner
+from ayder.cli.commands.local import serve
 from ayder.model.errors import CorruptLog
 from tests.archive.test_restore import archived, archiving, records, restored
 from tests.support.in_process import Client
@@ -24,8 +24,8 @@ from tests.support.lives import living
 
 @pytest.fixture(autouse=True)
 def erases_promptly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(eraser, "_POLL_INTERVAL_S", 0.02)
-    monkeypatch.setattr(eraser, "_RETRY_S", 0.05)
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.02)
+    monkeypatch.setattr(erasure, "_RETRY_S", 0.05)
 
 
 async def written(client: Client, *values: bytes) -> int:
@@ -46,7 +46,7 @@ async def values_in(directory: Path) -> list[str]:
 
 
 def command(tmp_path: Path, name: str, *flags: str) -> int:
-    return serving.main(["restore", f"file://{tmp_path}/archive", "--data", str(tmp_path / name), *flags])
+    return serve.main(["restore", f"file://{tmp_path}/archive", "--data", str(tmp_path / name), *flags])
 
 
 async def test_a_node_on_an_empty_disk_does_not_hide_the_data(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

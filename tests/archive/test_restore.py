@@ -14,10 +14,10 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 from ayder.broker import log_cleaner
 from ayder.config.loading import load_config
+from ayder.formats.rfc3339 import parse_time
 from ayder.model.errors import CorruptLog
-from ayder.model.rfc3339 import parse_time
-from ayder.node import restore_moment as restore_module
-from ayder.node.restore_moment import restore_moment
+from ayder.node import point_in_time as restore_module
+from ayder.node.point_in_time import restore_moment
 from ayder.node.verify import verify
 from ayder.storage.snapshots.restore import NotEmpty
 from tests.support.backups import everything, populate

@@ -7,16 +7,16 @@ import pytest
 
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
-from ayder.archive.copy_writer import known_segments
+from ayder.archive.catalog import ArchiveCatalog, histories_of
 from ayder.archive.envelope import Envelope
-from ayder.archive.erasing_pass import ErasurePass
+from ayder.archive.erasure.rewrite import ErasurePass
 from ayder.archive.histories import Histories
 from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.restore_point import NotRestorable, find_restore_point
-from ayder.archive.survey import ArchiveCatalog, histories_of
+from ayder.archive.snapshot_writer import known_segments
 from ayder.model.commands import CorrectClock, encode_block, encode_command
-from tests.archive.small_world import HOUR, Log, World, entry, erasure
+from tests.archive.fakes import HOUR, Log, World, entry, erasure
 from tests.archive.test_writers import KEEP_MS, LogPass, archive_all, grow, state_at
 
 KEY = b"k" * 32

@@ -12,10 +12,10 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 
 from ayder.archive import object_store
 from ayder.archive.bucket import Bucket, BucketError, MissingObject, bucket_of
+from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.envelope import Envelope
-from ayder.archive.survey import ArchiveCatalog
 from ayder.config.settings import ArchiveConfig
-from tests.archive.small_world import Log, World, entry
+from tests.archive.fakes import Log, World, entry
 from tests.archive.unreliable_s3 import PAGE, UnreliableS3, unreliable_s3
 
 LIMIT_S = 1

@@ -16,18 +16,18 @@ from hypothesis import strategies as st
 pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
 
 from ayder.archive.bucket import BucketError
-from ayder.archive.copy_writer import intact_segments, known_segments
-from ayder.archive.erased_entries import ArchivedErasure, EntryMasks
-from ayder.archive.erasing_pass import ErasurePass
-from ayder.archive.erasure_list import ErasureList, archived_erasure
+from ayder.archive.catalog import histories_of, log_of
+from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
+from ayder.archive.erasure.pending import ErasureList, archived_erasure
+from ayder.archive.erasure.rewrite import ErasurePass
 from ayder.archive.histories import Histories
 from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.reader import LogEnd, entries_after
 from ayder.archive.restore_point import NotRestorable, find_restore_point
-from ayder.archive.survey import histories_of, log_of
+from ayder.archive.snapshot_writer import intact_segments, known_segments
 from ayder.model.entries import LogEntry
-from tests.archive.small_world import HOUR, Log, World, entry, erasure, erasures_until, mark_of
+from tests.archive.fakes import HOUR, Log, World, entry, erasure, erasures_until, mark_of
 from tests.support.drawn import drawn
 
 KEEP_MS = 72 * HOUR

@@ -23,7 +23,7 @@ from typing import Any
 import anyio
 
 from ayder.client import AsyncClient, Client
-from tests.bench import peers
+from tests.bench import baselines
 from tests.bench.node import Node, fresh_directory, interpreter_line
 
 VALUE = b"x" * 64
@@ -96,7 +96,7 @@ def main() -> None:
     options = parser.parse_args()
     importlib.import_module("hiredis")  # without it, redis-py would silently use its slower parser
     print(interpreter_line(), flush=True)
-    with fresh_directory(options.data_root) as directory, Node(directory) as node, peers.redis(directory) as server:
+    with fresh_directory(options.data_root) as directory, Node(directory) as node, baselines.redis(directory) as server:
         assert server is not None, "redis-server and redis-benchmark are needed"
         with (
             Client(node.url, token="dev") as client,

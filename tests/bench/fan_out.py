@@ -25,7 +25,7 @@ from pathlib import Path
 
 import trio
 
-from ayder.node.process import raise_limit
+from ayder.runtime.process import raise_limit
 from tests.bench.fronts import fronts_of, spent_s
 from tests.bench.node import Node, fresh_directory, interpreter_line
 

@@ -23,8 +23,8 @@ from statistics import median
 from typing import NamedTuple
 
 from tests.bench import wrk
+from tests.bench.baselines import Redis, redis
 from tests.bench.node import REPOSITORY, Node, checkout, fresh_directory, interpreter_line, running
-from tests.bench.peers import Redis, redis
 
 TOPICS = 20
 UNLIMITED, LIMITED = "unlimited-0123456789abcdef", "limited-0123456789abcdef"

@@ -24,7 +24,7 @@ import time
 from pathlib import Path
 from typing import Any
 
-from tests.bench.beside_duckdb import Duck, installed
+from tests.bench.duckdb_queries import Duck, installed
 from tests.bench.node import Node, fresh_directory, interpreter_line
 from tests.bench.stalls import probe
 

@@ -26,7 +26,7 @@ from typing import Any
 import trio
 
 from ayder.__main__ import main as serve
-from ayder.raft.poller import Poller
+from ayder.runtime.poller import Poller
 
 __all__ = ["Turns", "line"]
 

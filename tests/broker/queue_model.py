@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 
 from ayder.broker.state.queues import Queue
-from ayder.model.queue_steps import BACKOFF_MS, QueueOp, QueueOpKind
+from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
 
 
 @attrs.define

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from ayder.broker.every_copy import AckAllWaiters
+from ayder.broker.ack_all import AckAllWaiters
 from ayder.model.errors import ErrorCode
 from tests.support.three_nodes import Cluster, end_wait_for_copies, name_of, three_nodes, until, withhold_copies
 

@@ -11,7 +11,7 @@ from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.commands import KV_CLOCK_TICK, CommitOffset, CommitOffsets, Guard, PutStream, StreamStep
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_values
-from tests.streams.stream_calls import produce, put, until_read
+from tests.streams.stream_requests import produce, put, until_read
 from tests.support.in_process import running
 from tests.support.three_nodes import three_nodes
 from tests.support.waiters import FAR_NS, Waiter

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from ayder.broker.queues import shelf
-from ayder.broker.state import ledger, queues
-from ayder.broker.state.ledger import InFlightRecords
-from tests.broker import test_queue_shelf, test_queue_state
+from ayder.broker.queues import shared_partition
+from ayder.broker.state import in_flight, queues
+from ayder.broker.state.in_flight import InFlightRecords
+from tests.broker import test_queue_shared_partition, test_queue_state
 from tests.support.drawn import drawn
 
 Patch = Callable[[pytest.MonkeyPatch], None]
@@ -28,7 +28,7 @@ def in_state(name: str, make: Callable[[Any], Any]) -> Patch:
 
 
 def in_shared_partition(name: str, make: Callable[[Any], Any]) -> Patch:
-    return replaced(shelf.SharedPartition, name, make)
+    return replaced(shared_partition.SharedPartition, name, make)
 
 
 STATE = {
@@ -48,7 +48,7 @@ STATE = {
     "records after a nacked one stay leased": in_state("end_leases", lambda _real: lambda self, _offset: None),
     "a checkpoint changes with the state": in_state("share", lambda _real: lambda self: self.chunks[:]),
     "the committed offset runs ahead": replaced(
-        ledger.InFlightRecords, "floor", lambda _real: property(lambda self: self.frontier)
+        in_flight.InFlightRecords, "floor", lambda _real: property(lambda self: self.frontier)
     ),
     "retention forgets to count": in_state("trim", lambda real: lambda self, log_start: real(self, log_start) * 0),
     "plain commits do not wait for workers": in_state("busy", lambda _real: lambda self, _now: False),
@@ -72,12 +72,12 @@ SHARED_PARTITION = {
     ("machine", "patch"),
     [
         *(pytest.param(test_queue_state.Machine, patch, id=name) for name, patch in STATE.items()),
-        *(pytest.param(test_queue_shelf.Machine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
+        *(pytest.param(test_queue_shared_partition.Machine, patch, id=name) for name, patch in SHARED_PARTITION.items()),
     ],
 )
 def test_a_mutant_is_detected(machine: Any, patch: Patch, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(ledger, "CHUNK_RECORDS", 8)
-    monkeypatch.setattr(ledger, "_SPARSE_RECORDS", 3)
+    monkeypatch.setattr(in_flight, "CHUNK_RECORDS", 8)
+    monkeypatch.setattr(in_flight, "_SPARSE_RECORDS", 3)
     patch(monkeypatch)
     quick = settings(drawn(3000, stateful_step_count=50), phases=[Phase.generate], database=None, report_multiple_bugs=False)
     with pytest.raises(Exception, match=r"(?s).*"):  # the first failure depends on the mutant

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
-from ayder.broker.state import ledger
+from ayder.broker.state import in_flight
 from ayder.broker.state.machine import Committed, StateMachine
 from ayder.broker.state.queues import OpsApplied
 from ayder.model.commands import (
@@ -29,7 +29,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
+from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.runs import encode_values
 from tests.broker.model import Sink
 from tests.broker.queue_model import ModelQueue, assert_same
@@ -46,8 +46,8 @@ times = st.sampled_from([1, 5, 20, 100])
 def small_chunks() -> Any:
     """Use small chunks, so that a few records fill several of them."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ledger, "CHUNK_RECORDS", 8)
-        patch.setattr(ledger, "_SPARSE_RECORDS", 3)
+        patch.setattr(in_flight, "CHUNK_RECORDS", 8)
+        patch.setattr(in_flight, "_SPARSE_RECORDS", 3)
         yield
 
 

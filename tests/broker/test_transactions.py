@@ -39,7 +39,7 @@ from ayder.model.commands import (
 )
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
 from ayder.model.runs import encode_records, encode_values
 from ayder.raft.driver import Driver

@@ -15,7 +15,7 @@ import anyio
 import pytest
 import trustme
 
-from ayder.client import AsyncClient, Client, Unavailable, awaiting_http
+from ayder.client import AsyncClient, Client, Unavailable, async_transport
 
 BACKENDS = pytest.mark.parametrize("backend", ["asyncio", "trio"])
 
@@ -81,7 +81,7 @@ def test_the_response_to_a_cancelled_request_never_reaches_the_next_one(server, 
 
 
 def test_native_asyncio_cancellation_frees_the_connection_slot(server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(awaiting_http, "MAX_ACTIVE_REQUESTS", 1)
+    monkeypatch.setattr(async_transport, "MAX_ACTIVE_REQUESTS", 1)
 
     async def main() -> None:
         async with AsyncClient(server.url) as client:
@@ -113,7 +113,7 @@ def test_a_call_in_a_cancelled_scope_sends_nothing(server, backend: str) -> None
 def test_only_long_polls_are_exempt_from_the_request_limit(
     server, backend: str, is_long_poll: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(awaiting_http, "MAX_ACTIVE_REQUESTS", 1)
+    monkeypatch.setattr(async_transport, "MAX_ACTIVE_REQUESTS", 1)
 
     async def main() -> None:
         async with AsyncClient(server.url) as client, anyio.create_task_group() as tasks:
@@ -130,7 +130,7 @@ def test_only_long_polls_are_exempt_from_the_request_limit(
 
 
 def test_successive_event_loops_share_a_client_and_its_connection(server, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(awaiting_http, "MAX_ACTIVE_REQUESTS", 1)  # so that each loop also waits for a slot
+    monkeypatch.setattr(async_transport, "MAX_ACTIVE_REQUESTS", 1)  # so that each loop also waits for a slot
     client, ports = AsyncClient(server.url), set()
 
     async def call(body: bytes) -> None:

@@ -13,8 +13,8 @@ import pytest
 import trustme
 
 from ayder.client import AsyncClient, Client, Unavailable
-from ayder.client.awaiting_http import AsyncTransport
-from ayder.client.blocking_http import BlockingTransport
+from ayder.client.async_transport import AsyncTransport
+from ayder.client.blocking_transport import BlockingTransport
 from ayder.client.http1 import ResponseParser, encode_request
 from ayder.client.plans import Broken, Exchange, Reply, Unreachable
 from tests.support.ports import free_ports

@@ -6,8 +6,8 @@ import pytest
 
 from ayder.client.errors import Unavailable
 from ayder.client.plans import Pause
-from ayder.client.rules import Call
-from tests.client.pretended import BUSY, FakeCluster
+from ayder.client.retry_policy import Call
+from tests.client.fake_cluster import BUSY, FakeCluster
 
 
 class Late(FakeCluster):

@@ -12,7 +12,7 @@ from ayder.client.errors import NotFound, Unavailable
 from ayder.client.plans import Exchange, Reply
 from ayder.client.reading import Options, Reader
 from ayder.client.records import Record, records_of
-from tests.client.pretended import DOWN, FakeCluster, answer, parameters
+from tests.client.fake_cluster import DOWN, FakeCluster, answer, parameters
 
 
 class Topic:

@@ -9,8 +9,8 @@ import anyio
 import pytest
 
 from ayder.client import AsyncClient, Client, Conflict, Queue, queues
-from ayder.client.blocking import BlockingBackend
-from ayder.client.blocking_http import BlockingTransport
+from ayder.client.blocking_backend import BlockingBackend
+from ayder.client.blocking_transport import BlockingTransport
 from ayder.client.plans import Pause
 from ayder.client.testing import Node
 

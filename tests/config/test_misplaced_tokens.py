@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from ayder.__main__ import main
-from ayder.cli.serving import greeting
+from ayder.cli.commands.local.serve import greeting
 from ayder.config.loading import ConfigError, load_config, token_hash
 from ayder.config.misplaced_tokens import HIDDEN, shown_name
 

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.model.certificates import common_validity, validity_of_der
+from ayder.formats.x509 import common_validity, validity_of_der
 from tests.fuzz.damage import damaged
 from tests.support.drawn import drawn
 

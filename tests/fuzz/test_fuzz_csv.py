@@ -10,7 +10,7 @@ from decimal import Decimal
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.model.csv_text import csv_objects
+from ayder.formats.csv_rows import csv_objects
 from tests.fuzz.damage import joined
 from tests.support.drawn import drawn
 

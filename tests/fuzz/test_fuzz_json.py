@@ -8,9 +8,9 @@ import json
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.http.calls.json_documents import InvalidJson, array_elements, joined_objects
-from ayder.model.json_depth import MAX_JSON_DEPTH, nests_too_deeply
-from ayder.model.saved_json import readable
+from ayder.formats.json_depth import MAX_JSON_DEPTH, nests_too_deeply
+from ayder.formats.json_documents import InvalidJson, array_elements, joined_objects
+from ayder.formats.lenient_json import readable
 from ayder.schemas.decoding import Decode, JsonCodec
 from ayder.schemas.errors import Undecodable
 from tests.fuzz.damage import JSON_VALUES, damaged, joined

@@ -11,10 +11,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ayder.broker.state.topics import TopicCatalogue
-from ayder.http.cursors import TopicCursors
+from ayder.http.parsing.cursors import TopicCursors
 from ayder.model.commands import CreateTopic, Retention
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import read_receipts, write_receipts
+from ayder.model.queue_ops import read_receipts, write_receipts
 from ayder.model.records import TopicPosition
 from tests.fuzz.damage import damaged
 from tests.support.drawn import drawn

@@ -10,12 +10,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ayder.formats.json_depth import MAX_JSON_DEPTH
 from ayder.http.app import HttpApplication
 from ayder.http.messages import Request, Response, Work
-from ayder.http.params import Query, check_depth, decode_json, decode_segment, parse_query
+from ayder.http.parsing.params import Query, check_depth, decode_json, decode_segment, parse_query
 from ayder.http.router import Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.json_depth import MAX_JSON_DEPTH
 from tests.support.drawn import drawn
 from tests.support.in_process import running, scoped_tokens
 
@@ -188,7 +188,7 @@ def test_non_integers_are_rejected(text: str) -> None:
 
 
 def test_the_query_string_cache_is_bounded() -> None:
-    from ayder.http import params
+    from ayder.http.parsing import params
 
     for n in range(5000):
         parse_query(b"n=%d" % n)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from ayder.kv.backend import EMPTY_STATS, Expiry, KvBackend, KvBatch, KvDamaged
-from ayder.kv.lmdb_backend import CONDEMNED, LmdbKv
+from ayder.kv.lmdb.backend import CONDEMNED, LmdbKv
 from ayder.kv.memory_backend import MemoryKv
 from ayder.storage.interface import StorageFull
 
@@ -220,7 +220,7 @@ WRITER = """
 import sys
 sys.path.insert(0, sys.argv[2])
 from ayder.kv.backend import EMPTY_STATS, KvBatch
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 store = LmdbKv.open(sys.argv[1], map_bytes=1 << 24, history_revisions=50, history_bytes=1 << 20)
 index = store.stats.applied_index
 while True:

@@ -95,7 +95,7 @@ def assert_columns_hold(run: Run, first: int, last: int, part: list[Record]) -> 
 
 
 def cut(ends: memoryview, blob: memoryview, start: int, gap: int) -> list[bytes]:
-    """Read a column as the docstring of ``http/page_formats.py`` tells clients to."""
+    """Read a column as the docstring of ``http/encoding/pages.py`` tells clients to."""
     found, at = [], 0
     for end in ends.cast("I"):
         found.append(bytes(blob[at : end - start]))

@@ -24,7 +24,7 @@ from ayder.node.snapshots import NodeSnapshots
 from ayder.node.verify import verify
 from ayder.raft.membership import Membership
 from ayder.storage.interface import StorageFull
-from ayder.storage.snapshots.archive import Archive
+from ayder.storage.snapshots.backup_tar import Archive
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from tests.support.backups import backups_of, download, everything, populate, restored
 from tests.support.in_process import running

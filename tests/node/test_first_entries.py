@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from ayder.broker.levels import FeatureLevels
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.storage.clock_file import load_clock
 from tests.support.clocks import Clocks

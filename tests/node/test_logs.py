@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from ayder.config.settings import LoggingConfig
-from ayder.model.printable import printable
+from ayder.formats.printable import printable
 from ayder.node.logs import set_up_logging
 
 FORGED = "a\n2026-01-01 00:00:00,000 error    ayder.node FORGED\r\x1b[31m\x9b\x85\u2028\u202e\x7f"

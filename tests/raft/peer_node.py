@@ -8,7 +8,7 @@ import trio
 from ayder.model.entries import EntryKind, LogEntry
 from ayder.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
 from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerTls
-from ayder.raft.poller import Poller
+from ayder.runtime.poller import Poller
 
 CLUSTER = bytes(range(16))
 A, B, C = "node-a", "node-b", "node-c"

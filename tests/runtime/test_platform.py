@@ -14,8 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from ayder.node import process
-from ayder.runtime import platform
+from ayder.runtime import platform, process
 from tests.support.server import Server
 from tests.system.chaos.http_client import Blocking
 

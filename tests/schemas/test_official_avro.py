@@ -18,7 +18,7 @@ from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.compatibility import avro_reasons
 from ayder.schemas.errors import SchemaRefused, Undecodable
-from tests.schemas.drawn_avro import FIXED, LOGICAL, covering, evolutions, schemas, unions, values
+from tests.schemas.avro_strategies import FIXED, LOGICAL, covering, evolutions, schemas, unions, values
 from tests.schemas.official_avro import NotRead, Tagged, nearest_single, official_schema, plain, read, same, write
 from tests.support.drawn import drawn
 

@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from ayder.kv import lmdb_trust
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb import crash_markers
+from ayder.kv.lmdb.backend import LmdbKv
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.interface import StorageFull
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
@@ -156,5 +156,5 @@ def test_the_kv_store_opens_without_space_for_its_start_counter(tmp_path: Path, 
             raise OSError(errno.ENOSPC, "No space left on device", path)
         return open(path, mode, **named)
 
-    monkeypatch.setattr(lmdb_trust, "open", full, raising=False)
+    monkeypatch.setattr(crash_markers, "open", full, raising=False)
     opened().close()

@@ -20,7 +20,7 @@ import pytest
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.storage.files import Files
 from ayder.storage.snapshots import install, restore, snapshot_set
-from ayder.storage.snapshots.archive import Archive
+from ayder.storage.snapshots.backup_tar import Archive
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from ayder.storage.snapshots.install import IncomingSet, finish_switch
 from ayder.storage.snapshots.restore import RESTORING, refuse_unfinished, write_directory

@@ -17,11 +17,12 @@ import msgspec
 import pytest
 
 import ayder
-import ayder.raft.system_clocks
+import ayder.runtime.clocks
 from ayder.broker.state import checkpoint
 from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import load_config
-from ayder.kv import exports, lmdb_backend
+from ayder.kv import exports
+from ayder.kv.lmdb import backend
 from ayder.model import commands, runs
 from ayder.model.entries import EntryKind
 from ayder.model.errors import CorruptLog
@@ -33,7 +34,7 @@ from ayder.raft.peers import frames, handshake
 from ayder.storage import meta  # fmt: skip
 from ayder.storage.files import REAL_FILES
 from ayder.storage.segments import footer, frame, segment
-from ayder.storage.snapshots import archive, checkpoints, install, snapshot_set
+from ayder.storage.snapshots import backup_tar, checkpoints, install, snapshot_set
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
 from tests.storage.write_fixture import FIXTURES, VOTERS, contents, feature_contents, idempotent_writes
@@ -53,8 +54,8 @@ def expected_of(release: str) -> Any:
 def days_of_the_fixtures(release: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Resume the wall clock from when the fixture was written, because idempotency keys expire long before fixtures do."""
     times = [record["timestamp_ms"] for record in expected_of(release)["records"]["0"]]
-    wall_clock_ms, years_ms = ayder.raft.system_clocks.wall_clock_ms, ayder.raft.system_clocks.wall_clock_ms() - max(times)
-    monkeypatch.setattr(ayder.raft.system_clocks, "wall_clock_ms", lambda: wall_clock_ms() - years_ms)
+    wall_clock_ms, years_ms = ayder.runtime.clocks.wall_clock_ms, ayder.runtime.clocks.wall_clock_ms() - max(times)
+    monkeypatch.setattr(ayder.runtime.clocks, "wall_clock_ms", lambda: wall_clock_ms() - years_ms)
 
 
 def known_fields(found: Any, expected: Any) -> Any:
@@ -333,7 +334,7 @@ async def test_a_backup_of_a_later_release_is_refused_by_name(tmp_path: Path, mo
     async with living(tmp_path / "a") as client:
         await some(client)
         with monkeypatch.context() as later:
-            later.setattr(archive, "FORMAT_VERSION", LATER)
+            later.setattr(backup_tar, "FORMAT_VERSION", LATER)
             path = await download(client, tmp_path / "b.tar")
     with pytest.raises(CorruptLog, match=f"version {LATER}"):
         verify(str(path))
@@ -341,7 +342,7 @@ async def test_a_backup_of_a_later_release_is_refused_by_name(tmp_path: Path, mo
 
 async def test_lmdb_of_a_later_release_is_rebuilt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
-        later.setattr(lmdb_backend, "FORMAT_VERSION", LATER)
+        later.setattr(backend, "FORMAT_VERSION", LATER)
         async with living(tmp_path) as client:
             await some(client)
     async with living(tmp_path) as client:

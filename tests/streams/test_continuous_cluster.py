@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import trio
 
-from tests.streams.stream_calls import records
+from tests.streams.stream_requests import records
 from tests.support.in_process import Client
 from tests.support.three_nodes import Cluster, name_of, three_nodes, until
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import trio
 
-from tests.streams.stream_calls import COUNT, JOIN, produce, put, records, table, until_read
+from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, table, until_read
 from tests.support.in_process import Client, running, scoped_tokens
 
 

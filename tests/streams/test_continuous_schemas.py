@@ -10,7 +10,7 @@ import trio
 
 from tests.schemas.orders import PROTO, V1, record
 from tests.schemas.orders import put as register
-from tests.streams.stream_calls import COUNT, JOIN, produce, put, records, table, until_read
+from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, table, until_read
 from tests.support.in_process import Client, running
 
 PASS: dict[str, Any] = {

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tests.streams.stream_calls import JOIN, produce, put, records, until_read
+from tests.streams.stream_requests import JOIN, produce, put, records, until_read
 from tests.support.in_process import Client, running
 
 PROTO = 'syntax = "proto3"; message User { string name = 1; int64 score = 2; }'

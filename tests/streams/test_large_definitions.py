@@ -7,7 +7,7 @@ import weakref
 
 import pytest
 
-from ayder.http.calls import streams
+from ayder.http.handlers.streams import continuous
 from ayder.schemas.errors import SpecRefused
 from ayder.streams import typed_requests
 from ayder.streams.continuous.plan import decode_spec
@@ -39,7 +39,7 @@ def test_a_stored_definition_is_decoded_once():
 
 @pytest.mark.parametrize(("name", "status"), [("first", 409), ("second", 400)], ids=["another definition", "too many"])
 async def test_a_refused_continuous_query_does_not_create_its_output_topic(monkeypatch, name, status):
-    monkeypatch.setattr(streams, "MAX_STREAMS", 1)
+    monkeypatch.setattr(continuous, "MAX_STREAMS", 1)
     async with running() as client:
         await client.produce("t", b"{}")
         await client.call("PUT", "/streams/first", {"source": {"topic": "t"}, "into": {"topic": "out"}}, ok=200)

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ayder.model.commands import PutStream
-from tests.streams.stream_calls import produce, put, records, table, until_read
+from tests.streams.stream_requests import produce, put, records, table, until_read
 from tests.support.in_process import Client, running
 
 LATEST: dict[str, Any] = {

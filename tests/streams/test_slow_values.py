@@ -15,7 +15,7 @@ from ayder.streams.continuous import query
 from ayder.streams.continuous.spec import read_stream
 from ayder.streams.machine import Batch
 from tests.schemas.large_schemas import compact
-from tests.streams.stream_calls import put, records, until_read
+from tests.streams.stream_requests import put, records, until_read
 from tests.support.in_process import running
 
 WIDE = 'syntax="proto3";message M{repeated M a=1;int32 n=2;' + "".join(f"int32 f{at}={at};" for at in range(3, 500)) + "}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.raft import system_clocks
+from ayder.runtime import clocks
 
 
 class Clocks:
@@ -28,7 +28,7 @@ class Clocks:
 
     def use(self, monkeypatch: pytest.MonkeyPatch) -> Clocks:
         """Make nodes read these clocks instead of the real ones."""
-        monkeypatch.setattr(system_clocks, "wall_clock_ms", lambda: self.wall_ms)
-        monkeypatch.setattr(system_clocks, "boot_clock_ns", lambda: self.boot_ms * 1_000_000)
-        monkeypatch.setattr(system_clocks, "boot_id", lambda: self.boot_id)
+        monkeypatch.setattr(clocks, "wall_clock_ms", lambda: self.wall_ms)
+        monkeypatch.setattr(clocks, "boot_clock_ns", lambda: self.boot_ms * 1_000_000)
+        monkeypatch.setattr(clocks, "boot_id", lambda: self.boot_id)
         return self

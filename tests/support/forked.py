@@ -27,7 +27,7 @@ __all__ = ["Forked", "can_fork"]
 
 PRELOADED = (
     "ayder.__main__",
-    "ayder.cli.serving",
+    "ayder.cli.commands.local.serve",
     "ayder.http.serve",
     "ayder.storage.aof",
     "encodings.idna",

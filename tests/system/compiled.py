@@ -12,7 +12,7 @@ import tempfile
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-TESTS = tuple(f"tests/{room}" for room in ("model", "storage", "kv", "raft", "broker", "node", "http"))
+TESTS = tuple(f"tests/{name}" for name in ("model", "formats", "runtime", "storage", "kv", "raft", "broker", "node", "http"))
 
 
 def build(folder: Path) -> Path:

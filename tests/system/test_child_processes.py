@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from ayder.cli.commands.local.local_cluster import local_members, local_nodes
 from ayder.config.launch import module_command
-from ayder.http.fronts.lending import start_process
-from ayder.node.local_cluster import local_members, local_nodes
+from ayder.http.frontends.pool import start_process
 
 ROOT = Path(__file__).parents[2]
 

@@ -15,7 +15,7 @@ import trio
 
 from ayder import __version__
 from ayder.__main__ import main
-from ayder.cli.serving import greeting
+from ayder.cli.commands.local.serve import greeting
 from ayder.config import launch
 from ayder.config.loading import ConfigError, load_config, token_hash
 from ayder.config.settings import Config

@@ -21,7 +21,7 @@ from ayder.broker.state.topics import Topic, partition_for_key
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.model.rfc3339 import parse_time
+from ayder.formats.rfc3339 import parse_time
 from ayder.model.runs import decode_headers
 
 __all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MAX_DELAY_MS", "ONLY_FOR", "Delivery", "delivery_of"]

@@ -13,15 +13,15 @@ import trio
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.dead_letters import LeasedRecord, build_dead_letters, leased_records, move_to_dead_letter
-from ayder.broker.queues.handout import page_bytes
-from ayder.broker.queues.line import Dispatcher
-from ayder.broker.queues.open_steps import Outcome
+from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.queues.leased_batch import page_bytes
+from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
-from ayder.broker.state.ledger import Refused
+from ayder.broker.state.in_flight import Refused
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import QueueOp, QueueOpKind
+from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import Record, partition_uid
 
 __all__ = [

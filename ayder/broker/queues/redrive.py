@@ -13,10 +13,10 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.queues.dead_letters import GROUP, TOPIC, LeasedRecord, leased_records, move_to_origin
-from ayder.broker.queues.desk import QueueCoordinator
-from ayder.broker.queues.handout import ReceiveOptions
 from ayder.broker.queues.last_attempts import Range
+from ayder.broker.queues.leased_batch import ReceiveOptions
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 

@@ -36,7 +36,7 @@ from ayder.broker.state.streams import Stream, StreamTable
 from ayder.broker.state.timestamps import TimestampsImage
 from ayder.broker.state.topics import Growth, Topic, TopicCatalogue
 from ayder.model.commands import Retention, SetIdempotencyPolicy, TopicSchema
-from ayder.model.erasing import Erasure
+from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.model.records import TopicId, partition_uid
 

@@ -21,8 +21,8 @@ from hashlib import blake2b
 from itertools import starmap
 from typing import Final, NamedTuple
 
+from ayder.broker.state.full_key_window import IdempotencyWindow, Seen
 from ayder.broker.state.key_limits import KeyLimits
-from ayder.broker.state.whole_keys import IdempotencyWindow, Seen
 
 __all__ = ["KEY_BYTES", "RUN_BYTES", "CompactWindow", "WindowImage"]
 

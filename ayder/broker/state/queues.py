@@ -1,6 +1,6 @@
 """The replicated state of queues, which are consumer groups whose workers share a topic's records.
 
-This module holds the queue settings and applies queue operations (``model/queue_steps.py``). The leader chooses which records
+This module holds the queue settings and applies queue operations (``model/queue_ops.py``). The leader chooses which records
 to deliver (``broker/queues/``); applying a lease only checks that its records are available.
 
 Invariants:
@@ -23,12 +23,12 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.ledger import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_steps import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
+from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
 from ayder.model.records import partition_uid, topic_of
 
 __all__ = ["BY_KEY", "BY_PARTITION", "OpsApplied", "Queue", "QueueChanged", "QueueImage", "QueueTable", "QueuesImage"]

@@ -19,14 +19,14 @@ from ayder.cli.bench.plot import svg
 from ayder.cli.bench.queue_job import QueueJob
 from ayder.cli.bench.request_styles import APP, MINIMAL, STYLES
 from ayder.cli.bench.results import comparison, lines_of, read_result, result_of, save
-from ayder.cli.calls import Call, json_call, path_of
-from ayder.cli.commands import Action, Options, value_of
-from ayder.cli.listing import paginate, print_json
-from ayder.cli.node import Node
-from ayder.cli.outcomes import DONE, REFUSED, CommandExit, UsageError
-from ayder.cli.progress import say
-from ayder.cli.status import members
-from ayder.cli.values import duration_ms
+from ayder.cli.commands.admin.status import members
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import say
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.remote.listing import paginate, print_json
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options, value_of
 
 __all__ = ["ACTIONS"]
 

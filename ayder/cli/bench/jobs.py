@@ -12,7 +12,7 @@ from typing import Final
 from ayder.cli.bench.load import JobRequest
 from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
 from ayder.cli.bench.request_styles import APP, MINIMAL, app_headers, app_key
-from ayder.cli.calls import path_of
+from ayder.cli.requests import path_of
 
 __all__ = ["ConsumeJob", "KvJob", "ProduceJob", "check"]
 

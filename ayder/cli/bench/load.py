@@ -21,7 +21,7 @@ from typing import Final, NamedTuple, Protocol
 from urllib.parse import SplitResult, urlsplit
 
 from ayder.cli.bench.latencies import Latencies
-from ayder.cli.outcomes import UNAVAILABLE, CommandExit
+from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 
 __all__ = ["Job", "JobRequest", "Load"]
 

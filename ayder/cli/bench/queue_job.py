@@ -6,7 +6,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
-from ayder.cli.calls import path_of
+from ayder.cli.requests import path_of
 
 __all__ = ["QueueJob"]
 

@@ -6,10 +6,10 @@ import json
 from typing import Any, Final
 
 from ayder.cli.bench.load import Load
-from ayder.cli.documents import read_json
-from ayder.cli.listing import table
-from ayder.cli.outcomes import UsageError
-from ayder.cli.progress import amount, bytes_text
+from ayder.cli.exit_codes import UsageError
+from ayder.cli.output.progress import amount, bytes_text
+from ayder.cli.parsing.files import read_json
+from ayder.cli.remote.listing import table
 
 __all__ = ["comparison", "lines_of", "read_result", "result_of", "save"]
 

@@ -69,7 +69,7 @@ class StreamedBody:
         elif piece:
             await self._output.send_piece(chunk(piece) if self._http11 else piece)
 
-    async def lend(self, feed: Feed[Any]) -> bool:
+    async def offload(self, feed: Feed[Any]) -> bool:
         """Offload the stream to a frontend and wait until it is returned. Return ``False`` if it cannot be offloaded now."""
         frontends, descriptor = self._server.frontends, self._transport.descriptor
         if frontends is None or descriptor < 0 or not self._http11 or self._server.now < self._cooldown_until:
@@ -96,7 +96,7 @@ class StreamedBody:
             self._connection.lost()  # which cancels this task
 
     async def _send_rest(self) -> None:
-        """Finish the frontend's partial chunk. This precedes every send, because a final event may follow a failed ``lend``."""
+        """Finish the frontend's partial chunk. It precedes every send, since a final event may follow a failed ``offload``."""
         if self._rest is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             rest, self._rest = self._rest, None

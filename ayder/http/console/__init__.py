@@ -1,5 +1,1 @@
-"""The web console's HTML, scripts and style sheet, which ``calls/console.py`` serves."""
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)
+"""The web console's HTML, scripts and style sheet, which ``http/handlers/admin/console.py`` serves."""

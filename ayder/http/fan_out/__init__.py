@@ -2,9 +2,5 @@
 
 ``records.py``, ``topics.py`` and ``keys.py`` keep one hub per partition, topic or watched prefix. A hub wakes its subscribers
 together (``pacing.py``), so that they can share one encoded batch of events. ``feeds.py`` sends the events to each
-subscriber, and ``places.py`` limits the number of open streams.
+subscriber, and ``limiter.py`` limits the number of open streams.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

@@ -19,8 +19,8 @@ from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, runtime_c
 import msgspec
 import trio
 
+from ayder.http.fan_out.limiter import StreamSlot
 from ayder.http.fan_out.pacing import HEARTBEAT_S, POLL_S, Pacer
-from ayder.http.fan_out.places import StreamSlot
 from ayder.http.messages import ChunkSender, Response
 from ayder.model.errors import AyderError
 
@@ -109,7 +109,7 @@ class OffloadingSender(Protocol):
         """Send one chunk of the response body."""
         ...
 
-    async def lend(self, feed: Feed[Any]) -> bool:
+    async def offload(self, feed: Feed[Any]) -> bool:
         """Let a frontend process send the events of ``feed``, and return ``True`` when it hands the stream back.
 
         ``feed`` is then at the position that the frontend reached. Return ``False`` immediately if the stream cannot be
@@ -138,7 +138,7 @@ class _Subscriber:
     async def run(self, send: ChunkSender) -> None:
         """Send events until the stream must end or the client disconnects."""
         feed = self._feed
-        lend = send.lend if isinstance(send, OffloadingSender) else None
+        offload = send.offload if isinstance(send, OffloadingSender) else None
         feed.join()
         try:
             await self._send(send, _RETRY)
@@ -147,7 +147,7 @@ class _Subscriber:
                 if portion is not None:
                     if data := feed.take(portion):
                         await self._send(send, data)
-                elif lend is None or not await lend(feed):
+                elif offload is None or not await offload(feed):
                     await feed.wait()
             await send(event("end", {"reason": reason}))
         except AyderError as error:

@@ -60,7 +60,7 @@ class Pacer(Generic[T]):
         self.frontier = position()
         """Subscribers read up to this position until the next wake-up."""
         self.subscribers = 0
-        self.lent = 0
+        self.offloaded = 0
         """The number of subscribers that are offloaded to frontend processes."""
         self._position, self._grown, self._ended = position, grown, ended
         self._poll_s = poll_s
@@ -98,9 +98,9 @@ class Pacer(Generic[T]):
                 return
             with trio.move_on_at(min(deadline, now + self._poll_s)):
                 await self._grown().wait()
-        own = min((self.subscribers - self.lent) * PAUSE_PER_SUBSCRIBER_S, MAX_PAUSE_S)
-        lent = min(self.lent * PAUSE_PER_SUBSCRIBER_S, MAX_OFFLOADED_PAUSE_S)
-        await trio.sleep_until(max(trio.current_time(), self._woken_at + max(own, lent)))
+        own = min((self.subscribers - self.offloaded) * PAUSE_PER_SUBSCRIBER_S, MAX_PAUSE_S)
+        offloaded = min(self.offloaded * PAUSE_PER_SUBSCRIBER_S, MAX_OFFLOADED_PAUSE_S)
+        await trio.sleep_until(max(trio.current_time(), self._woken_at + max(own, offloaded)))
 
 
 class Encoded(Protocol):

@@ -18,9 +18,9 @@ from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
+from ayder.http.encoding.large_pages import is_slow, join_messages
+from ayder.http.encoding.pages import encode_messages
 from ayder.http.fan_out.pacing import BatchCache, Pacer, T
-from ayder.http.large_pages import is_slow, join_messages
-from ayder.http.page_formats import encode_messages
 
 __all__ = ["MAX_BATCH_RECORDS", "EventBatch", "FanOut", "Hub", "PartitionHub", "Skip", "Unencoded"]
 

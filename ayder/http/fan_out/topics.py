@@ -7,8 +7,8 @@ from typing import Final
 from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
-from ayder.http.cursors import TopicCursors
 from ayder.http.fan_out.records import MAX_BATCH_RECORDS, Hub, Skip, Unencoded
+from ayder.http.parsing.cursors import TopicCursors
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
 __all__ = ["TopicHub"]

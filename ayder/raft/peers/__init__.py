@@ -5,7 +5,3 @@
 authenticates peers. The byte formats are sans-I/O: ``frames`` splits the stream, ``handshake`` encodes the first frame in
 each direction, and ``wire`` encodes Raft messages.
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

@@ -38,7 +38,7 @@ from ayder.raft.peers.link import (
 )
 from ayder.raft.peers.tls import require_peer_name
 from ayder.raft.peers.wire import FrameReader
-from ayder.raft.poller import Poller
+from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsStream
 
 __all__ = ["InboundPeers"]

@@ -20,15 +20,15 @@ import attrs
 import trio
 
 from ayder.model.entries import LogIndex, NodeId
-from ayder.raft import system_clocks
 from ayder.raft.messages import Message, PeerReport
 from ayder.raft.peers.handshake import CLUSTER_ID_BYTES, NEWEST_VERSION, OLDEST_VERSION, Hello
 from ayder.raft.peers.inbound import InboundPeers
 from ayder.raft.peers.link import PeerCounters, PeerLimits
 from ayder.raft.peers.outbound import OutboundPeer
 from ayder.raft.peers.tls import PeerContexts, PeerTls, require_loopback, require_peer_name
-from ayder.raft.poller import Poller
+from ayder.runtime import clocks as system_clocks
 from ayder.runtime import platform
+from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsSocket, TlsStream
 
 __all__ = ["NetworkStatus", "PeerClocks", "PeerLimits", "PeerNetwork", "PeerStatus", "PeerTls"]

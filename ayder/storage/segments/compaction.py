@@ -27,7 +27,7 @@ from ayder.model.commands import (
     decode_block,
 )
 from ayder.model.entries import EntryKind
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import Run
 from ayder.storage.files import Files, write_exactly

@@ -3,7 +3,3 @@
 ``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator (``query`` or ``join``) and
 commits its output, state and offsets atomically as a *step* (``steps``).
 """
-
-from ayder.deprecated_imports import hand_on_old_names
-
-hand_on_old_names(__name__)

@@ -18,7 +18,7 @@ from typing import Any, Final
 
 import attrs
 
-from ayder.model.saved_json import readable
+from ayder.formats.lenient_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.spec import StreamQuery, is_grouped, key_paths, table_of

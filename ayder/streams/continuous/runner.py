@@ -19,7 +19,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
-from ayder.broker.erased_streams import mark_key, pending_erasures, state_prefix
+from ayder.broker.erasure_streams import mark_key, pending_erasures, state_prefix
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
@@ -33,7 +33,7 @@ from ayder.model.records import Record, whole_topic
 from ayder.model.runs import encode_records
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry_codecs import Schemas
-from ayder.streams.continuous.erased_state import StateEraser, StepRejected, state_pages
+from ayder.streams.continuous.erasure import StateEraser, StepRejected, state_pages
 from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of

@@ -16,7 +16,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.erased_streams import pending_erasures
+from ayder.broker.erasure_streams import pending_erasures
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.kv.api import KvApi

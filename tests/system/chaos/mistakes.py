@@ -220,7 +220,7 @@ StreamRunner._load = forgetful
 """
 
 INDEX_FIRST = """
-from ayder.kv.lmdb_backend import LmdbKv
+from ayder.kv.lmdb.backend import LmdbKv
 write = LmdbKv.write
 
 def apart(self, batch):

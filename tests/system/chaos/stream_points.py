@@ -73,7 +73,7 @@ def _did_not_count(result: Any) -> bool:
 
 
 _RUNNER = "ayder.streams.continuous.runner", "StreamRunner"
-_LMDB = "ayder.kv.lmdb_backend", "LmdbKv"
+_LMDB = "ayder.kv.lmdb.backend", "LmdbKv"
 _TABLE = "ayder.broker.state.streams", "StreamTable"
 _FILES = "ayder.storage.files", "RealFiles"
 _STEPS: Final[dict[str, tuple[str, str, str, Where, int]]] = {

@@ -9,7 +9,7 @@ from tests.system.cluster.local import Cluster, wait_for
 
 DAY_S = 86_400
 _SHIFTED = """
-import ayder.raft.system_clocks as clocks
+import ayder.runtime.clocks as clocks
 _real = clocks.wall_clock_ms
 clocks.wall_clock_ms = lambda: _real() + {shift_ms}
 """

@@ -15,7 +15,7 @@ TRANSACTION = (
 )
 _SHIFTED = """
 import pathlib
-import ayder.raft.system_clocks as clocks
+import ayder.runtime.clocks as clocks
 _real = clocks.wall_clock_ms
 clocks.wall_clock_ms = lambda: _real() + int(pathlib.Path({path!r}).read_text())
 """

@@ -10,7 +10,7 @@ import pytest
 from tests.support.in_process import scoped_tokens
 from tests.support.server import Server
 from tests.system.console.chromium import Browser
-from tests.system.console.visits import Node
+from tests.system.console.helpers import Node
 
 
 @pytest.fixture(scope="module")

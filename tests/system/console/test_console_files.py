@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ayder.http.calls.console import FILES
+from ayder.http.handlers.admin.console import FILES
 from tests.support.in_process import running
 from tests.support.server import Launch, Server, by_hypercorn, by_serve
 

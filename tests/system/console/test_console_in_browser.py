@@ -13,7 +13,7 @@ import pytest
 
 from tests.system.cluster.local import Cluster
 from tests.system.console.chromium import CHROMIUM, Browser
-from tests.system.console.visits import Node, go, sign_in
+from tests.system.console.helpers import Node, go, sign_in
 
 pytestmark = [
     pytest.mark.slow,

@@ -12,7 +12,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.cli.predecessor_server import old_program
+from tests.cli.legacy_server import old_program
 from tests.support.server import Server
 from tests.system.docs.pages import ROOT, examples, text_of
 from tests.system.docs.test_http_api_examples import documents, fits, text_fits

@@ -14,7 +14,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from ayder.node.local_cluster import local_members, serve_flags
+from ayder.cli.commands.local.local_cluster import local_members, serve_flags
 from tests.support.ports import free_ports
 from tests.system.chaos.http_client import Blocking
 from tests.system.docs.pages import ROOT, examples, text_of

@@ -16,7 +16,7 @@ import attrs
 from ayder.broker import record_reader
 from ayder.model.commands import CreateTopic, Retention
 from ayder.model.entries import LogIndex, NodeId
-from ayder.model.erasing import Erasure, digest_of
+from ayder.model.erasure import Erasure, digest_of
 from ayder.model.errors import AyderError
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records

@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Any
 import attrs
 import trio
 
-from ayder.broker.eraser import Eraser
-from ayder.broker.levels import FeatureLevels
+from ayder.broker.erasure import Eraser
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.timekeeping import Timekeeper
 from ayder.config.loading import load_config

@@ -4,7 +4,7 @@ Owns: ``SimLmdb``, and under which names such stores lie on a disk that forgets.
 is written.
 
 LMDB is mapped memory in C, so it cannot run on a simulated disk. What is kept of it is its promise (``kv/backend.py``, and
-``metasync`` off in ``kv/lmdb_backend.py``): a batch is there or not; batches since the last ``sync`` may be missing from the end;
+``metasync`` off in ``kv/lmdb/backend.py``): a batch is there or not; batches since the last ``sync`` may be missing from the end;
 a store has a name in a directory, which is as lasting as that directory's last sync. A store is a file whose content is its
 number.
 """

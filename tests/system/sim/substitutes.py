@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import ayder.broker.broker as broker
-import ayder.broker.eraser as eraser
+import ayder.broker.erasure as eraser
 import ayder.broker.log_cleaner as log_cleaner
 import ayder.kv.command_waiter as command_waiter
 import ayder.kv.expiry_loop as expiry_loop
@@ -24,7 +24,7 @@ import ayder.node.snapshots as snapshots
 import tests.system.sim.house as house
 from ayder.kv.exports import ExportReader
 from ayder.raft import snapshot_stream
-from ayder.storage.erased_file import forget_erased, load_erased, save_erased
+from ayder.storage.erasure import forget_erased, load_erased, save_erased
 from ayder.storage.segments.sealed_entries import sealed_entries
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, has_received, prepare_switch
 from ayder.storage.snapshots.snapshot_set import SnapshotSets, pinned_files

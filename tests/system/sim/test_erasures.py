@@ -7,9 +7,9 @@ from collections.abc import Iterable
 import attrs
 import pytest
 
-from ayder.broker.erased_records import ErasedRecords
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.log_cleaner import LogCleaner
-from ayder.model.erasing import Mask
+from ayder.model.erasure import Mask
 from tests.support.soak import short_and_long
 from tests.system.sim.knobs import Knobs
 from tests.system.sim.mutant import Mutant

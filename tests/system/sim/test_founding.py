@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.raft.founding import BootstrapNode
+from ayder.raft.bootstrap import BootstrapNode
 from tests.system.sim.founding import run
 from tests.system.sim.world import Failure
 

@@ -1,0 +1,97 @@
+"""Lists and reads the histories, snapshots and log objects in an archive. All calls block and run in worker threads."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import attrs
+
+from ayder.archive.bucket import Bucket, MissingObject, ObjectInfo
+from ayder.archive.cursor import HistorySummary
+from ayder.archive.layout import LOG, SNAPSHOTS, HistoryId, SnapshotId, log_index_of, log_name
+from ayder.archive.log_object import LogObject
+from ayder.archive.snapshot_manifest import SnapshotManifest
+from ayder.model.entries import LogIndex
+from ayder.model.errors import CorruptLog
+
+if TYPE_CHECKING:
+    from ayder.archive.envelope import Envelope
+
+__all__ = ["ArchiveCatalog", "histories_of", "log_of", "snapshots_of"]
+
+
+@attrs.frozen
+class ArchiveCatalog:
+    """Reads and decodes the objects of one archive. Methods may raise ``BucketError`` or ``CorruptLog``."""
+
+    bucket: Bucket
+    envelope: Envelope
+    damages: list[str] = attrs.field(factory=list)
+    """A message for each object that ``find_histories`` could not read."""
+
+    def allowing_unencrypted(self) -> ArchiveCatalog:
+        """Return a view of this archive that also reads objects written before the encryption key was set."""
+        return ArchiveCatalog(self.bucket, self.envelope.allowing_unencrypted())
+
+    def read_content(self, name: str) -> bytes:
+        """Return an object's decoded content."""
+        return self.envelope.open(name, self.bucket.get(name))
+
+    def read_log(self, name: str) -> LogObject:
+        """Return the log object with this name."""
+        return LogObject.decode(name, self.envelope.open(name, self.bucket.get(name)))
+
+    def read_newest_log(self, history_id: HistoryId, name: str) -> LogObject:
+        """Return a log object, or the revision that has replaced it since it was listed."""
+        try:
+            return self.read_log(name)
+        except MissingObject:
+            index = log_index_of(name)
+            newer = [one.name for one in log_of(self.bucket, history_id, (index or 1) - 1) if log_index_of(one.name) == index]
+            if not newer or newer[0] == name:
+                raise
+            return self.read_log(newer[0])
+
+    def read_snapshot(self, history_id: HistoryId, snapshot: SnapshotId) -> SnapshotManifest:
+        """Return a snapshot's manifest."""
+        name = f"{history_id}/{SNAPSHOTS}/{snapshot}"
+        return SnapshotManifest.decode(name, self.envelope.open(name, self.bucket.get(name)))
+
+    def find_histories(self) -> list[HistorySummary]:
+        """Summarise every history that has a log object, oldest first, skipping damaged ones."""
+        found = []
+        for history_id in histories_of(self.bucket):
+            try:
+                if (one := self._summarise(history_id)) is not None:
+                    found.append(one)
+            except MissingObject:
+                continue  # it is being pruned
+            except CorruptLog as damage:
+                self.damages.append(str(damage))
+        return found
+
+    def _summarise(self, history_id: HistoryId) -> HistorySummary | None:
+        snapshots = snapshots_of(self.bucket, history_id)
+        objects = log_of(self.bucket, history_id, snapshots[-1].index if snapshots else 0) or log_of(self.bucket, history_id, 0)
+        if not objects:
+            return None
+        end = self.read_newest_log(history_id, objects[-1].name).end
+        cluster_id = self.read_snapshot(history_id, snapshots[-1]).backup.cluster_id if snapshots else ""
+        return HistorySummary(history_id, end, tuple(snapshots), sum(one.size for one in objects), cluster_id)
+
+
+def histories_of(bucket: Bucket) -> list[HistoryId]:
+    """Return the ids of all histories, oldest first."""
+    return sorted(history_id for folder in bucket.folders() if (history_id := HistoryId.read(folder)) is not None)
+
+
+def snapshots_of(bucket: Bucket, history_id: HistoryId) -> list[SnapshotId]:
+    """Return a history's complete snapshots, oldest first."""
+    names = [one.name.rpartition("/")[2] for one in bucket.objects(f"{history_id}/{SNAPSHOTS}")]
+    return sorted(snapshot for name in names if (snapshot := SnapshotId.read(name)) is not None)
+
+
+def log_of(bucket: Bucket, history_id: HistoryId, after: LogIndex) -> list[ObjectInfo]:
+    """Return the newest revision of each log object that starts after the index ``after``, in order."""
+    found = {log_index_of(one.name): one for one in bucket.objects(f"{history_id}/{LOG}", log_name(history_id, after))}
+    return [one for index, one in found.items() if index is not None and index > after]

@@ -1,0 +1,125 @@
+"""Adapts an archived snapshot's chunks to the ``Files`` interface, so that code written for data directories can use them.
+
+All calls block and run in worker threads.
+"""
+
+from __future__ import annotations
+
+import errno
+import hashlib
+from collections import OrderedDict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from crc32c import crc32c
+
+from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest
+from ayder.archive.snapshot_writer import CHUNK_BYTES
+from ayder.model.errors import CorruptLog
+from ayder.storage.files import Buffer, Files
+from ayder.storage.read_only import ReadOnlyFiles
+from ayder.storage.segments.footer import TRAILER_BYTES, read_trailer
+from ayder.storage.segments.handles import FileHandles, PageCache
+from ayder.storage.segments.sealed import SealedSegment, SegmentReader
+from ayder.storage.snapshots.backup_tar import BackupPart
+
+__all__ = ["ArchivedFiles", "NewFile", "opened_segment"]
+
+_CACHED_CHUNKS: Final = 2
+"""Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
+
+
+class ArchivedFiles(ReadOnlyFiles):
+    """Read-only access to a snapshot's files. ``read`` returns a chunk's content, and its errors propagate."""
+
+    def __init__(self, manifest: SnapshotManifest, read: Callable[[str], bytes]) -> None:
+        self._names = [file_info.name for file_info in manifest.backup.parts]
+        self._sizes = [file_info.size for file_info in manifest.backup.parts]
+        self._parts = manifest.parts
+        self._read = read
+        self._chunks: OrderedDict[str, bytes] = OrderedDict()
+
+    def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
+        """Return a descriptor that is valid only for this object."""
+        if create or path not in self._names:
+            raise FileNotFoundError(errno.ENOENT, "no such file in the snapshot", path)
+        return self._names.index(path)
+
+    def close(self, fd: int) -> None: ...
+
+    def size(self, fd: int) -> int:
+        return self._sizes[fd]
+
+    def pread(self, fd: int, length: int, position: int) -> bytes:
+        end = min(position + length, self._sizes[fd])
+        found = []
+        while position < end:
+            number, start = divmod(position, CHUNK_BYTES)
+            found.append(self._chunk(self._parts[fd].pieces[number])[start : start + end - position])
+            if not found[-1]:
+                raise OSError(errno.EIO, f"{self._names[fd]}: a chunk is too short")
+            position += len(found[-1])
+        return b"".join(found)
+
+    def _chunk(self, name: str) -> bytes:
+        chunk = self._chunks.pop(name, None)
+        if chunk is None:
+            chunk = self._read(name)
+        self._chunks[name] = chunk
+        if len(self._chunks) > _CACHED_CHUNKS:
+            self._chunks.popitem(last=False)
+        return chunk
+
+
+class NewFile(ReadOnlyFiles):
+    """A new file that is uploaded as it is written. ``put`` stores a chunk and returns its object name."""
+
+    def __init__(self, put: Callable[[bytes], str]) -> None:
+        self._put = put
+        self._waiting = bytearray()
+        self._end = b""
+        self._chunks: list[str] = []
+        self._size = self._crc = 0
+
+    def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
+        return 0
+
+    def close(self, fd: int) -> None: ...
+
+    def pwrite(self, fd: int, data: Buffer, position: int) -> int:
+        assert position == self._size, "writes must be sequential"
+        self._crc = crc32c(data, self._crc)
+        self._size += len(data)
+        self._end = (self._end + data)[-TRAILER_BYTES:]
+        self._waiting += data
+        while len(self._waiting) > CHUNK_BYTES:
+            self._store()
+        return len(data)
+
+    def fsync(self, fd: int) -> None:
+        """Upload the remaining data. The file is complete after this call."""
+        while self._waiting or not self._chunks:
+            self._store()
+
+    def _store(self) -> None:
+        self._chunks.append(self._put(bytes(self._waiting[:CHUNK_BYTES])))
+        del self._waiting[:CHUNK_BYTES]
+
+    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, ChunkedFile]:
+        """Return the file's manifest entries."""
+        identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
+        return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)
+
+
+@contextmanager
+def opened_segment(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
+    """Open a sealed segment for the duration of the block. Raise ``CorruptLog`` or ``OSError`` on failure."""
+    trailer, size = read_trailer(files, f"{directory}/{name}")
+    if trailer is None:
+        raise CorruptLog(f"{directory}/{name} is not a sealed segment")
+    reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
+    try:
+        yield SealedSegment(reader, name, trailer, size)
+    finally:
+        reader.handles.close()

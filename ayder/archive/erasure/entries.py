@@ -1,0 +1,191 @@
+"""Removes erased records and KV keys from archived log entries.
+
+A restore applies archived entries again, so each entry keeps all its commands and their effects on offsets, counters,
+revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
+
+An erasure applies to the entries that precede it. Indices are not comparable between histories, so in other histories the
+timestamp decides.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
+
+import attrs
+import msgspec
+
+from ayder.archive.layout import HistoryId
+from ayder.archive.log_object import LogObject
+from ayder.kv.erasure import Renamed, command_without, name_for
+from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE, KV_TAGS, RUN, Erase, decode_block, encode_block
+from ayder.model.entries import EntryKind, LogIndex
+from ayder.model.erasure import DIGEST_BYTES, digest_of, emptied
+from ayder.model.runs import KEYS, Run
+
+__all__ = ["ArchivedErasure", "EntryMask", "EntryMasks"]
+
+_RUN_HEAD: Final = struct.Struct("<4xxB2xI")
+"""The flags and topic id in a run's header."""
+_NEVER: Final = 1 << 62
+_Digests = dict[bytes, dict[bytes, list["_Limit"]]]
+"""The erasures that cover each key, by salt and digest."""
+
+
+class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
+    """An erasure as stored in the archive. It holds only hashes of keys, never the keys themselves."""
+
+    history_id: str
+    """The history whose log contains the erasure."""
+    index: LogIndex
+    timestamp_ms: int
+    topic_ids: tuple[int, ...]
+    salt: bytes
+    digests: tuple[bytes, ...]
+    """The digests of the erased record keys."""
+    keys: dict[bytes, LogIndex]
+    """For each KV key digest, the entry that deleted the key. Values written after that entry are not erased."""
+
+
+@attrs.frozen
+class _Limit:
+    """The last index and log time that an erasure covers in one history."""
+
+    erasure: ArchivedErasure
+    topics: frozenset[int]
+    index: LogIndex
+    log_time_ms: int
+
+    def counts(self, index: LogIndex, log_time_ms: int) -> bool:
+        return index <= self.index and log_time_ms <= self.log_time_ms
+
+
+class EntryMasks:
+    """Applies several erasures to any history. Worker threads may share an instance.
+
+    ``on_scanned`` is called with the size of each scanned payload, so that the caller can release the GIL periodically.
+    """
+
+    def __init__(self, erasures: Sequence[ArchivedErasure], on_scanned: Callable[[int], None] = lambda _size: None) -> None:
+        self.erasures = erasures
+        self._on_scanned = on_scanned
+        self._last: tuple[HistoryId, int, EntryMask] | None = None
+
+    def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
+        """Return the mask for a history in which timestamps are log times plus ``correction_ms``."""
+        last = self._last
+        if last is None or last[:2] != (history_id, correction_ms):
+            self._last = last = history_id, correction_ms, EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
+        return last[2]
+
+    def without(self, history_id: HistoryId, found: LogObject) -> LogObject:
+        """Return the log object with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
+        mask, entries = self.of(history_id, found.correction_ms), []
+        for entry in found.entries:
+            is_block = entry.kind is EntryKind.BLOCK
+            payload = mask.applied(entry.index, entry.log_time_ms, entry.payload) if is_block else entry.payload
+            entries.append(entry if payload is entry.payload else attrs.evolve(entry, payload=payload))
+        return found if entries == list(found.entries) else attrs.evolve(found, entries=entries)
+
+
+class EntryMask:
+    """Applies a set of erasures to the entries of one history."""
+
+    def __init__(
+        self, erasures: Iterable[ArchivedErasure], history_id: HistoryId, correction_ms: int, on_scanned: Callable[[int], None]
+    ) -> None:
+        self._on_scanned = on_scanned
+        self._records: _Digests = {}
+        self._keys: _Digests = {}
+        self._topics: set[int] = set()
+        self._last = 0
+        """Entries after this index are unaffected."""
+        for one in erasures:
+            is_own = one.history_id == str(history_id)
+            until_ms = _NEVER if is_own else one.timestamp_ms - correction_ms
+            limit = _Limit(one, frozenset(one.topic_ids), one.index if is_own else _NEVER, until_ms)
+            self._last = max(self._last, limit.index)
+            self._topics.update(one.topic_ids)
+            for digest in one.digests if one.topic_ids else ():
+                self._records.setdefault(one.salt, {}).setdefault(digest, []).append(limit)
+            for digest, deleted_at in one.keys.items():
+                ended = attrs.evolve(limit, index=deleted_at) if is_own else limit
+                self._keys.setdefault(one.salt, {}).setdefault(digest, []).append(ended)
+
+    @property
+    def names_keys(self) -> bool:
+        """Whether any KV key is erased."""
+        return bool(self._keys)
+
+    def ends_before(self, index: LogIndex) -> bool:
+        """Return whether all entries from ``index`` on are unaffected."""
+        return self._last < index
+
+    def renamed_at(self, index: LogIndex, log_time_ms: int, *, expiring: bool = False) -> Renamed:
+        """Return a function that gives the replacement name of each KV key that is erased in the given entry.
+
+        ``expiring`` marks a command that removes expired keys. Such a command may mention a key after its deletion, so it is
+        covered up to the erasure itself.
+        """
+
+        def counts(limit: _Limit) -> bool:
+            return limit.counts(limit.index if expiring and index <= limit.erasure.index else index, log_time_ms)
+
+        def renamed(key: bytes) -> bytes | None:
+            for salt, digests in self._keys.items():
+                digest = digest_of(salt, key)
+                if any(map(counts, digests.get(digest, ()))):
+                    return name_for(digest)
+            return None
+
+        return renamed
+
+    def applied(self, index: LogIndex, log_time_ms: int, payload: bytes) -> bytes:
+        """Return a block's payload with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
+        if self._last < index:
+            return payload
+        self._on_scanned(len(payload))
+        changed: dict[int, bytes] = {}
+        passed: list[tuple[bytes, ...]] = []
+        """The erasures seen so far in this block. They do not apply to the commands that follow them."""
+        for tag, at, length, command in decode_block(payload):
+            if tag == RUN:
+                flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
+                if flags & KEYS and topic_id in self._topics:
+                    run = Run(payload[at : at + length])
+                    named = self._named_in(run)
+                    if named and (erased := self._meant(named, topic_id, (index, log_time_ms), passed)):
+                        changed[at] = emptied(run, erased)
+            elif tag in KV_TAGS and tag != KV_CLOCK_TICK and self._keys:
+                body = payload[at : at + length]
+                renamed = self.renamed_at(index, log_time_ms, expiring=tag == KV_EXPIRE)
+                if (new := command_without(tag, body, renamed)) != body:
+                    changed[at] = new
+            elif isinstance(command, Erase):
+                passed.append(tuple(one for one in command.digests if len(one) == DIGEST_BYTES))
+        if not changed:
+            return payload
+        return encode_block([(tag, changed.get(at) or payload[at : at + length]) for tag, at, length, _ in decode_block(payload)])
+
+    def _named_in(self, run: Run) -> list[tuple[int, list[_Limit]]]:
+        """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""
+        keys, found = run.keys(0, run.count), []
+        for salt, digests in self._records.items():
+            for place, key in enumerate(keys):
+                if key and (limits := digests.get(digest_of(salt, key))):
+                    found.append((place, limits))
+        return found
+
+    @staticmethod
+    def _meant(
+        named: list[tuple[int, list[_Limit]]], topic_id: int, entry: tuple[LogIndex, int], passed: list[tuple[bytes, ...]]
+    ) -> set[int]:
+        """Return the positions of the candidate records that are erased in this topic, at this index and log time."""
+
+        def counts(limit: _Limit) -> bool:
+            erasure = limit.erasure
+            is_later = entry[0] == erasure.index and erasure.digests in passed
+            return topic_id in limit.topics and limit.counts(*entry) and not is_later
+
+        return {place for place, limits in named if any(map(counts, limits))}

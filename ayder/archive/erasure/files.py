@@ -1,0 +1,57 @@
+"""Rewrites a snapshot's segments, KV export and checkpoint without erased data.
+
+The files may be in an archive's chunks or in a data directory that is being restored.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+
+from ayder.archive.chunked_files import opened_segment
+from ayder.archive.erasure.entries import EntryMask
+from ayder.kv.erasure import ViewWithout
+from ayder.kv.exports import ExportReader, export_pieces
+from ayder.storage.files import Files, read_file, write_pieces
+from ayder.storage.segments.frame import Frame
+from ayder.storage.segments.replacing import is_changed, replace_payloads
+from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
+from ayder.storage.snapshots.snapshot_set import LOG
+
+__all__ = ["Replace", "clear_kv_checksum", "erase_file"]
+
+Replace = Callable[[str, Callable[[Files, str], None]], None]
+"""Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
+
+
+def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:
+    """Replace the snapshot file ``name``, relative to ``root``, if it contains erased data.
+
+    Raise ``CorruptLog`` or ``OSError``. Errors from ``source`` and ``replace`` propagate.
+    """
+    if name.startswith(f"{LOG}/seg-"):
+        _erase_segment(source, root, name, mask, replace)
+    elif name.endswith(".kvx") and mask.names_keys:
+        _erase_export(source, root, name, mask, replace)
+
+
+def clear_kv_checksum(source: Files, root: str, name: str, replace: Replace) -> None:
+    """Rewrite a checkpoint without its checksum of KV changes, which no longer matches once KV keys have been erased."""
+    index, state = read_checkpoint(read_file(source, root + name))
+    replace(name, lambda files, path: write_pieces(files, path, iter((write_checkpoint(index, state, 0),))))
+
+
+def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:
+    def change(frame: Frame, payload: bytes) -> bytes:
+        return mask.applied(frame.index, frame.log_time_ms, payload)
+
+    with opened_segment(source, f"{root}{LOG}", name.removeprefix(f"{LOG}/")) as segment:
+        if not mask.ends_before(segment.trailer.first_index) and is_changed(segment, change):
+            replace(name, lambda files, path: replace_payloads(files, path, segment, change))
+
+
+def _erase_export(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:
+    with closing(ExportReader(root + name, source)) as export:
+        view = ViewWithout(export, mask.renamed_at)
+        if view.is_changed:
+            replace(name, lambda files, path: write_pieces(files, path, export_pieces(view)))

@@ -1,0 +1,113 @@
+"""Repeats, at the end of a restored log, the erasures that came after the restored point.
+
+Rewriting the archive removes erased records and KV keys. It cannot remove what continuous queries derived from them: only a query
+knows which of its rows and groups name a key. So the restored node gets the same ``Erase`` commands as the original cluster did,
+and its queries clean up in the same way (``streams/continuous/erasure.py``).
+
+The list of pending erasures is deleted once the archive is rewritten, so erasures are also collected from checkpoints, which
+remember the last 1000, and from the log. Everything here blocks and may raise ``BucketError``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from ayder.archive.bucket import MissingObject
+from ayder.archive.erasure.entries import ArchivedErasure
+from ayder.archive.erasure.pending import archived_erasure, erasures_in
+from ayder.archive.histories import History
+from ayder.archive.layout import EntryId
+from ayder.archive.reader import ArchivedSet, LogEnd, SnapshotRef, later_commands
+from ayder.broker.state.checkpoint import decode_image
+from ayder.broker.state.timestamps import Timestamps, correction_at
+from ayder.model.commands import ERASE_LEVEL, CorrectClock, Erase, RaiseLevel, encode_block, encode_command
+from ayder.model.entries import EntryKind, LogEntry, LogIndex
+from ayder.model.errors import CorruptLog
+from ayder.storage.snapshots.checkpoints import read_checkpoint
+
+__all__ = ["LaterErasures"]
+
+_DIGESTS_PER_ENTRY: Final = 2000
+_TERMS_PER_KEY: Final = 1000
+"""Founding members that are restored at different times may find different erasures.
+
+Raft assumes that entries with the same index and term are equal, so the term depends on the number of erased keys, in steps
+larger than a new cluster's elections reach.
+"""
+
+
+class LaterErasures:
+    """Collects the erasures that came after the entry ``end`` of ``history``, whose timestamp is ``timestamp_ms``."""
+
+    def __init__(self, history: History, end: EntryId, timestamp_ms: int) -> None:
+        self._history = history
+        self._end = end
+        self._timestamp_ms = timestamp_ms
+        self._digests: dict[tuple[bytes, tuple[int, ...]], set[bytes]] = {}
+        """The digests of the erased keys, by salt and topic ids."""
+        self.damages: list[str] = []
+        """The objects that could not be searched."""
+
+    def add(self, erasures: Iterable[ArchivedErasure]) -> None:
+        """Add the erasures that come after the restore point, and ignore the others."""
+        for one in erasures:
+            if self._is_later(one) and one.digests and one.topic_ids:
+                self._digests.setdefault((one.salt, tuple(sorted(one.topic_ids))), set()).update(one.digests)
+
+    def _is_later(self, erasure: ArchivedErasure) -> bool:
+        is_own = erasure.history_id == str(self._history.name)
+        return erasure.index > self._end.index if is_own else erasure.timestamp_ms > self._timestamp_ms
+
+    def search(self, history: History) -> None:
+        """Add the later erasures of a history, searching back from its newest snapshot as far as necessary."""
+        known_from: LogIndex | None = None
+        until_ms: int | None = None
+        for snapshot in reversed(history.snapshots):
+            if (manifest := history.read_snapshot(snapshot)) is None:
+                continue
+            if known_from is None or snapshot.index < known_from:
+                found = SnapshotRef(history.name, snapshot)
+                try:
+                    oldest = self._search_from(
+                        history, found, ArchivedSet(history.catalog, manifest, str(found), lambda _: None), until_ms
+                    )
+                except (CorruptLog, MissingObject) as damage:
+                    self.damages.append(str(damage))
+                    continue
+                if oldest is None or not self._is_later(oldest):
+                    return
+                known_from = oldest.index
+            until_ms = manifest.mark.log_time_ms
+
+    def _search_from(
+        self, history: History, snapshot: SnapshotRef, files: ArchivedSet, until_ms: int | None
+    ) -> ArchivedErasure | None:
+        """Search a snapshot's checkpoint and the log after it. Return the oldest erasure that the checkpoint remembers."""
+        image = decode_image(read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))[1])
+        timestamps = Timestamps(image.timestamps)
+        known = [
+            archived_erasure(one, snapshot.history_id, correction_at(timestamps.stretches, one.log_time_ms))
+            for one in image.erasures
+        ]
+        self.add(known)
+        end = LogEnd(EntryId(image.applied_index, image.applied_term, image.log_time_ms), 0)
+        for entry, command in later_commands(history.catalog, snapshot, end, until_ms):
+            if isinstance(command, CorrectClock):
+                timestamps.correct(command, entry.log_time_ms)
+            elif isinstance(command, Erase):
+                self.add(erasures_in(entry, snapshot.history_id, timestamps.correction_ms))
+        if end.damage:
+            self.damages.append(end.damage)
+        return known[0] if known else None
+
+    def entries(self) -> Iterator[LogEntry]:
+        """Yield the log entries to append after ``end``."""
+        index, term = self._end.index, self._end.term + _TERMS_PER_KEY * sum(map(len, self._digests.values()))
+        for (salt, topic_ids), found in sorted(self._digests.items()):
+            digests = sorted(found)
+            for at in range(0, len(digests), _DIGESTS_PER_ENTRY):
+                erase = Erase(topic_ids, salt, tuple(digests[at : at + _DIGESTS_PER_ENTRY]), True, self._end.index)
+                index += 1
+                payload = encode_block([encode_command(RaiseLevel(ERASE_LEVEL)), encode_command(erase)])
+                yield LogEntry(index, term, EntryKind.BLOCK, self._end.log_time_ms, payload)

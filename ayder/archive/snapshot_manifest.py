@@ -1,0 +1,68 @@
+"""The JSON manifest of an archived snapshot: backup metadata, plus the chunks that make up each file."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from ayder.archive.layout import EntryId
+from ayder.model.errors import CorruptLog
+from ayder.storage.snapshots.backup_tar import BackupManifest
+
+__all__ = ["ChunkedFile", "SnapshotManifest"]
+
+FORMAT_VERSION: Final = 1
+
+
+class ChunkedFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The location of one file's contents."""
+
+    pieces: tuple[str, ...]
+    """The names of the file's chunks, in order."""
+    identity: str = ""
+    """For a sealed segment, the hash of its trailer, which covers every checksum in the file."""
+
+
+class _Version(msgspec.Struct):
+    format: int
+
+
+class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Describes an archived snapshot of one node."""
+
+    format: int
+    backup: BackupManifest
+    """The same metadata as in a backup."""
+    written_ms: int
+    """The writer's wall clock when the upload completed."""
+    parts: tuple[ChunkedFile, ...]
+    """The location of each file in ``backup.parts``, in the same order."""
+
+    @property
+    def mark(self) -> EntryId:
+        """The last entry that the snapshot includes."""
+        return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
+
+    @property
+    def pieces(self) -> set[str]:
+        """The names of all chunks that the snapshot references."""
+        return {name for part in self.parts for name in part.pieces}
+
+    def encode(self) -> bytes:
+        return msgspec.json.encode(self)
+
+    @classmethod
+    def decode(cls, name: str, data: bytes) -> SnapshotManifest:
+        """Decode the object ``name``. Raise ``CorruptLog`` if it is invalid."""
+        try:
+            version = msgspec.json.decode(data, type=_Version).format
+            if version != FORMAT_VERSION:
+                raise CorruptLog(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
+            found = msgspec.json.decode(data, type=cls)
+            if len(found.parts) != len(found.backup.parts):
+                raise CorruptLog(f"{name}: has {len(found.parts)} of {len(found.backup.parts)} parts")
+            found.backup.set.check()
+        except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+            raise CorruptLog(f"{name}: {error}") from error
+        return found

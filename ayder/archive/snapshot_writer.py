@@ -1,0 +1,149 @@
+"""Uploads a snapshot chunk by chunk, with its manifest last. All calls block and run in a worker thread, one at a time.
+
+Segments from an earlier snapshot are referenced instead of uploaded again. A rewritten segment keeps its name, but a
+segment's trailer covers every checksum in the file, so two segments of one node are identical if their trailers are.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable
+from typing import Final, Protocol
+
+from crc32c import crc32c
+
+from ayder.archive.bucket import MissingObject
+from ayder.archive.catalog import ArchiveCatalog
+from ayder.archive.layout import CHUNKS, SNAPSHOTS, HistoryId, SnapshotId
+from ayder.archive.pruning_rules import may_refer_to
+from ayder.archive.snapshot_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest
+from ayder.model.errors import CorruptLog
+from ayder.storage.segments.footer import TRAILER_BYTES
+from ayder.storage.snapshots.backup_tar import BackupManifest
+from ayder.storage.snapshots.snapshot_set import LOG
+
+__all__ = ["CHUNK_BYTES", "KnownSegments", "PinnedParts", "SnapshotWriter", "intact_segments", "known_segments"]
+
+CHUNK_BYTES: Final = 8 << 20
+_MANIFESTS_READ: Final = 8
+_MIXING_RELEASE: Final = "0.1.0"
+"""The version that release 0.2.0 reports. Its encrypted manifests may reference chunks from before the key was set."""
+
+KnownSegments = dict[tuple[str, int, str], ChunkedFile]
+"""Sealed segments that are already in the archive, by name, size and identity."""
+
+
+class PinnedParts(Protocol):
+    """The files of a snapshot, pinned so that they cannot change."""
+
+    def read(self, part: int, offset: int, length: int) -> bytes:
+        """Read from the file with the number ``part`` in the manifest."""
+        ...
+
+
+class SnapshotWriter:
+    """Uploads one snapshot. ``known`` holds the node's segments that do not need to be uploaded again."""
+
+    def __init__(
+        self,
+        catalog: ArchiveCatalog,
+        history_id: HistoryId,
+        name: SnapshotId,
+        backup: BackupManifest,
+        pinned: PinnedParts,
+        known: KnownSegments,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self.name = name
+        self.written_bytes = 0
+        """Bytes uploaded so far, after compression."""
+        self._catalog = catalog
+        self._history_id = history_id
+        self._backup = backup
+        self._pinned = pinned
+        self._clock_ms = clock_ms
+        self._known = known
+        self._done: list[ChunkedFile] = []
+        self._chunks: list[str] = []
+        """The uploaded chunks of the current file."""
+        self._crc = 0
+        self._numbers = 0
+
+    @property
+    def segments(self) -> KnownSegments:
+        """The segments of this snapshot that are in the archive so far."""
+        done = zip(self._backup.parts, self._done, strict=False)
+        return {(file_info.name, file_info.size, part.identity): part for file_info, part in done if part.identity}
+
+    def step(self) -> bool:
+        """Upload the next chunk or the manifest. Return ``False`` once the snapshot is complete.
+
+        Raise ``BucketError``, after which the call may be retried, or ``CorruptLog`` if a file does not match the manifest.
+        """
+        number = len(self._done)
+        if number == len(self._backup.parts):
+            self._finish()
+            return False
+        part = self._backup.parts[number]
+        identity = self._identity(number) if not self._chunks else ""
+        known = self._known.get((part.name, part.size, identity)) if identity else None
+        if known is not None:
+            self._done.append(known)
+            return True
+        at = len(self._chunks) * CHUNK_BYTES
+        data = self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at))
+        name = f"{self._history_id}/{CHUNKS}/{self.name}/{self._numbers:06x}"
+        encoded = self._catalog.envelope.close(name, data)
+        self._catalog.bucket.put_new(name, encoded)  # if the name exists, an earlier attempt wrote the same data
+        self._numbers += 1
+        self._chunks.append(name)
+        self._crc = crc32c(data, self._crc)
+        self.written_bytes += len(encoded)
+        if at + len(data) == part.size:
+            self._end_part(number)
+        return True
+
+    def _end_part(self, number: int) -> None:
+        part = self._backup.parts[number]
+        if f"{self._crc:08x}" != part.crc32c:
+            raise CorruptLog(f"{part.name} failed its checksum and was not archived")
+        self._done.append(ChunkedFile(tuple(self._chunks), self._identity(number)))
+        self._chunks, self._crc = [], 0
+
+    def _identity(self, number: int) -> str:
+        part = self._backup.parts[number]
+        if not part.name.startswith(f"{LOG}/seg-") or part.size < TRAILER_BYTES:
+            return ""
+        trailer = self._pinned.read(number, part.size - TRAILER_BYTES, TRAILER_BYTES)
+        return hashlib.blake2b(trailer, digest_size=16).hexdigest()
+
+    def _finish(self) -> None:
+        manifest = SnapshotManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
+        name = f"{self._history_id}/{SNAPSHOTS}/{self.name}"
+        self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, manifest.encode()))
+
+
+def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
+    """Return the segments whose chunks all still exist. No manifest references them, so an erasure may have deleted some."""
+    folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
+    there = {one.name for folder in folders for one in catalog.bucket.objects(folder)}
+    return {name: part for name, part in segments.items() if there.issuperset(part.pieces)}
+
+
+def known_segments(catalog: ArchiveCatalog, node_id: str, now_ms: int, keep_ms: int) -> KnownSegments:
+    """Return the reusable segments of the node's newest snapshot, provided that it will not be pruned soon."""
+    found = ((snapshot, history_id.name) for history_id in catalog.find_histories() for snapshot in history_id.snapshots)
+    snapshots = sorted(found, key=lambda one: one[0].timestamp_ms, reverse=True)
+    for snapshot, history_id in snapshots[:_MANIFESTS_READ]:
+        if not may_refer_to(snapshot, snapshots[0][0], now_ms, keep_ms):
+            break
+        try:
+            manifest = catalog.read_snapshot(history_id, snapshot)
+        except (CorruptLog, MissingObject):
+            continue
+        if catalog.envelope.encrypts and manifest.backup.release == _MIXING_RELEASE:
+            continue
+        if manifest.backup.node_id == node_id:
+            parts = zip(manifest.backup.parts, manifest.parts, strict=True)
+            return {(file_info.name, file_info.size, part.identity): part for file_info, part in parts if part.identity}
+    return {}

@@ -1,0 +1,198 @@
+"""The background task that removes erased records from this node's files, after they have been hidden from readers.
+
+Each node does this independently. Members report their progress so that the leader can tell which of them are not finished.
+``log_cleaner.py`` decides which segments may be rewritten.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, nullcontext
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.erasure_streams import are_clean, have_read
+from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.log_cleaner import LogCleaner
+from ayder.broker.state.erasure import ErasureBegun
+from ayder.kv.backend import KvDamaged
+from ayder.model.clocks import next_wake
+from ayder.model.commands import ERASE_LEVEL, Erase
+from ayder.model.entries import LogIndex, NodeId
+from ayder.model.erasure import Erasure, digest_of, digest_of_stored
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.storage.capabilities import erases_records
+from ayder.storage.erasure import forget_erased, load_erased, save_erased
+from ayder.storage.snapshots.install import has_received
+from ayder.storage.snapshots.snapshot_set import pinned_files
+
+__all__ = ["Eraser"]
+
+logger = logging.getLogger("ayder.eraser")
+
+_POLL_INTERVAL_S: Final = 0.5
+_RETRY_S: Final = 5.0
+_ENTRIES_FOR_FOLLOWERS: Final = 200
+_PARTS_CHECK_INTERVAL_S: Final = 5.0
+_KEPT_PARTS_S: Final = 60.0
+"""How long, in seconds, a partial snapshot that may contain erased data is kept for its transfer to resume."""
+
+
+class Eraser:
+    """Starts erasures and completes them on this node.
+
+    ``peer_progress`` returns the newest erasure that each other node has reported as complete.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        cleaner: LogCleaner,
+        levels: FeatureLevels,
+        peer_progress: Callable[[], Mapping[NodeId, LogIndex]],
+        *,
+        new_salt: Callable[[], bytes],
+        directory: str,
+    ) -> None:
+        self._broker = broker
+        self._cleaner = cleaner
+        self._levels = levels
+        self._peer_progress = peer_progress
+        self._new_salt = new_salt
+        self._directory = directory
+        self.done_listeners: list[Callable[[], None]] = []
+        """Called when this node's files no longer contain any erased data."""
+        self.suspend_queries: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
+        """Returns a context manager that suspends continuous queries, so that they derive nothing from data about to be erased.
+        """
+        self._state_gone: tuple[LogIndex, int, LogIndex] = (0, 0, 0)
+        """(erasure index, ``replacements`` at the time, log index after which no continuous query holds that erasure's data)."""
+        self._parts_since: float | None = None
+        """When a partial snapshot was first seen on this node."""
+        self._sent_after: LogIndex = 0
+        """The newest erasure that all other nodes had completed when there was last no partial snapshot here."""
+        self._next_parts_check = 0.0
+
+    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Complete pending erasures until cancelled."""
+        if self._directory:
+            self._broker.erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
+            self._broker.erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
+        task_status.started()
+        noop_entries_left = _ENTRIES_FOR_FOLLOWERS
+        while True:
+            await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))
+            known, erased = self._broker.state.erasures.known, self._broker.erased
+            for free_some in erased.leftovers:
+                has_more = free_some()
+                while has_more:
+                    await trio.lowlevel.checkpoint()
+                    has_more = free_some()
+            if known and self._directory:
+                await self._check_partial_snapshot(known[-1].index)
+            if not known or known[-1].index <= erased.done_index:
+                if noop_entries_left and self._is_awaited():
+                    noop_entries_left -= 1
+                    await self._cleaner.append_entry()
+                continue
+            noop_entries_left = _ENTRIES_FOR_FOLLOWERS
+            before, until = erased.replacements, self._gone_from_state(known[-1].index)
+            if until and not (await self._cleaner.erase(erased.mask, until) and await self._reach(known[-1].index, before)):
+                await trio.sleep(_RETRY_S)
+
+    def _gone_from_state(self, index: LogIndex) -> LogIndex:
+        """Return the log index up to which files must be rewritten for an erasure, or 0 while a query may still hold its data."""
+        erased, state = self._broker.erased, self._broker.state
+        if self._state_gone[:2] != (index, erased.replacements):
+            try:
+                if not are_clean(state, erased.done_index):
+                    return 0
+            except KvDamaged:
+                return 0
+            if erased.mask.deleted:
+                erased.hide_history()  # the queries have deleted rows from their tables
+            self._state_gone = (index, erased.replacements, state.applied_index if erased.mask.deleted else index)
+        return self._state_gone[2]
+
+    def _is_awaited(self) -> bool:
+        """Return whether this node leads followers that are still erasing. Each of their checkpoints needs a new entry."""
+        driver, known = self._broker.driver, self._broker.state.erasures.known
+        return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
+
+    async def _check_partial_snapshot(self, index: LogIndex) -> None:
+        """Check for an interrupted snapshot transfer, which may contain data that its sender had not yet erased."""
+        now, snapshots = trio.current_time(), self._broker.driver.snapshots
+        if snapshots is None:
+            self._broker.erased.has_stale_partial_snapshot = False
+        if snapshots is None or now < self._next_parts_check:
+            return
+        self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
+        others_done = min(self._peer_progress().values(), default=0)
+        if not await trio.to_thread.run_sync(has_received, self._directory):
+            self._parts_since, self._sent_after = None, others_done
+        elif self._parts_since is None:
+            self._parts_since = now
+        elif now - self._parts_since > _KEPT_PARTS_S and self._broker.erased.has_stale_partial_snapshot:
+            snapshots.receiver.discard_partial()
+        self._broker.erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
+
+    async def _older_copies_released(self) -> None:
+        """Wait until all files that were pinned for a backup, the archive or a follower before the rewrite are released."""
+        older = await trio.to_thread.run_sync(pinned_files, self._directory)
+        while older:
+            await trio.sleep(_POLL_INTERVAL_S)
+            older &= await trio.to_thread.run_sync(pinned_files, self._directory)
+
+    async def _reach(self, index: LogIndex, replacements: int) -> bool:
+        """Record that erasures up to ``index`` are complete. Return False if the files were replaced in the meantime."""
+        erased = self._broker.erased
+        if self._directory:
+            await self._older_copies_released()
+            try:
+                await trio.to_thread.run_sync(save_erased, self._directory, index)
+                if erased.replacements != replacements:
+                    await trio.to_thread.run_sync(forget_erased, self._directory)
+            except OSError as error:  # the files are checked again at the next start
+                logger.info(
+                    "could not save erasure progress; the files will be checked again at the next start",
+                    extra={"reason": str(error)},
+                )
+            self._next_parts_check = 0.0
+            await self._check_partial_snapshot(index)  # a transfer may have started since the last check
+        if erased.replacements != replacements:
+            return False
+        erased.reach(index)
+        for listener in self.done_listeners:
+            listener()
+        logger.info("erased data has been removed from this node's files", extra={"until": index})
+        return True
+
+    def prepare(self) -> None:
+        """Raise the feature level; call this before starting an erasure. Raises ``AyderError`` (not_supported)."""
+        if not erases_records(self._broker.store):
+            raise AyderError(ErrorCode.NOT_SUPPORTED, "this node's log store cannot erase records")
+        self._broker.proposals.put_first(self._levels.require(ERASE_LEVEL))
+
+    async def begin(self, keys: Sequence[bytes], topic_ids: Sequence[int], *, deleted: Mapping[bytes, LogIndex]) -> Erasure:
+        """Erase the records with these keys from these topics. They are invisible on return. Raises ``AyderError``.
+
+        ``deleted`` maps KV keys to the log index of the entry that deleted them.
+        """
+        known = self._broker.state.erasures.known
+        salt = known[-1].salt if known else self._new_salt()  # sharing one salt lets a reader hash each key only once
+        digests = [digest_of(salt, key) for key in keys] + [digest_of_stored(salt, key, at) for key, at in deleted.items()]
+        async with self.suspend_queries():
+            has_deleted = bool(deleted) or have_read(self._broker.state, topic_ids)
+            command = Erase(tuple(topic_ids), salt, tuple(digests), has_deleted, min(self.reached().values()))
+            result, _ = await self._broker.execute(command)
+        assert isinstance(result, ErasureBegun), result
+        return result.erasure
+
+    def reached(self) -> dict[NodeId, LogIndex]:
+        """Return the newest erasure that each member is known to have completed, or 0 for none."""
+        consensus, peer_progress = self._broker.driver.consensus, self._peer_progress()
+        found = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
+        return {**found, consensus.node_id: self._broker.erased.clean_index}

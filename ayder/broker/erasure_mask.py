@@ -1,0 +1,80 @@
+"""Hides erased records from readers while this node's files may still contain them.
+
+Tracks how far this node has rewritten its files, builds the mask that filters reads from disk, and evicts erased records from
+caches. ``model/erasure.py`` defines which records an erasure matches.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+
+from ayder.model.entries import LogIndex
+from ayder.model.erasure import Erasure, Mask
+
+__all__ = ["ErasedRecords"]
+
+
+class ErasedRecords:
+    """This node's progress on erasures.
+
+    ``known`` returns the erasures in the replicated state. ``hide_history`` is the first callback in ``histories``.
+    """
+
+    def __init__(self, known: Callable[[], tuple[Erasure, ...]], hide_history: Callable[[], None]) -> None:
+        self._known = known
+        self.histories = [hide_history]
+        """Callbacks that hide the change history from KV watchers after KV keys are erased."""
+        self._masked: tuple[Erasure, ...] | None = None
+        """The erasures from which the current mask was built."""
+        self._mask = Mask()
+        self.done_index: LogIndex = 0
+        """No file on this node contains data from erasures up to this log index."""
+        self.has_stale_partial_snapshot = False
+        """Whether this node holds a partial snapshot that a leader sent before it had finished erasing."""
+        self.replacements = 0
+        """How many times this node's files have been replaced, for example by a snapshot."""
+        self.keys_until: LogIndex = 0
+        """The newest erasure for which the KV store's files were rewritten."""
+        self.keys_index: LogIndex = 0
+        """Log index of the KV export made by that rewrite."""
+        self.holders: list[Callable[[Collection[int]], None]] = []
+        """Callbacks that evict the cached records of the given partition uids."""
+        self.leftovers: list[Callable[[], bool]] = []
+        """Callbacks that each free some evicted records and return whether any remain."""
+
+    @property
+    def mask(self) -> Mask:
+        """The filter for reads from disk. The same object is returned until the set of pending erasures changes."""
+        known = self._known()
+        if known is not self._masked:
+            self._masked, self._mask = known, Mask(one for one in known if one.index > self.done_index)
+        return self._mask
+
+    @property
+    def clean_index(self) -> LogIndex:
+        """The progress reported to other nodes: no data from erasures up to this index remains, even in partial snapshots."""
+        return 0 if self.has_stale_partial_snapshot else self.done_index
+
+    def forget(self, erasures: Sequence[Erasure]) -> None:
+        """Start hiding the data of these erasures by evicting it from caches and from the KV history."""
+        if erasures and erasures[0].index <= self.done_index:  # the log was truncated or replaced and is being replayed
+            self.reach(0)
+        uids = {uid for erasure in erasures for uid in erasure.ends}
+        for forget in self.holders if uids else ():
+            forget(uids)
+        if any(erasure.deleted for erasure in erasures):
+            self.hide_history()
+
+    def reach(self, index: LogIndex) -> None:
+        """Record that this node's files are clean of erasures up to ``index``. Pass 0 after the files were replaced."""
+        self.done_index, self._masked = index, None
+        if not index:
+            self.replacements += 1
+            self.keys_until = self.keys_index = 0
+        if self.mask.deleted:
+            self.hide_history()
+
+    def hide_history(self) -> None:
+        """Hide all KV store changes so far from watchers."""
+        for hide in self.histories:
+            hide()

@@ -1,0 +1,70 @@
+"""Determines which continuous queries may still hold erased data in their state.
+
+Query operators keep groups and records in the KV store. A query that has read an affected topic scans that state
+(``streams/continuous/erasure.py``) and then stores a marker next to it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import Final
+
+from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.streams import Stream
+from ayder.kv.commands import STREAM_STATE, namespace_prefix
+from ayder.model.entries import LogIndex
+from ayder.model.erasure import Erasure
+
+__all__ = ["STATE_KEY_BYTES", "are_clean", "have_read", "mark_key", "pending_erasures", "state_prefix"]
+
+STATE_KEY_BYTES: Final = 8
+"""Size of the big-endian number that follows ``state_prefix`` in each key."""
+_MARK: Final = b"\xff" * STATE_KEY_BYTES
+
+
+def state_prefix(incarnation: int) -> bytes:
+    """Return the KV key prefix for the operator state of one incarnation of a query."""
+    return namespace_prefix(STREAM_STATE) + incarnation.to_bytes(8, "big")
+
+
+def mark_key(incarnation: int) -> bytes:
+    """Return the marker's key, which sorts after all operator state. Its value is the index of the last erasure processed."""
+    return state_prefix(incarnation) + _MARK
+
+
+def have_read(state: StateMachine, topic_ids: Collection[int]) -> bool:
+    """Return whether the state of any continuous query may derive from these topics."""
+    return any(not stream.topic_ids.isdisjoint(topic_ids) for stream in state.streams.by_name.values()) or _has_orphans(state)
+
+
+def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:
+    """Return the erasures that a query has yet to apply to its state. Those up to ``done_index`` are known to be complete.
+
+    A query that has not read anything yet must process them too, which proves that whatever it reads came later. Raises
+    ``KvDamaged``.
+    """
+    known = state.erasures.known
+    after = max(stream.created_index, done_index)
+    if not known or known[-1].index <= after:
+        return []
+    mark = state.kv.get(mark_key(stream.incarnation))
+    after = max(after, 0 if mark is None else int.from_bytes(mark.value, "big"))
+    read = stream.topic_ids
+    return [one for one in known if one.index > after and (not read or not read.isdisjoint(one.topic_ids))]
+
+
+def are_clean(state: StateMachine, done_index: LogIndex) -> bool:
+    """Return whether all queries have applied all erasures and no deleted query's state remains. Raises ``KvDamaged``."""
+    return not any(pending_erasures(state, one, done_index) for one in state.streams.by_name.values()) and not _has_orphans(state)
+
+
+def _has_orphans(state: StateMachine) -> bool:
+    """Return whether any state of deleted queries remains. The leader removes it shortly."""
+    existing = {stream.incarnation for stream in state.streams.by_name.values()}
+    space, after = namespace_prefix(STREAM_STATE), b""
+    while page := state.kv.page(space, after, 1, 1).entries:
+        incarnation = int.from_bytes(page[0].key[len(space) : -STATE_KEY_BYTES], "big")
+        if incarnation not in existing:
+            return True
+        after = mark_key(incarnation)
+    return False

@@ -1,0 +1,270 @@
+"""Serve the requests of queue workers: create queues, wait for records, and acknowledge, nack or extend leases.
+
+Requests are served only on the leader, and every wait has a deadline. All state here is discarded when leadership changes;
+the next leader rebuilds it from the replicated state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.queues.dispatcher import CacheMiss, Dispatcher
+from ayder.broker.queues.last_attempts import (
+    NackPlan,
+    NackResult,
+    Range,
+    dead_letter_exhausted,
+    nack,
+    plan_nack,
+    split_by_last_attempt,
+)
+from ayder.broker.queues.leased_batch import LeasedBatch, ReceiveOptions, Settlement, empty_batch
+from ayder.broker.queues.op_batcher import OpWaiter
+from ayder.broker.queues.prefetcher import Prefetcher
+from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
+from ayder.broker.state.topics import Topic
+from ayder.model.commands import QUEUES_LEVEL, ClaimPartitions, PutQueue, QueueSettings
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOp
+
+__all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
+
+DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
+"""Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
+_MAX_SCAN_S: Final = 1.0
+"""Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
+_LEASE_COMMIT_S: Final = 1.0
+"""Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
+_FEW_RECORDS: Final = 100
+_SHORT_READ_BYTES: Final = 256 << 10
+"""Size limit for the first attempt to read a few records, because reading ``max_bytes`` would evict other partitions."""
+
+
+class QueueCoordinator:
+    """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
+
+    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels) -> None:
+        self._broker = broker
+        self._fetcher = fetcher
+        self._levels = levels
+        self._prefetcher = Prefetcher(fetcher)
+        self._dispatchers: dict[int, Dispatcher] = {}
+        self._opening = trio.Lock()
+        broker.erased.holders.append(self._forget_records)
+
+    def _forget_records(self, _uids: Collection[int]) -> None:
+        for dispatcher in self._dispatchers.values():
+            dispatcher.forget_records()
+
+    async def run(self) -> None:
+        """Run the prefetcher until cancelled."""
+        await self._prefetcher.run()
+
+    def leadership_changed(self) -> None:
+        """Discard all dispatchers, because the term, this node's role or the leader has changed."""
+        for dispatcher in self._dispatchers.values():
+            dispatcher.close()
+        self._dispatchers.clear()
+
+    def find(self, topic: Topic, group: str) -> Queue | None:
+        """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""
+        return self._broker.state.queues.by_name.get((topic.topic_id, group))
+
+    async def open(self, topic: Topic, group: str, settings: QueueSettings | None = None) -> Queue:
+        """Return the queue of ``group`` on ``topic``, creating it if needed and applying any ``settings``.
+
+        Raises ``AyderError``.
+        """
+        # Without the lock, the default settings could overwrite those that another client is setting concurrently.
+        async with self._opening:
+            if settings is None and (queue := self.find(topic, group)) is not None:
+                return queue
+            return await self._put(topic, group, settings)
+
+    async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
+        limit = self._broker.config.topics.max_groups
+        if settings is None and len(self._broker.state.queues.by_id) >= limit:
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"cannot create the queue: the limit of {limit} queues (topics.max_groups) is reached; delete unused groups",
+                max_groups=limit,
+            )
+        self._broker.proposals.put_first(self._levels.require(QUEUES_LEVEL))
+        result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
+        assert isinstance(result, QueueChanged), result
+        queue = self._broker.state.queues.by_id.get(result.queue_id)
+        if queue is None:
+            raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
+        return queue
+
+    def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
+        """Return the queue's dispatcher, creating it on first use."""
+        dispatcher = self._dispatchers.get(queue.queue_id)
+        if dispatcher is None or dispatcher.queue is not queue:
+            known = self._broker.state.queues.by_id
+            self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
+            dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
+                self._broker, self._fetcher, self._prefetcher, queue, topic
+            )
+        return dispatcher
+
+    # -- receiving ------------------------------------------------------------------------------------------------
+    def receive_nowait(
+        self, queue: Queue, topic: Topic, options: ReceiveOptions, settlement: Settlement | None = None
+    ) -> LeasedBatch | None:
+        """Propose leases for records that are available in memory. Return ``None`` if the caller must use ``receive`` instead.
+
+        ``settlement`` is submitted together with the leases (see ``Dispatcher.acquire``). It has not been submitted if this
+        returns ``None`` or raises ``AyderError``.
+        """
+        dispatcher = self.dispatcher(queue, topic)
+        if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
+            return None
+        batch = dispatcher.acquire(options, self._broker.driver.clock_ms(), settlement)
+        return batch if batch.count else None
+
+    async def receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
+        """Lease records to a worker, waiting up to ``wait_ms`` for some. The batch is empty on timeout. Raises ``AyderError``."""
+        deadline = trio.current_time() + wait_ms / 1000
+        while True:
+            dispatcher = self.dispatcher(queue, topic)
+            if dispatcher.should_read:
+                async with dispatcher.read_lock:
+                    await self._load_page(dispatcher)
+            if dispatcher.exhausted:
+                await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
+            if queue.settings.order == BY_PARTITION:
+                await self._claim(dispatcher, options)
+                batch = await self._poll(dispatcher, options, deadline)
+            else:
+                batch = empty_batch()
+                if wait_ms:
+                    with trio.move_on_at(deadline):
+                        async with dispatcher.select_lock:
+                            batch = await self._poll(dispatcher, options, deadline)
+                if not batch.count and not dispatcher.exhausted and trio.current_time() >= deadline:
+                    # The deadline may have passed while this worker was waiting for the lock.
+                    batch = await self._poll(dispatcher, options, deadline)
+            if batch.count:
+                await self.wait_applied(batch)
+            if dispatcher.exhausted and not batch.leased:
+                continue
+            if batch.leased or trio.current_time() >= deadline or self._broker.shutting_down:
+                return batch
+            if not self._broker.driver.ready:
+                raise self._broker.not_ready()
+            if topic.topic_id not in self._broker.state.catalogue.by_id:
+                raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
+
+    async def _poll(self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float) -> LeasedBatch:
+        """Select records.
+
+        If none are available, wait until some might be and return an empty batch, so that the caller retries.
+        """
+        scan_until = max(deadline, trio.current_time() + _MAX_SCAN_S)
+        while True:
+            grown = self._broker.topic_grown(dispatcher.topic.topic_id)
+            batch = await self._select(dispatcher, options)
+            if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
+                return batch
+            if (dispatcher.cache_miss is not None or dispatcher.skipped) and trio.current_time() < scan_until:
+                await trio.lowlevel.checkpoint()
+                continue
+            if trio.current_time() >= deadline:
+                return batch
+            now_ms = self._broker.driver.clock_ms()
+            due_ms = dispatcher.due_ms(now_ms)
+            soonest = deadline if due_ms is None else min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
+            with trio.move_on_at(soonest):
+                await grown.wait()
+            return batch
+
+    async def _select(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
+        """Choose records, reading one page from disk if there are none in memory.
+
+        The page is chosen, read and used under one lock, so no other worker can replace it. The queue therefore advances with
+        every read, whatever the caches hold.
+        """
+        batch = await self._acquire(dispatcher, options)
+        if batch.count or dispatcher.cache_miss is None:
+            return batch
+        async with dispatcher.read_lock:
+            batch = await self._acquire(dispatcher, options)  # the previous holder may have read or taken these records
+            if batch.count or dispatcher.cache_miss is None:
+                return batch
+            await self._load_page(dispatcher)
+            return await self._acquire(dispatcher, options)
+
+    async def _acquire(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
+        await trio.lowlevel.checkpoint_if_cancelled()  # do not lease to a worker that has disconnected or lost its token
+        return empty_batch() if dispatcher.exhausted else dispatcher.acquire(options, self._broker.driver.clock_ms())
+
+    async def _load_page(self, dispatcher: Dispatcher) -> None:
+        """Read the page for ``cache_miss`` into ``loaded_page``, even if cancelled.
+
+        The caller holds the dispatcher's ``read_lock``.
+        """
+        cache_miss = dispatcher.cache_miss
+        if cache_miss is None:
+            return
+        try:
+            if self._fetcher.from_memory(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes) is None:
+                with trio.CancelScope(shield=True):
+                    dispatcher.loaded_page = await self._read(cache_miss)
+        finally:
+            dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read report the same page.
+
+    async def _read(self, cache_miss: CacheMiss) -> Page:
+        if cache_miss.count <= _FEW_RECORDS and cache_miss.max_bytes > _SHORT_READ_BYTES:
+            page = await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, _SHORT_READ_BYTES)
+            if page.count == cache_miss.count or not page.truncated:
+                return page
+        return await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes)
+
+    async def wait_applied(self, batch: LeasedBatch) -> None:
+        """Wait until the batch's leases have been applied. Raises ``AyderError``."""
+        done, errors = trio.Event(), list[AyderError]()
+
+        def on_done(error: AyderError | None) -> None:
+            if error is not None:
+                errors.append(error)
+            done.set()
+
+        batch.on_done = on_done
+        # The leases are already proposed. A worker whose token is revoked now still gets them, or they would sit idle.
+        with trio.CancelScope(deadline=trio.current_time() + _LEASE_COMMIT_S, shield=True):
+            await done.wait()
+        if not done.is_set():
+            await done.wait()
+        if errors:
+            raise errors[0]
+
+    async def _claim(self, dispatcher: Dispatcher, options: ReceiveOptions) -> None:
+        """Assign the worker its share of the partitions."""
+        claims = dispatcher.claims(options, self._broker.driver.clock_ms())
+        if claims:
+            dispatcher.batcher.close()
+            await self._broker.execute(ClaimPartitions(dispatcher.queue.queue_id, tuple(claims), options.worker))
+
+    # -- acknowledging, nacking and extending leases --------------------------------------------------------------
+    def settle(self, queue: Queue, topic: Topic, ops: Sequence[QueueOp], waiter: OpWaiter) -> None:
+        """Submit acknowledgements, nacks or lease extensions. If this raises ``AyderError``, nothing was submitted."""
+        self.dispatcher(queue, topic).batcher.add(ops, waiter)
+
+    def has_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> bool:
+        """Return whether any of the records is on its last attempt. Such records must go through ``nack``, not ``settle``."""
+        return any(spent for *_, spent in split_by_last_attempt(self._broker, queue, ranges))
+
+    async def nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
+        """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
+        return await nack(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, delay_ms, reason)
+
+    async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
+        """Prepare a transactional nack of records, some of which are on their last attempt. Raises ``AyderError``."""
+        return await plan_nack(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)

@@ -1,0 +1,195 @@
+"""Combine the queue operations of many workers into one command, for as long as its block is open.
+
+With 64 workers that each handle single records, a command per operation would cost more than the operation itself, and so
+would an operation per record. Workers that receive or acknowledge consecutive records one at a time therefore share a single
+operation (``QueueOp.is_each``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Protocol
+
+from ayder.broker.broker import Broker
+from ayder.broker.pending_block import PendingBlock
+from ayder.broker.state.in_flight import Refused
+from ayder.broker.state.queues import OpsApplied
+from ayder.model.commands import QUEUE_OPS
+from ayder.model.errors import AyderError
+from ayder.model.queue_ops import OP_BYTES, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op, set_op_count
+
+__all__ = ["OpBatcher", "OpWaiter", "Outcome", "SingleRecordWaiter"]
+
+Outcome = int | tuple[Refused, ...]
+_LEASE: Final = int(QueueOpKind.LEASE)
+_ACK: Final = int(QueueOpKind.ACK)
+
+
+class OpWaiter(Protocol):
+    """Receives the outcomes of one request's operations."""
+
+    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+        """Called when the operations have been applied, with one outcome for each."""
+        ...
+
+    def failed(self, error: AyderError) -> None:
+        """Called when no operation was applied or the outcome is unknown. The error code says which."""
+        ...
+
+
+class SingleRecordWaiter(Protocol):
+    """Receives the outcome of a single-record acknowledgement, a single-record lease, or both in that order."""
+
+    def acknowledged(self, refusal: str, log_index: int) -> None:
+        """Called when the acknowledgement has been applied. ``refusal`` is the reason if the receipt was rejected, else empty."""
+        ...
+
+    def leased(self, lease: int) -> None:
+        """Called with the lease number, or with 0 if a concurrent change made the record unavailable."""
+        ...
+
+    def failed(self, error: AyderError) -> None:
+        """Like ``OpWaiter.failed``, but called once for each operation."""
+        ...
+
+
+class _MergedOp:
+    """An operation on consecutive records that grows by one record for each worker that joins it."""
+
+    __slots__ = ("at", "first", "lease", "ms", "number", "partition", "waiters")
+
+    def __init__(self, number: int, at: int, partition: int, first: int, lease: int, ms: int) -> None:
+        self.number = number
+        """Index of the operation's outcome in the command's result."""
+        self.at = at
+        """Byte position of the operation in the command's body."""
+        self.partition = partition
+        self.first = first
+        self.lease = lease
+        self.ms = ms
+        self.waiters: list[SingleRecordWaiter] = []
+
+
+class _Command:
+    """A command under construction or awaiting its result. Implements ``ResultWaiter`` and distributes the outcomes."""
+
+    __slots__ = ("acks", "body", "count", "deadline_ns", "done", "finished", "leases", "open_ops", "waiters")
+
+    def __init__(self, queue_id: int, deadline_ns: int, finished: Callable[[_Command], None]) -> None:
+        self.finished = finished
+        self.body = bytearray(QUEUE_HEAD.pack(queue_id))
+        self.deadline_ns = deadline_ns
+        self.done = False
+        self.count = 0
+        """Number of operations in the command."""
+        self.waiters: list[tuple[OpWaiter, int, int]] = []
+        """Each waiter with the start and the exclusive end index of its operations."""
+        self.acks: list[_MergedOp] = []
+        self.leases: list[_MergedOp] = []
+        self.open_ops: dict[int, _MergedOp] = {}
+        """For each kind, the operation that the next consecutive record can join.
+
+        Joining can move a record ahead of operations that were submitted earlier. That is safe because only leases of unread
+        records overtake acknowledgements, or vice versa.
+        """
+
+    def applied(self, result: Any, log_index: int) -> None:
+        assert isinstance(result, OpsApplied), result
+        self.finished(self)
+        outcomes = result.outcomes
+        for merged in self.acks:
+            refused = outcomes[merged.number]
+            reasons = dict(refused) if refused else {}  # type: ignore[arg-type]
+            for offset, single in enumerate(merged.waiters, merged.first):
+                single.acknowledged(reasons.get(offset, "") if reasons else "", log_index)
+        for waiter, first, end in self.waiters:
+            waiter.applied(outcomes[first:end], log_index)
+        for merged in self.leases:
+            lease = outcomes[merged.number]
+            assert isinstance(lease, int), lease
+            for number, single in enumerate(merged.waiters, lease):
+                single.leased(number if lease else 0)
+
+    def failed(self, error: AyderError) -> None:
+        self.finished(self)
+        for merged in self.acks + self.leases:
+            for single in merged.waiters:
+                single.failed(error)
+        for waiter, _, _ in self.waiters:
+            waiter.failed(error)
+
+
+class OpBatcher:
+    """Batches one queue's operations into log commands."""
+
+    __slots__ = ("_block", "_broker", "_open", "_queue_id")
+
+    def __init__(self, broker: Broker, queue_id: int) -> None:
+        self._broker = broker
+        self._queue_id = queue_id
+        self._open: _Command | None = None
+        self._block: PendingBlock | None = None
+
+    def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> bool:
+        """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""
+        more = encode_op(ops[0]) if len(ops) == 1 else b"".join(map(encode_op, ops))
+        is_open = self._append(self._broker.proposals.admit(len(more)), more)
+        command = self._open
+        assert command is not None
+        if is_open:
+            command.open_ops.clear()
+        command.waiters.append((waiter, command.count, command.count + len(ops)))
+        command.count += len(ops)
+        return not is_open
+
+    def acknowledge_one(self, partition: int, offset: int, lease: int, waiter: SingleRecordWaiter) -> None:
+        """Submit the acknowledgement of one record. If this raises ``AyderError``, it was not submitted."""
+        self._add_one(_ACK, partition, offset, lease, 0, waiter)
+
+    def lease_next(self, partition: int, offset: int, ms: int, waiter: SingleRecordWaiter) -> bool:
+        """Submit a lease for one unread record, and return whether it started a new command. Raises ``AyderError``."""
+        return self._add_one(_LEASE, partition, offset, 0, ms, waiter)
+
+    def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> bool:
+        block, command = self._broker.proposals.admit(OP_BYTES), self._open
+        if command is not None and block is self._block:
+            merged = command.open_ops.get(kind)
+            if merged is not None and merged.partition == partition and merged.ms == ms:
+                count = len(merged.waiters)
+                if merged.first + count == offset and (kind == _LEASE or merged.lease + count == lease):
+                    merged.waiters.append(waiter)
+                    set_op_count(command.body, merged.at, count + 1)
+                    block.requests += 1
+                    return False
+        is_open = self._append(block, encode_op(QueueOp(kind, partition, offset, 1, lease, ms, is_each=True)))
+        command = self._open
+        assert command is not None
+        merged = _MergedOp(command.count, len(command.body) - OP_BYTES, partition, offset, lease, ms)
+        merged.waiters.append(waiter)
+        command.count += 1
+        command.open_ops[kind] = merged
+        (command.acks if kind == _ACK else command.leases).append(merged)
+        return not is_open
+
+    def _append(self, block: PendingBlock, more: bytes) -> bool:
+        """Append encoded operations to the open command in ``block``, or start a command. Return whether one was open."""
+        broker = self._broker
+        if self._open is not None and block is self._block:
+            self._open.body += more
+            block.requests += 1
+            broker.proposals.grew(block, len(more))
+            return True
+        deadline_ns = broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000
+        self._open = _Command(self._queue_id, deadline_ns, self._release)
+        self._open.body += more
+        self._block = broker.submit_open(QUEUE_OPS, self._open.body, self._open)
+        return False
+
+    def _release(self, command: _Command) -> None:
+        """Drop a finished command, or an idle or deleted queue would keep its last block and the records that it delivered."""
+        if command is self._open:
+            self.close()
+
+    def close(self) -> None:
+        """Close the open command, so that later operations are logged after any other commands submitted in between."""
+        self._open = self._block = None

@@ -1,0 +1,258 @@
+"""Dispatch state for a partition that all of a queue's workers share.
+
+The state exists only on the leader. It is built from the partition's in-flight records and follows their changes. Selected
+records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is
+not authoritative: if it were wrong, the state machine would reject the lease.
+
+Finding a record costs about the same with a million records in flight as with one, because expiry times are kept in a heap
+with one entry per lease.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from hashlib import blake2b
+from heapq import heappop, heappush
+from typing import Final
+
+from ayder.broker.queues.delays import Delivery
+from ayder.broker.state.in_flight import InFlightRecords
+from ayder.model.queue_ops import QueueOp, QueueOpKind
+
+__all__ = ["SharedPartition", "key_hash"]
+
+_SLACK: Final = 1024
+_CHUNKS: Final = 50
+_KEYED_CHUNKS: Final = 1
+"""Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
+_NO_DELAY: Final[Delivery] = (0, "")
+
+
+def key_hash(key: bytes) -> int:
+    """Return a nonzero 64-bit hash of ``key``, or 0 for no key. A collision only makes two keys wait for each other."""
+    return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1 if key else 0
+
+
+class SharedPartition:
+    """Finds the available records of a partition, and delivers records with the same key one at a time, in order.
+
+    Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    """
+
+    def __init__(self, records: InFlightRecords, partition: int, on_available: Callable[[], None]) -> None:
+        self.records = records
+        self.next_unread = records.frontier
+        """The first offset that has not been offered to any worker."""
+        self.prefetched_to = 0
+        """The highest offset at which a prefetch has been considered."""
+        self._partition = partition
+        self._on_available = on_available
+        self._heap: list[tuple[int, int, int, bool]] = []
+        """Entries are (due log time, first offset, count, whether to push back records that turn out to be due later)."""
+        self._ready: deque[tuple[int, int]] = deque()
+        """Ranges that are available now, as (first offset, count)."""
+        self._reserved: set[int] = set()
+        """Offsets that are in ``_ready`` or in a lease that has not been applied yet."""
+        self._heads: dict[int, int] = {}
+        """Offset of the first unacknowledged record of each key."""
+        self._tails: dict[int, int] = {}
+        """Offset of the last unacknowledged record of each key that has more than one."""
+        self._following: dict[int, int] = {}
+        """Maps an offset to the offset of the next record with the same key."""
+        self._scanned_to = 0
+        """Offset at which the initial scan of the in-flight records continues."""
+        self.is_complete = not records.chunks
+        records.watcher = self
+
+    def scan_more(self) -> None:
+        """Continue the initial scan of the in-flight records, and set ``is_complete`` when it is done.
+
+        The scan is incremental because a new leader may find a million records in flight.
+        """
+        records = self.records
+        for _ in range(_KEYED_CHUNKS if records.keyed else _CHUNKS):
+            chunk = records.chunk_from(self._scanned_to)
+            if chunk is None:
+                self.is_complete = True
+                return
+            first, last = chunk.offsets[0], chunk.offsets[-1]
+            heappush(self._heap, (min(chunk.until), first, last - first + 1, True))
+            for offset, key in zip(chunk.offsets, chunk.keys or (), strict=chunk.keys is not None):
+                if offset >= self._scanned_to:
+                    self._enqueue(key, offset)
+            self._scanned_to = last + 1
+
+    def _rebuild_heap(self) -> None:
+        """Rebuild the heap with one entry for each chunk of in-flight records."""
+        self._heap = sorted(
+            (min(chunk.until), chunk.offsets[0], chunk.offsets[-1] - chunk.offsets[0] + 1, True) for chunk in self.records.chunks
+        )
+
+    # -- Watcher --------------------------------------------------------------------------------------------------
+    def waits(self, first: int, count: int, until_ms: int) -> None:
+        if self._reserved:
+            self._reserved.difference_update(range(first, first + count))
+        self._push(until_ms, first, count, again=False)
+        if len(self._heap) > 4 * self.records.size + _SLACK:
+            self._rebuild_heap()
+
+    def _push(self, until_ms: int, first: int, count: int, *, again: bool) -> None:
+        is_next = not self._heap or until_ms < self._heap[0][0]
+        heappush(self._heap, (until_ms, first, count, again))
+        if is_next:
+            self._on_available()
+
+    def finished(self, offsets: array[int], keys: array[int] | None) -> None:
+        if self._reserved:
+            self._reserved.difference_update(offsets)
+        if keys is not None:
+            for offset, key in zip(offsets, keys, strict=True):
+                if key:
+                    self._dequeue(key, offset)
+
+    # -- keys -----------------------------------------------------------------------------------------------------
+    def _enqueue(self, key: int, offset: int) -> bool:
+        """Append a record to its key's list, and return whether it is first in that list."""
+        if not key or self._heads.setdefault(key, offset) == offset:
+            return True
+        self._following[self._tails.get(key, self._heads[key])] = offset
+        self._tails[key] = offset
+        return False
+
+    def _dequeue(self, key: int, offset: int) -> None:
+        """Remove the first record of a key, which may make the key's next record available."""
+        if self._heads.get(key) != offset:
+            return  # the initial scan has not reached this record yet
+        following = self._following.pop(offset, None)
+        if following is None:
+            del self._heads[key]
+            return
+        self._heads[key] = following
+        if self._tails[key] == following:
+            del self._tails[key]
+        self._push(0, following, 1, again=True)
+
+    # -- in-flight records ----------------------------------------------------------------------------------------
+    def due_ms(self) -> int | None:
+        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
+        heap = self._heap
+        while heap and next(self.records.pieces(*heap[0][1:3]), None) is None:  # drop entries with no records left in flight
+            heappop(heap)
+        return 0 if self._ready else heap[0][0] if heap else None
+
+    def may_have_available(self, now_ms: int) -> bool:
+        """Return whether ``available_range`` might find any records."""
+        return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
+
+    def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
+        """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``."""
+        while True:
+            self._find_due(now_ms, limit)
+            if not self._ready:
+                return None
+            first, count = self._ready.popleft()
+            for begin, length, until_ms in self._runs(first, count, now_ms):
+                if not until_ms:  # otherwise the lease was extended in the meantime
+                    taken = min(length, limit)
+                    if begin + taken < first + count:
+                        self._ready.appendleft((begin + taken, first + count - begin - taken))
+                    return begin, taken
+
+    def _find_due(self, now_ms: int, limit: int) -> None:
+        """Move about ``limit`` due records to ``_ready``.
+
+        The limit matters because a million may be due after a long idle period.
+        """
+        heap, found = self._heap, self._ready[0][1] if self._ready else 0
+        while found < limit and heap and heap[0][0] <= now_ms:
+            _, first, count, again = heappop(heap)
+            for begin, length, until_ms in self._runs(first, count, now_ms):
+                if not until_ms:
+                    found += self._make_ready(begin, length)
+                elif again:
+                    heappush(heap, (until_ms, begin, length, False))
+
+    def _make_ready(self, first: int, count: int) -> int:
+        """Add a range's records to ``_ready`` if they are unreserved and first for their key, and return how many were added."""
+        reserved, before = self._reserved, len(self._reserved)
+        if count > 1 and not self.records.keyed and reserved.isdisjoint(range(first, first + count)):
+            reserved.update(range(first, first + count))
+            self._add_ready(first, count)
+            return count
+        for offset in range(first, first + count):
+            if offset not in reserved and self._comes_first(offset):
+                reserved.add(offset)
+                self._add_ready(offset, 1)
+        return len(reserved) - before
+
+    def _add_ready(self, first: int, count: int) -> None:
+        if self._ready and sum(self._ready[-1]) == first:
+            first, count = self._ready[-1][0], self._ready.pop()[1] + count
+        self._ready.append((first, count))
+
+    def put_back(self, first: int, count: int) -> None:
+        """Put back records that were taken with ``available_range`` but not leased."""
+        self._ready.appendleft((first, count))
+
+    def _comes_first(self, offset: int) -> bool:
+        if not self.records.keyed:
+            return True
+        key = self.records.key_of(offset)
+        return not key or self._heads.get(key) == offset
+
+    def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
+        """Yield a range's in-flight records as (first offset, count, log time when available).
+
+        A time of 0 means available now.
+        """
+        for number, begin, end in list(self.records.pieces(start, count)):
+            chunk = self.records.chunks[number]
+            offsets, until = chunk.offsets, chunk.until
+            if max(until[begin:end]) <= now_ms and offsets[end - 1] - offsets[begin] == end - begin - 1:
+                yield offsets[begin], end - begin, 0
+                continue
+            at = begin
+            while at < end:
+                first, until_ms = at, until[at] if until[at] > now_ms else 0
+                at += 1
+                while at < end and offsets[at] == offsets[at - 1] + 1 and until_ms == (until[at] if until[at] > now_ms else 0):
+                    at += 1
+                yield offsets[first], at - first, until_ms
+
+    # -- unread records -------------------------------------------------------------------------------------------
+    def offer_plain(self, count: int, lease_ms: int) -> QueueOp:
+        """Return an operation that leases the next ``count`` unread records, which need no key ordering and have no headers."""
+        first, self.next_unread = self.next_unread, self.next_unread + count
+        return QueueOp(QueueOpKind.LEASE, self._partition, first, count, 0, lease_ms)
+
+    def offer(
+        self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str
+    ) -> Iterator[QueueOp]:
+        """Yield operations that lease, park or skip the next unread records, given their keys and delivery constraints."""
+        keyed = self.records.keyed
+        open_op: tuple[int, int] | None = None
+        hashes = array("Q")
+        for key, (until_ms, only_for) in zip(keys, deliveries, strict=True):
+            offset = self.next_unread
+            number = key_hash(key) if keyed else 0
+            if only_for and only_for != group:
+                kind, ms = QueueOpKind.SKIP, 0
+            elif self._enqueue(number, offset) and until_ms <= now_ms:
+                kind, ms = QueueOpKind.LEASE, lease_ms
+            else:
+                kind, ms = QueueOpKind.PARK, until_ms
+            if open_op is not None and open_op != (kind, ms):
+                yield self._make_op(open_op, hashes, offset)
+                hashes = array("Q")
+            open_op = kind, ms
+            hashes.append(number)
+            self.next_unread = offset + 1
+        if open_op is not None:
+            yield self._make_op(open_op, hashes, self.next_unread)
+
+    def _make_op(self, kind_and_ms: tuple[int, int], hashes: array[int], end: int) -> QueueOp:
+        kind, ms = kind_and_ms
+        keys = hashes if self.records.keyed and kind != QueueOpKind.SKIP else None
+        return QueueOp(kind, self._partition, end - len(hashes), len(hashes), 0, ms, keys)

@@ -1,0 +1,58 @@
+"""The erasures recorded in the replicated state: their key digests, partitions and end offsets.
+
+An erasure is kept until every member has completed it, and after that for as long as the limits allow, so that its status can
+be queried. ``broker/erasure.py`` rewrites the files.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+from ayder.broker.state.topics import TopicCatalogue
+from ayder.model.commands import Erase
+from ayder.model.entries import LogEntry
+from ayder.model.erasure import Erasure
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["MAX_ERASURES", "ErasureBegun", "Erasures"]
+
+MAX_ERASURES: Final = 1000
+_MAX_PLACES: Final = 200_000
+"""Maximum total number of partitions across all erasures. The newest erasure alone may exceed it."""
+
+
+class ErasureBegun(NamedTuple):
+    """Result of an ``Erase`` command. The records are hidden from this entry on."""
+
+    erasure: Erasure
+
+
+class Erasures:
+    """All recorded erasures, oldest first. Each change replaces ``known``, so that it can be shared with snapshots."""
+
+    __slots__ = ("known",)
+
+    def __init__(self, known: Sequence[Erasure] = ()) -> None:
+        self.known: tuple[Erasure, ...] = tuple(known)
+
+    def begin(self, command: Erase, catalogue: TopicCatalogue, entry: LogEntry) -> ErasureBegun | AyderError:
+        """Apply an ``Erase`` command, evicting the oldest completed erasures if necessary."""
+        ends = {
+            partition.uid: partition.next_offset
+            for topic_id in command.topic_ids
+            if (topic := catalogue.by_id.get(topic_id)) is not None
+            for partition in topic.partitions
+            if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
+        }
+        kept, places = self.known, len(ends) + sum(len(one.ends) for one in self.known)
+        while kept and (len(kept) >= MAX_ERASURES or places > _MAX_PLACES):
+            if kept[0].index > command.forget_until:
+                return AyderError(
+                    ErrorCode.OVERLOADED, "too many erasures are in progress; retry after one has completed", retry_after=60
+                )
+            places -= len(kept[0].ends)
+            kept = kept[1:]
+        erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted)
+        self.known = (*kept, erasure)
+        return ErasureBegun(erasure)

@@ -1,0 +1,1 @@
+"""Commands that monitor or administer a running node or cluster."""

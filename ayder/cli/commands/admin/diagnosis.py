@@ -1,0 +1,256 @@
+"""The checks of ``ayder doctor``: evaluates data about a node, its machine and its cluster, and suggests fixes.
+
+The input combines the responses of ``GET /admin/checkup``, ``/ready`` and ``/ha/nodes`` with ``sync_s`` (measured disk sync
+times) and ``now_s`` (the Unix time). A check whose input is missing is skipped. This module does no I/O; ``doctor.py``
+collects the input.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from datetime import UTC, datetime
+from typing import Any, Final, NamedTuple
+
+from ayder.cli.output.progress import bytes_text
+from ayder.cli.parsing.values import duration_text
+
+__all__ = ["OK", "PROBLEM", "WARNING", "Finding", "findings"]
+
+OK: Final = "ok"
+WARNING: Final = "warning"
+PROBLEM: Final = "problem"
+Inputs = Mapping[str, Any]
+Requirement = Mapping[str, Any]
+"""A resource's ``limit`` (``None`` if unlimited) and the amount that the settings may need, ``wanted``."""
+
+_SLOW_SYNC_S: Final = 0.01
+_STALLED_SYNC_S: Final = 0.5
+_CLOCK_MS: Final = 500
+_CERTIFICATE_S: Final = 14 * 86_400
+_MIN_FREE_FRACTION: Final = 0.1
+_SOON_S: Final = 7 * 86_400
+_PAGES: Final = {"disk is full": "full-disk", "clock": "time", "timestamps": "time", "token": "renew", "certificate": "renew"}
+"""Maps a phrase in a node's warning to the manual page that explains it."""
+_SEGMENTS: Final = 4
+"""Free space to keep, in segments: compaction copies live data, and a new checkpoint coexists with the old one."""
+
+
+class Finding(NamedTuple):
+    """The result of one check. ``mend`` is the suggested fix, or empty; the field names appear in the JSON output."""
+
+    state: str
+    subject: str
+    text: str
+    mend: str = ""
+
+
+def findings(inputs: Inputs) -> Iterator[Finding]:
+    """Yield the findings of every check whose input is present, in a fixed order."""
+    for subject, (check, needed) in _CHECKS.items():
+        if all(name in inputs for name in needed):
+            for found in check(*[inputs[name] for name in needed]):
+                yield Finding(found[0], subject, *found[1:])
+
+
+Results = Iterator[tuple[str, ...]]
+
+
+def _sync(times: list[float]) -> Results:
+    """Check the disk sync time, which every write waits for before it is acknowledged."""
+    ordered = sorted(times)
+    median, worst = ordered[len(ordered) // 2], ordered[-1]
+    text = f"a disk sync takes {_ms(median)} (median), at worst {_ms(worst)}"
+    if worst >= _STALLED_SYNC_S:
+        yield (
+            WARNING,
+            text,
+            "disk stalls cause leader elections; check what else writes to the disk, or raise raft.election_timeout_ms",
+        )
+    elif median >= _SLOW_SYNC_S:
+        yield WARNING, text, "every write waits for a sync; use an SSD with power-loss protection"
+    else:
+        yield OK, text
+
+
+def _ms(seconds: float) -> str:
+    return f"{seconds * 1000:.1f} ms"
+
+
+def _space(disk: dict[str, int] | None) -> Results:
+    if disk is None:
+        yield WARNING, "the data directory does not exist yet", "pass the node's data directory with --data"
+        return
+    free, total = disk["free_bytes"], disk["total_bytes"]
+    text = f"{bytes_text(free)} of {bytes_text(total)} are free"
+    if free <= disk["reserve_bytes"] + disk["segment_bytes"]:
+        yield PROBLEM, text, "writes are rejected, or soon will be; delete records, shorten retention, or enlarge the disk"
+    elif free < max(_MIN_FREE_FRACTION * total, _SEGMENTS * disk["segment_bytes"]):
+        yield WARNING, text, "delete records, shorten retention, or enlarge the disk"
+    else:
+        yield OK, text
+
+
+def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Results:
+    """Estimate when the disk will be full, from the growth of the log in the last hour."""
+    sizes, times = history["figures"]["log_bytes"], history["figures"]["time_ms"]
+    if disk is None or len(sizes) < 2 or sizes[-1] <= sizes[0]:
+        return
+    per_second = (sizes[-1] - sizes[0]) * 1000 / (times[-1] - times[0])
+    left_s = disk["free_bytes"] / per_second
+    text = f"the log grows by {bytes_text(round(per_second * 3600))} per hour"
+    if left_s < _SOON_S:
+        yield (
+            WARNING,
+            f"{text}; the disk will be full in {duration_text(left_s * 1000 // 3_600_000 * 3_600_000 or 3_600_000)}",
+            _LIMIT_RETENTION,
+        )
+    else:
+        yield OK, text
+
+
+_LIMIT_RETENTION: Final = "limit retention, for example with `ayder topic set '*' --keep 7d`"
+
+
+def _clock(is_synchronised: bool | None) -> Results:
+    if is_synchronised is False:
+        yield WARNING, "the system clock is not synchronised", "run chrony or systemd-timesyncd"
+    elif is_synchronised:
+        yield OK, "the system clock is synchronised"
+
+
+def _limits(files: Requirement, memory: Requirement, space: Requirement) -> Results:
+    yield _check_limit("open files", files, str, "raise LimitNOFILE, or lower http.max_connections")
+    yield _check_limit("memory", memory, bytes_text, "add memory, or lower http.max_answers_in_flight_bytes")
+    if space["limit"] is not None and space["limit"] < space["wanted"]:
+        text = f"address space: kv.map_bytes needs {bytes_text(space['wanted'])}, but the limit is {bytes_text(space['limit'])}"
+        yield PROBLEM, text, "remove the limit (ulimit -v), or lower kv.map_bytes"
+
+
+def _check_limit(what: str, needed: Requirement, written: Callable[[int], str], fix: str) -> tuple[str, ...]:
+    limit, wanted = needed["limit"], needed["wanted"]
+    if limit is None or limit >= wanted:
+        return OK, f"{what}: sufficient for the configured limits"
+    return WARNING, f"{what}: the settings may need {written(wanted)}, but the limit is {written(limit)}", fix
+
+
+def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Results:
+    for one in certificates:
+        name = f"the certificate for {one['for']}"
+        if one["ends_s"] is None:
+            yield PROBLEM, f"{name} cannot be read: {one['error']}", f"check {one['file']}"
+            continue
+        ends = datetime.fromtimestamp(one["ends_s"], UTC).strftime("%Y-%m-%d")
+        if one["ends_s"] <= now_s:
+            yield PROBLEM, f"{name} expired on {ends}", f"replace {one['file']} and its key; no restart is needed"
+        elif one["ends_s"] < now_s + _CERTIFICATE_S:
+            yield WARNING, f"{name} expires on {ends}", f"replace {one['file']} and its key; no restart is needed"
+        else:
+            yield OK, f"{name} is valid until {ends}"
+
+
+def _clients(reached_by: str) -> Results:
+    if reached_by == "http":
+        yield (
+            WARNING,
+            "clients send their tokens unencrypted",
+            "set http.tls_certificate, or use a reverse proxy that terminates TLS",
+        )
+    else:
+        yield OK, "only clients on this machine can connect" if reached_by == "loopback" else "clients use TLS"
+
+
+def _tokens(may_use_dev: str) -> Results:
+    if may_use_dev == "everybody":
+        yield (
+            PROBLEM,
+            "anyone can use the token 'dev', which has full access",
+            "configure auth.tokens, and remove auth.insecure_dev",
+        )
+    else:
+        yield OK, "the token 'dev' works on this machine only" if may_use_dev == "this machine" else "the token 'dev' is disabled"
+
+
+def _access(anonymous_scopes: list[str], prefix_warnings: list[str]) -> Results:
+    """Check what clients can do without a token."""
+    for warning in prefix_warnings:
+        yield WARNING, warning, "remove the prefix from auth.skip_prefixes"
+    text = f"requests without a token have the scopes {', '.join(anonymous_scopes)}"
+    if {"*", "admin"} & set(anonymous_scopes):
+        yield WARNING, f"{text}, so anyone can delete topics", "list only the topics to publish in auth.anonymous_scopes"
+    elif anonymous_scopes:
+        yield OK, text
+
+
+def _page_about(text: str) -> str:
+    page = next((page for word, page in _PAGES.items() if word in text), "operations")
+    return f"see `ayder docs {page}`"
+
+
+def _node(ready: dict[str, Any]) -> Results:
+    for reason in ready["reasons"]:
+        yield PROBLEM, reason, _page_about(reason)
+    for warning in ready["warnings"]:
+        yield WARNING, warning, _page_about(warning)
+    if not ready["reasons"] and not ready["warnings"]:
+        yield OK, "the node is ready and has no warnings"
+
+
+def _release(release: str) -> Results:
+    yield OK, f"this node runs {release}"
+
+
+def _members(members: list[dict[str, Any]]) -> Results:
+    """Check this node's connection to each other member."""
+    for one in members:
+        name, ahead_ms = one["node_id"], one["clock_ahead_ms"]
+        if one["refusal"]:
+            yield (
+                PROBLEM,
+                f"{name} rejects connections from this node: {one['refusal']}",
+                "check that both nodes run compatible releases and belong to the same cluster",
+            )
+        elif not one["connected"]:
+            yield PROBLEM, f"this node cannot reach {name}", f"start {name}, or check the network between the nodes"
+        elif one["older_release"]:
+            yield WARNING, f"{name} runs an older release", "upgrade it; new features stay disabled until then"
+        elif ahead_ms is not None and abs(ahead_ms) > _CLOCK_MS:
+            side = "ahead of" if ahead_ms > 0 else "behind"
+            yield (
+                WARNING,
+                f"the clock of {name} is {duration_text(abs(ahead_ms))} {side} this node's",
+                "run chrony on all machines",
+            )
+        else:
+            yield OK, f"{name} is connected, uses the same protocol, and its clock agrees"
+
+
+def _replicas(nodes: list[dict[str, Any]]) -> Results:
+    """Check the replication state of each member, as reported by the leader."""
+    for one in nodes:
+        lag = f" by {one['lag_entries']:,} log entries" if one["lag_entries"] else ""
+        if one["state"] == "unreachable":
+            yield PROBLEM, f"the leader cannot reach {one['node_id']}", f"start {one['node_id']}, or check its machine"
+        elif one["state"] != "ready":
+            yield (
+                WARNING,
+                f"{one['node_id']} is {one['state']}{lag}",
+                "wait for it to catch up; if it does not, its disk or network is too slow",
+            )
+
+
+_CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
+    "node": (_node, ("ready",)),
+    "release": (_release, ("release",)),
+    "members": (_members, ("members",)),
+    "copies": (_replicas, ("nodes",)),
+    "disk": (_sync, ("sync_s",)),
+    "space": (_space, ("disk",)),
+    "growth": (_growth, ("disk", "history")),
+    "clock": (_clock, ("clock_synchronised",)),
+    "limits": (_limits, ("open_files", "memory_bytes", "address_space_bytes")),
+    "certificates": (_certificates, ("certificates", "now_s")),
+    "clients": (_clients, ("clients",)),
+    "tokens": (_tokens, ("dev_token",)),
+    "access": (_access, ("anonymous_scopes", "prefix_warnings")),
+}
+"""Maps each subject to its check and the names of the inputs that the check takes."""

@@ -1,0 +1,114 @@
+"""``ayder doctor``: check a running node, this machine, or both for problems.
+
+This module collects the data and ``diagnosis.py`` evaluates it. The command changes nothing and contacts only the given node,
+which reports on the other members. Server code is imported only to check the machine.
+
+Examples:
+  ayder doctor                                  check the default node
+  ayder doctor --config /etc/ayder/ayder.toml   check this machine against these settings
+  ayder doctor --data /var/lib/ayder -s http://127.0.0.1:1109
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import time
+from typing import Any, Final
+
+from ayder.cli.commands.admin.diagnosis import PROBLEM, Finding, findings
+from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.remote.direct import NoResponse, get
+from ayder.cli.remote.listing import print_json
+from ayder.cli.remote.targets import find_target
+from ayder.cli.runner import Options
+
+__all__ = ["add_arguments", "run"]
+
+_ENDPOINTS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder doctor``."""
+    parser.add_argument("--data", metavar="DIR", help="check this machine, and measure the disk that holds this data directory")
+    parser.add_argument("--config", metavar="FILE.toml", help="check this machine against the settings in this file")
+    parser.add_argument("--json", action="store_true", help="print one JSON object per finding (same as -o json)")
+
+
+def run(options: Options) -> int:
+    """Print the findings. Return 1 if any of them is a problem."""
+    if options.curl:
+        raise UsageError("--curl is not supported, because `ayder doctor` sends several requests")
+    is_local = options.data is not None or options.config is not None
+    measured = _inspect_machine(options) if is_local else {}
+    data = measured
+    if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
+        data = measured | _inspect_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
+    found = list(findings({**data, "now_s": time.time()}))
+    if options.json or options.output == "json":
+        print_json(one._asdict() for one in found)
+    else:
+        print("\n".join(map(_line, found)))
+    return REFUSED if any(one.state == PROBLEM for one in found) else DONE
+
+
+def _line(one: Finding) -> str:
+    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Fix: {one.mend}' if one.mend else ''}"
+
+
+def _inspect_machine(options: Options) -> dict[str, Any]:
+    """Collect data about this machine, as a node with the given settings would see it."""
+    from ayder.config.launch import config_from_process  # noqa: PLC0415
+    from ayder.config.loading import ConfigError  # noqa: PLC0415
+    from ayder.http.access.exposure import prefix_warnings  # noqa: PLC0415
+    from ayder.http.routes import table  # noqa: PLC0415
+    from ayder.node.machine import machine_info, sync_times  # noqa: PLC0415
+
+    flags = {} if options.data is None else {"storage.data_dir": options.data}
+    try:
+        config = config_from_process(flags, config_path=options.config)
+    except ConfigError as error:
+        raise UsageError(str(error)) from None
+    data = machine_info(config)
+    data["anonymous_scopes"] = config.auth.anonymous_scopes
+    data["prefix_warnings"] = prefix_warnings(config.auth.skip_prefixes, table())
+    if data["disk"] is not None:
+        try:
+            data["sync_s"] = sync_times(config.storage.data_dir)
+        except OSError as error:
+            raise CommandExit(
+                REFUSED, f"{config.storage.data_dir}: {error.strerror}; run this command as the node's user"
+            ) from None
+    return data
+
+
+def _inspect_node(options: Options) -> dict[str, Any]:
+    """Collect data from a running node. Raise ``CommandExit`` if it is unreachable or rejects the token."""
+    target = find_target(options.server, options.context, options.token_file)
+    url, timeout_s = target.urls[0], duration_ms(options.timeout) / 1000
+    try:
+        data = {"ready": json.loads(get(url, "/ready", timeout_s=timeout_s)[1])}
+        for name, path in _ENDPOINTS.items():
+            status, body = get(url, path, target.token, timeout_s=timeout_s)
+            response = json.loads(body)
+            if status in (401, 403):
+                raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
+            if status == 200:
+                data[name] = response
+    except (NoResponse, ValueError) as error:
+        raise CommandExit(UNAVAILABLE, f"the node did not respond: {error}") from None
+    if "nodes" in data:
+        data["nodes"] = data["nodes"]["nodes"]
+    about: dict[str, Any] = data.pop("checkup", {})
+    return data | about | _synced(data.get("history"))
+
+
+def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:
+    """Return the last hour's log append times as ``sync_s``: the median of each interval, plus the highest p99."""
+    if history is None:
+        return {}
+    medians, slowest = (
+        [value / 1000 for value in history["figures"][name] if value is not None] for name in ("append_p50_ms", "append_p99_ms")
+    )
+    return {"sync_s": [*medians, max(slowest)]} if medians and slowest else {}

@@ -1,0 +1,233 @@
+"""``ayder import``: copy topics from a running instance of the original C implementation. The import is resumable.
+
+The progress of each partition is stored in the KV namespace ``ayder-import``: the offset range of a batch is saved before the
+batch is sent. After an interruption, the same batch is resent with the same idempotency key, so it is stored once even if the
+source topic has grown since.
+
+Examples:
+  ayder import http://old:1109 orders carts          copy two topics with all their partitions
+  ayder import http://old:1109 orders -g billing     also copy the offsets of the group billing
+
+Start the old server with --workers 1 first; otherwise each of its processes has only some of the records.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any, Final
+
+from ayder.cli.commands.admin.legacy_reader import MAX_PARTITIONS, LegacyReader, Message, Unreadable
+from ayder.cli.exit_codes import DONE, REFUSED, UsageError
+from ayder.cli.output.progress import Progress, records_text, say
+from ayder.cli.remote.listing import print_json
+from ayder.cli.remote.session import Node
+from ayder.cli.remote.targets import DEV_TOKEN, read_token, server_urls
+from ayder.cli.requests import RECORDS, Call, json_call, path_of
+from ayder.cli.runner import Options
+from ayder.client import Invalid, NotFound
+
+__all__ = ["add_arguments", "run"]
+
+_NAMESPACE: Final = "ayder-import"
+_BATCH: Final = 1000
+_BATCH_CHARACTERS: Final = 4 << 20
+_PARTITIONS: Final = 8
+"""Default partition count in the C implementation, which does not report a topic's actual count."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder import``."""
+    parser.add_argument("url", metavar="URL", help="URL of the old server")
+    parser.add_argument(
+        "topics", metavar="TOPIC", nargs="+", help="topics to copy (the old server cannot list them); OLD=NEW renames one"
+    )
+    parser.add_argument(
+        "-g", "--group", metavar="GROUP", action="append", default=[], help="also copy this group's offsets (repeatable)"
+    )
+    parser.add_argument(
+        "-p", "--partitions", metavar="N", type=int, help="partition count of the source topics (default: probe for partitions)"
+    )
+    parser.add_argument("--old-token-file", metavar="FILE", help="file with the old server's token (default: use the token dev)")
+
+
+def run(options: Options) -> int:
+    """Import the topics one by one. Return 1 if some records could not be read."""
+    if options.curl:
+        raise UsageError("--curl is not supported, because an import is a series of dependent requests")
+    token = read_token(options.old_token_file) if options.old_token_file else DEV_TOKEN
+    url = server_urls(options.url)[0]
+    old, node, unread = options.closing.enter_context(closing(LegacyReader(url, token))), Node(options), 0
+    for text in options.topics:
+        name, _, new_name = text.partition("=")
+        unread += _Import(old, node, url, name, new_name or name, options).run()
+    if not options.quiet:
+        say("record timestamps and keys were not imported, because the old server does not return them")
+    return REFUSED if unread else DONE
+
+
+class _Import:
+    """Imports one topic."""
+
+    def __init__(self, old: LegacyReader, node: Node, source: str, old_name: str, name: str, options: Options) -> None:
+        self._old = old
+        self._node = node
+        self._source = source
+        self._old_name = old_name
+        self._name = name
+        self._options = options
+        self._progress = Progress("records", quiet=options.quiet)
+
+    def run(self) -> int:
+        """Import the topic and return the number of unreadable records."""
+        partitions = self._partitions()
+        count = max(self._options.partitions or _PARTITIONS, *(partition + 1 for partition in partitions), 1)
+        self._create(count)
+        unread = 0
+        for partition in partitions:
+            unread += self._move(partition)
+        self._progress.end(f"{records_text(self._progress.count)} to {self._name}")
+        return unread
+
+    def _partitions(self) -> list[int]:
+        """Return the source partitions that contain records."""
+        numbers = range(self._options.partitions or MAX_PARTITIONS)
+        return [at for at in numbers if next(self._old.read(self._old_name, at, 0), None) is not None]
+
+    def _create(self, count: int) -> None:
+        try:
+            there = self._node.json(Call("GET", path_of("broker", "topics", self._name)))["partition_count"]
+        except NotFound:
+            self._node.json(json_call("POST", path_of("broker", "topics"), {"name": self._name, "partitions": count}))
+            return
+        if there < count:
+            raise UsageError(f"{self._name} already exists with {there} partitions, but the import needs {count}")
+
+    def _move(self, partition: int) -> int:
+        checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
+        unread = 0
+        if checkpoint.is_open:  # The last run was interrupted, so this batch may or may not be stored.
+            found = (one for one in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(one, Message))
+            self._send(partition, checkpoint, list(_up_to(found, checkpoint.end)))
+        for batch in _batches(self._old.read(self._old_name, partition, checkpoint.end)):
+            if isinstance(batch, Unreadable):
+                unread += batch.last - batch.first + 1
+                self._report(partition, batch)
+                continue
+            checkpoint.open(batch[0].offset, batch[-1].offset + 1)
+            self._send(partition, checkpoint, batch)
+        if checkpoint.is_changed:
+            checkpoint.save()
+        for group in self._options.group:
+            self._commit(partition, group, checkpoint)
+        return unread
+
+    def _send(self, partition: int, checkpoint: _Checkpoint, batch: list[Message]) -> None:
+        if not batch:
+            checkpoint.close(None)
+            return
+        lines = [{"value_b64": one.value, **({"key_b64": one.key} if one.key else {})} for one in batch]
+        body = "\n".join(json.dumps(line, separators=(",", ":")) for line in lines).encode()
+        headers = {"Content-Type": RECORDS, "Idempotency-Key": f"import {checkpoint.name} {checkpoint.first}"}
+        path = path_of("broker", "topics", self._name, "produce-ndjson")
+        try:
+            response = self._node.json(Call("POST", path, {"partition": partition}, body, headers))
+        except Invalid as refused:
+            if refused.code != "idempotency_key_reused":
+                raise
+            # The batch was already stored, and the source has since deleted part of it.
+            response = {"first_offset": refused.details["offset"]}
+        checkpoint.close(int(response["first_offset"]))
+        self._progress.add(len(batch), len(body))
+
+    def _report(self, partition: int, unreadable: Unreadable) -> None:
+        self._progress.clear()
+        details = {
+            "topic": self._old_name,
+            "partition": partition,
+            "first_offset": unreadable.first,
+            "last_offset": unreadable.last,
+        }
+        if self._options.output == "json":
+            print_json([{**details, "reason": unreadable.reason}])
+        else:
+            which = f"offset {unreadable.first}" + (f" to {unreadable.last}" if unreadable.last > unreadable.first else "")
+            print(f"{self._old_name} partition {partition} {which}: not moved, {unreadable.reason}")
+
+    def _commit(self, partition: int, group: str, checkpoint: _Checkpoint) -> None:
+        committed = self._old.committed(self._old_name, partition, group)
+        offset = None if committed is None else checkpoint.new_offset_of(committed)
+        if offset is not None:
+            body = {"topic": self._name, "group": group, "partition": partition, "next_offset": offset + 1}
+            self._node.json(json_call("POST", path_of("broker", "commit"), body))
+
+
+class _Checkpoint:
+    """The import progress of one partition, persisted in the destination's KV store."""
+
+    def __init__(self, node: Node, name: str) -> None:
+        self.name = name
+        self._node = node
+        self._path = path_of("kv", _NAMESPACE, name)
+        try:
+            raw = node.ask(Call("GET", self._path, {"raw_key": 1}, headers={"Accept": "application/octet-stream"})).body
+            state: dict[str, Any] = json.loads(raw)
+        except NotFound:
+            state = {"first": 0, "end": 0, "open": False, "shifts": []}
+        self.first, self.end, self.is_open = int(state["first"]), int(state["end"]), bool(state["open"])
+        self._shifts: list[tuple[int, int]] = [tuple(one) for one in state["shifts"]]
+        """Pairs of a source offset and the amount to subtract from it, and from later offsets, to get the new offset."""
+        self.is_changed = False
+
+    def open(self, first: int, end: int) -> None:
+        """Record that the offsets from ``first`` up to ``end`` are about to be sent, and that all earlier ones are stored."""
+        self.first, self.end, self.is_open = first, end, True
+        self.save()
+
+    def close(self, new_offset: int | None) -> None:
+        """Record that the open batch is stored at ``new_offset``. ``None`` means that the source no longer has it."""
+        self.is_open, self.is_changed = False, True
+        if new_offset is not None and (not self._shifts or self._shifts[-1][1] != self.first - new_offset):
+            self._shifts.append((self.first, self.first - new_offset))
+
+    def new_offset_of(self, old_offset: int) -> int | None:
+        """Return the new offset of a source record, or of the last imported record before it."""
+        end = self.end - self._shifts[-1][1] if self._shifts else 0
+        for first, shift in reversed(self._shifts):
+            if first <= old_offset:
+                return min(old_offset - shift, end - 1)
+            end = first - shift
+        return None
+
+    def save(self) -> None:
+        """Write the progress to the KV store."""
+        self.is_changed = False
+        state = {"first": self.first, "end": self.end, "open": self.is_open, "shifts": self._shifts}
+        self._node.ask(Call("PUT", self._path, {}, json.dumps(state).encode(), needs_key=True))
+
+
+def _up_to(messages: Iterator[Message], end: int) -> Iterator[Message]:
+    for message in messages:
+        if message.offset >= end:
+            return
+        yield message
+
+
+def _batches(found: Iterator[Message | Unreadable]) -> Iterator[list[Message] | Unreadable]:
+    """Group messages into batches of consecutive offsets, so that one offset shift applies to a whole batch."""
+    waiting: list[Message] = []
+    size = 0
+    for one in found:
+        is_next = isinstance(one, Message) and (not waiting or one.offset == waiting[-1].offset + 1)
+        if waiting and (not is_next or len(waiting) == _BATCH or size > _BATCH_CHARACTERS):
+            yield waiting
+            waiting, size = [], 0
+        if isinstance(one, Message):
+            waiting.append(one)
+            size += len(one.value)
+        else:
+            yield one
+    if waiting:
+        yield waiting

@@ -1,0 +1,87 @@
+"""``ayder status``: show the state of each node. Exits with 0 if all nodes are ready without warnings and one leads."""
+
+from __future__ import annotations
+
+import argparse
+import json
+from typing import Any, Final, NamedTuple
+
+from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit
+from ayder.cli.output.progress import amount, bytes_text
+from ayder.cli.parsing.metrics_text import samples
+from ayder.cli.remote.direct import NoResponse, get
+from ayder.cli.remote.listing import print_json, print_table
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, path_of
+from ayder.cli.runner import Options
+from ayder.client import Refused
+
+__all__ = ["add_arguments", "members", "run"]
+
+_TIMEOUT_S: Final = 2.0
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add nothing: ``ayder status`` takes only the common options."""
+
+
+class Member(NamedTuple):
+    """A cluster member, as listed by the membership endpoint."""
+
+    name: str
+    url: str
+    is_leader: bool = False
+
+
+def members(node: Node) -> list[Member]:
+    """Return the cluster's members, or the configured URLs if the token may not list the members."""
+    try:
+        known = node.json(Call("GET", path_of("ha", "membership")))["membership"]["nodes"]
+    except Refused:
+        return [Member("", url) for url in node.target.urls]
+    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # A removed member may still be in `cluster.nodes`.
+    if len(shown) == 1:  # A standalone node may not know the address that reaches it.
+        return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
+    return [Member(one["node_id"], one["http_url"], one["is_leader"]) for one in shown]
+
+
+def run(options: Options) -> int:
+    """Print a table of the nodes, followed by their warnings and errors."""
+    found = [_node_status(member) for member in members(Node(options))]
+    if all("error" in status for status in found):
+        raise CommandExit(UNAVAILABLE, "; ".join(status["error"] for status in found))
+    if options.output == "json":
+        print_json(found)
+    else:
+        newest = max(status.get("commit_index", 0) for status in found)
+        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(status, newest) for status in found])
+        for status in found:
+            for text in (
+                *status.get("reasons", ()),
+                *status.get("warnings", ()),
+                *([status["error"]] if "error" in status else ()),
+            ):
+                print(f"{status['node']}: {text}")
+    is_healthy = all(status.get("ready") and not status["warnings"] for status in found) and any(
+        status.get("leader") for status in found
+    )
+    return DONE if is_healthy else REFUSED
+
+
+def _node_status(member: Member) -> dict[str, Any]:
+    """Return a node's self-reported status, or a dictionary with ``error`` if the node does not respond."""
+    about = {"node": member.name or member.url, "url": member.url}
+    try:
+        state = json.loads(get(member.url, "/ready", timeout_s=_TIMEOUT_S)[1])
+        metrics = samples(get(member.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+    except (NoResponse, ValueError) as error:
+        return {**about, "error": f"no answer: {error}"}
+    return {**about, **state, "log_bytes": int(metrics["ayder_log_bytes", ""])}
+
+
+def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:
+    if "error" in status:
+        return status["node"], status["url"], None, "no answer", None, None
+    state = "ready" if status["ready"] else "not ready"
+    lag = amount(newest - status["applied_index"])
+    return status["node"], status["url"], status["role"], state, lag, bytes_text(status["log_bytes"])

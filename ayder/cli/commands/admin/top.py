@@ -1,0 +1,116 @@
+"""``ayder top``: a live view of the busiest topics and the groups with the most lag.
+
+Rates are computed from two consecutive samples of the leader's metrics.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from typing import Any, Final
+
+from ayder.cli.commands.admin.status import members
+from ayder.cli.environment import is_terminal
+from ayder.cli.exit_codes import DONE, UNAVAILABLE, CommandExit
+from ayder.cli.output.progress import amount, bytes_text
+from ayder.cli.parsing.metrics_text import labels_of, samples
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.remote.direct import NoResponse, get
+from ayder.cli.remote.listing import print_json, table
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, path_of
+from ayder.cli.runner import Options, value_of
+from ayder.client import AyderError
+
+__all__ = ["add_arguments", "run"]
+
+_CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
+_RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
+_TIMEOUT_S: Final = 5.0
+Sample = tuple[float, dict[tuple[str, str], float]]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder top``."""
+    parser.add_argument(
+        "-i", "--interval", metavar="TIME", type=value_of(duration_ms), default=2000, help="refresh interval (default: 2s)"
+    )
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N refreshes")
+    parser.add_argument(
+        "-t", "--topics", metavar="N", type=int, default=15, help="maximum topics, and groups, to show (default: %(default)s)"
+    )
+
+
+def run(options: Options) -> int:
+    """Refresh the display until Ctrl-C or until ``--count`` is reached."""
+    node = Node(options)
+    before, shown = _sample(node), 0
+    while shown != options.count:
+        time.sleep(max(0.1, options.interval / 1000))
+        now = _sample(node)
+        topics, groups = _topics(node, before, now, options.topics), _groups(before, now, options.topics)
+        if options.output == "json":
+            print_json([*topics, *groups])
+        else:
+            _draw(topics, groups)
+        before, shown = now, shown + 1
+    return DONE
+
+
+def _sample(node: Node) -> Sample:
+    """Sample the metrics of the leader, which handles all records."""
+    known = members(node)
+    leader = next((one for one in known if one.is_leader), known[0])
+    try:
+        return time.monotonic(), samples(get(leader.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+    except NoResponse as error:
+        raise CommandExit(UNAVAILABLE, str(error)) from None
+
+
+def _topics(node: Node, before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
+    rates: dict[str, dict[str, Any]] = {}
+    for (name, labels), value in now[1].items():
+        kind = name.removeprefix("ayder_topic_").removesuffix("_total")
+        if kind in _RATES and name.startswith("ayder_topic_"):
+            rate = max(0.0, value - before[1].get((name, labels), 0.0)) / (now[0] - before[0])
+            rates.setdefault(labels_of(labels)["topic"], {})[_RATES[kind]] = rate
+    busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))[:limit]
+    return [{"topic": topic, **rates[topic], **_size(node, topic)} for topic in busiest]
+
+
+def _size(node: Node, topic: str) -> dict[str, int]:
+    try:
+        parts = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
+    except AyderError:  # The topic was deleted, or this label aggregates all remaining topics.
+        return {}
+    return {
+        "records": sum(one["high_watermark"] - one["log_start_offset"] for one in parts),
+        "bytes": sum(one["bytes"] for one in parts),
+    }
+
+
+def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
+    found: list[dict[str, Any]] = []
+    for (name, labels), lag in now[1].items():
+        if name == "ayder_group_lag_records":
+            change = (lag - before[1].get((name, labels), lag)) / (now[0] - before[0])
+            found.append({**labels_of(labels), "lag": int(lag), "change": change})
+    return sorted(found, key=lambda group: (-group["lag"], group["group"]))[:limit]
+
+
+def _draw(topics: list[dict[str, Any]], groups: list[dict[str, Any]]) -> None:
+    rows = [
+        (
+            one["topic"],
+            *(amount(one[name]) for name in ("in", "out")),
+            *(bytes_text(one[name]) for name in ("bytes_in", "bytes_out")),
+            amount(one["records"]) if "records" in one else None,
+            bytes_text(one["bytes"]) if "bytes" in one else None,
+        )
+        for one in topics
+    ]
+    lines = table(("TOPIC", "IN/s", "OUT/s", "BYTES IN/s", "BYTES OUT/s", "RECORDS", "SIZE"), rows)
+    if groups:
+        lagging = [(one["group"], one["topic"], amount(one["lag"]), f"{one['change']:+,.0f}") for one in groups]
+        lines += ["", *table(("GROUP", "TOPIC", "LAG", "CHANGE/s"), lagging)]
+    print((_CLEAR_SCREEN if is_terminal(error=False) else "") + "\n".join(lines), end="\n\n", flush=True)

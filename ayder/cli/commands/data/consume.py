@@ -1,0 +1,168 @@
+r"""``ayder consume``: read a topic across all partitions, oldest records first, and optionally follow it.
+
+Examples:
+  ayder consume orders                          print every value, one per line
+  ayder consume orders --from @2h --to @1h      records from two hours ago to one hour ago
+  ayder consume orders -f -g billing            resume the group billing and commit what is printed
+  ayder consume orders --format '%p %o %k %v\n'
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections.abc import Iterator, Sequence
+from typing import Any, Final
+
+from ayder.cli.environment import is_terminal
+from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.output.progress import Progress, say
+from ayder.cli.output.records import PLACEHOLDERS, formatter
+from ayder.cli.parsing.values import Position, position
+from ayder.cli.remote.offsets import Offsets, offsets_at
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Options, value_of
+from ayder.client import Record
+
+__all__ = ["add_arguments", "add_reading_arguments", "run"]
+
+_COMMIT_S: Final = 1.0
+"""Interval, in seconds, between offset commits while records keep arriving."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder consume``."""
+    add_reading_arguments(parser)
+    place = value_of(lambda text: position(text, time.time()))
+    parser.add_argument(
+        "--from",
+        dest="start",
+        metavar="POSITION",
+        type=place,
+        help="where to start: an offset, earliest, latest, -10 (the last 10 records), @2h (two hours ago) or "
+        "@2026-12-01T08:00Z (default: earliest)",
+    )
+    parser.add_argument("--to", dest="end", metavar="POSITION", type=place, help="stop before this position")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records")
+    parser.add_argument("-f", "--follow", action="store_true", help="wait for new records instead of exiting at the end")
+    parser.add_argument(
+        "-g",
+        "--group",
+        metavar="GROUP",
+        help="resume from this consumer group's offsets and commit what is printed; to share records among processes, use "
+        "`ayder work`",
+    )
+
+
+def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments that ``ayder consume`` shares with ``ayder tail``."""
+    parser.add_argument("topic", metavar="TOPIC")
+    parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
+    parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
+
+
+def run(options: Options) -> int:
+    """Print the requested records."""
+    try:
+        text_of = formatter(options.output, options.format)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    if options.follow and options.end:
+        raise UsageError("--to cannot be combined with --follow")
+    node = Node(options)
+    if options.curl:
+        _print_call(node, options)
+        return DONE
+    ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
+    commits = _Commits(node, options)
+    # A progress line would mix with the records on a terminal.
+    progress = Progress("records", quiet=options.quiet or is_terminal(error=False))
+    try:
+        for records in _before(_pages(node, options), ends):
+            text = text_of(records)
+            sys.stdout.buffer.write(text)
+            sys.stdout.buffer.flush()
+            progress.add(len(records), len(text))
+            commits.printed(records)
+    finally:
+        progress.clear()
+        commits.now()
+    return DONE
+
+
+def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
+    """Yield records page by page, so that the caller knows when to flush its output."""
+    client = node.client
+    about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
+    start = None if options.start is None else _start(options.start)
+    source: Any = client.group(options.group) if options.group else client.topic(options.topic)
+    where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
+    reader = type(source).read(source, *where, **about)  # Called through the class, `read` returns the page reader.
+    while (page := client.world.run(reader.next_page())) is not None:
+        if page:
+            yield page
+
+
+def _start(place: Position) -> str | int:
+    return int(place.value) if place.kind == "offset" else place.word
+
+
+def _before(pages: Iterator[Sequence[Record]], ends: Offsets | None) -> Iterator[Sequence[Record]]:
+    """Yield the records that precede the offsets in ``ends``, or all records if it is ``None``."""
+    if ends is None:
+        yield from pages
+        return
+    unfinished = {at for at, end in ends.items() if end > 0}
+    while unfinished and (page := next(pages, None)) is not None:
+        unfinished -= {record.partition for record in page if record.offset + 1 >= ends[record.partition]}
+        if kept := [record for record in page if record.offset < ends[record.partition]]:
+            yield kept
+
+
+class _Commits:
+    """Commits a group's offsets, but only for records that have been written to standard output."""
+
+    def __init__(self, node: Node, options: Options) -> None:
+        self._node = node
+        self._topic = options.topic
+        self._group = options.group
+        self._next: Offsets = {}
+        self._warn_if_shared = options.start is None
+        """Whether to warn about another consumer. Without ``--from``, a commit is only ignored if another process is ahead."""
+        self._due = time.monotonic() + _COMMIT_S
+
+    def printed(self, records: Sequence[Record]) -> None:
+        if self._group:
+            self._next |= {record.partition: record.offset + 1 for record in records}
+            if time.monotonic() >= self._due:
+                self.now()
+
+    def now(self) -> None:
+        self._due = time.monotonic() + _COMMIT_S
+        if self._next:
+            offsets, self._next = self._next, {}
+            about = {"topic": self._topic, "group": self._group}
+            entries = [{**about, "partition": at, "next_offset": offset} for at, offset in offsets.items()]
+            response = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
+            if self._warn_if_shared and any(one["ignored"] for one in response["results"]):
+                self._warn_if_shared = False
+                say(
+                    f"another process is also reading as group {self._group}, and both receive every record; use `ayder "
+                    "work` to share them"
+                )
+
+
+def _print_call(node: Node, options: Options) -> None:
+    """Print the curl command for one partition, because curl cannot merge several."""
+    partition = options.partition[0] if options.partition else 0
+    path = path_of("broker", "topics", options.topic, partition, "records")
+    if options.group:
+        path = path_of("broker", "consume", options.topic, options.group, partition)
+    start: Position | None = options.start
+    query = {} if start is None else {"offset": start.value} if start.kind == "offset" else {"from": start.word}
+    kind = "text/event-stream" if options.follow else "application/x-ndjson"
+    node.print_call(Call("GET", path, {**query, "limit": options.count}, headers={"Accept": kind}))
+    if not options.partition:
+        say("this command reads partition 0 only; each partition needs its own request")

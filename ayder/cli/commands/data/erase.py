@@ -1,0 +1,91 @@
+"""``ayder erase``: permanently erase records and KV keys by key, and report the progress of an erasure.
+
+Examples:
+  ayder erase ann -t visits -t orders            erase the records with the key ann from two topics
+  ayder erase ann --all-topics --stored customers/ann --wait
+  ayder erase --id 42 --wait                     wait for an earlier erasure to finish
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import time
+from base64 import b64encode
+from typing import Any, Final
+
+from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.parsing.keys import split_key
+from ayder.cli.remote.listing import report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Options
+
+__all__ = ["add_arguments", "run"]
+
+_POLL_S: Final = 0.5
+_ERASE: Final = path_of("broker", "erase")
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder erase``."""
+    parser.add_argument("keys", metavar="KEY", nargs="*", default=[], help="record key to erase")
+    where = parser.add_mutually_exclusive_group()
+    where.add_argument("-t", "--topic", metavar="TOPIC", action="append", default=[], help="erase from this topic (repeatable)")
+    where.add_argument("--all-topics", action="store_true", help="erase from every topic")
+    parser.add_argument(
+        "--stored", metavar="NAMESPACE/KEY", action="append", default=[], help="also erase this KV key (repeatable)"
+    )
+    parser.add_argument("--wait", action="store_true", help="wait until the data is gone from the disks of all nodes")
+    parser.add_argument("--id", metavar="ID", type=int, help="show the progress of an earlier erasure instead of starting one")
+
+
+def run(options: Options) -> int:
+    """Start an erasure or look one up, and wait for it to finish if ``--wait`` is given."""
+    node = Node(options)
+    response = node.json(_request(options))
+    while options.wait and not response["done"]:
+        time.sleep(_POLL_S)
+        response = node.json(_status_request(response["id"]))
+    report_result(options, response, _summary(response))
+    return DONE
+
+
+def _request(options: Options) -> Call:
+    names_any = bool(options.keys or options.topic or options.all_topics or options.stored)
+    if options.id is not None:
+        if names_any:
+            raise UsageError("--id shows an earlier erasure and cannot be combined with keys or topics")
+        return _status_request(options.id)
+    if not names_any:
+        raise UsageError("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
+    if bool(options.keys) != bool(options.topic or options.all_topics):
+        raise UsageError("record keys and topics must be given together: KEY --topic TOPIC, or KEY --all-topics")
+    stored = [split_key(text) for text in options.stored]
+    if not all(key for _, key in stored):
+        raise UsageError("--stored needs both a namespace and a key, such as customers/ann")
+    body = {
+        "keys": [_encoded(key) for key in options.keys],
+        "topics": "*" if options.all_topics else options.topic,
+        "stored": [{"namespace": namespace, "key": _encoded(key)} for namespace, key in stored],
+    }
+    return json_call("POST", _ERASE, body, {"encoding": "b64"})
+
+
+def _encoded(key: str) -> str:
+    return b64encode(os.fsencode(key)).decode()
+
+
+def _status_request(number: int) -> Call:
+    return Call("GET", f"{_ERASE}{path_of(number)}")
+
+
+def _summary(response: dict[str, Any]) -> str:
+    number, waiting = response["id"], [name for name, is_done in response["members"].items() if not is_done]
+    if response["done"]:
+        text = f"erasure {number} is done: the data is gone from all nodes"
+    else:
+        text = f"erasure {number}: the data is unreadable, but still on disk on {', '.join(waiting)} (--id {number})"
+    if response["archive_done"] is False:
+        text += f"; it remains in the archive for up to {response['archive_hours']} more hours"
+    return text

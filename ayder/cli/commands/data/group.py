@@ -1,0 +1,105 @@
+"""``ayder group``: list, show, reset and delete consumer groups."""
+
+from __future__ import annotations
+
+import argparse
+import time
+
+from ayder.cli.exit_codes import DONE, REFUSED, UsageError
+from ayder.cli.output.progress import amount, records_text
+from ayder.cli.parsing.values import position
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options, value_of
+
+__all__ = ["ACTIONS"]
+
+_GROUPS = path_of("broker", "groups")
+
+
+def _list(options: Options) -> int:
+    node = Node(options)
+    groups = [one for one in paginate(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
+    if options.output == "json":
+        print_json(groups)
+    elif not options.long:
+        print("".join(f"{one['group']}\n" for one in groups), end="")
+    else:
+        shown = [node.json(Call("GET", path_of("broker", "groups", one["group"]))) for one in groups]
+        rows = [
+            (one["group"], ",".join(sorted({part["topic"] for part in one["partitions"]})), amount(one["lag"])) for one in shown
+        ]
+        print_table(("GROUP", "TOPICS", "LAG"), rows)
+    return DONE
+
+
+def _show(options: Options) -> int:
+    response = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
+    if options.output == "json":
+        print_json([response])
+        return DONE
+    print(f"{options.group}: {records_text(response['lag'])} to process")
+    rows = [
+        (one["topic"], one["partition"], _next(one["committed_offset"]), one["high_watermark"], one["lag"])
+        for one in response["partitions"]
+    ]
+    print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
+    return DONE
+
+
+def _next(committed: int | None) -> int | None:
+    return None if committed is None else committed + 1
+
+
+def _seek(options: Options) -> int:
+    node, place = Node(options), options.place
+    if place.kind != "offset":
+        body = {"topic": options.topic, "to": place.word} | (
+            {} if options.partition is None else {"partition": options.partition}
+        )
+        response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
+    elif options.partition is None:
+        raise UsageError("an offset applies to one partition; add --partition")
+    else:
+        body = {"topic": options.topic, "group": options.group, "partition": options.partition}
+        response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
+        response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
+    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in response["partitions"])
+    report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    response = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
+    report_result(
+        options, response, f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
+    )
+    return DONE if response["deleted"] else REFUSED
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with topics and lag")
+
+
+def _group(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("group", metavar="GROUP")
+
+
+def _seek_flags(parser: argparse.ArgumentParser) -> None:
+    _group(parser)
+    parser.add_argument("topic", metavar="TOPIC")
+    place = value_of(lambda text: position(text, time.time()))
+    parser.add_argument(
+        "place", metavar="POSITION", type=place, help="an offset, earliest, latest, -10, @2h or @2026-12-01T08:00Z"
+    )
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
+
+
+ACTIONS = {
+    "ls": Action("list consumer groups", _list, _list_flags),
+    "show": Action("show a group's offsets and lag", _show, _group),
+    "seek": Action("move a group to another position in a topic", _seek, _seek_flags),
+    "rm": Action("delete a group and its offsets", _remove, _group),
+}

@@ -1,0 +1,122 @@
+"""``ayder kv``: read, write, list and delete KV keys. Values are read and written byte for byte."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from base64 import b64decode
+from typing import Any
+
+from ayder.cli.commands.data import kv_lock, kv_watch
+from ayder.cli.environment import is_terminal
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
+from ayder.cli.output.progress import say
+from ayder.cli.parsing.keys import key_path, key_text, split_key
+from ayder.cli.parsing.values import duration_ms, rfc3339
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import STANDARD_INPUT, Call, path_of
+from ayder.cli.runner import Action, Options, value_of
+
+__all__ = ["ACTIONS"]
+
+
+def _get(options: Options) -> int:
+    node = Node(options)
+    if options.output == "json":
+        print_json([node.json(Call("GET", key_path(options.key), {"raw_key": 1}))])
+        return DONE
+    value = node.ask(Call("GET", key_path(options.key), {"raw_key": 1}, headers={"Accept": "application/octet-stream"})).body
+    sys.stdout.buffer.write(value)
+    sys.stdout.buffer.flush()
+    if is_terminal(error=False) and not value.endswith(b"\n"):
+        print(file=sys.stderr)  # Put the prompt on a new line without altering the value.
+    return DONE
+
+
+def _put(options: Options) -> int:
+    node = Node(options)
+    if options.value is not None:
+        value = os.fsencode(options.value)
+    else:
+        if sys.stdin.isatty() and not options.quiet and not options.curl:
+            say("type the value, then press Ctrl-D at the start of a line")
+        value = STANDARD_INPUT if options.curl else sys.stdin.buffer.read()
+    headers = {"Content-Type": "application/octet-stream"}
+    response = node.json(
+        Call("PUT", key_path(options.key), {"cas": options.cas, "ttl_ms": options.ttl}, value, headers, needs_key=True)
+    )
+    report_result(options, response, f"{options.key} has version {response['cas']}")
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    response = Node(options).json(Call("DELETE", key_path(options.key), {"cas": options.cas}, needs_key=True))
+    if options.output == "json":
+        print_json([response])
+    if not response["deleted"]:
+        raise CommandExit(REFUSED, f"key {options.key} does not exist")
+    return DONE
+
+
+def _list(options: Options) -> int:
+    node = Node(options)
+    if not options.prefix:
+        names = list(paginate(node, path_of("kv"), "namespaces"))
+        print_json({"namespace": name} for name in names) if options.output == "json" else print(
+            "".join(f"{name}\n" for name in names), end=""
+        )
+        return DONE
+    namespace, prefix = split_key(options.prefix)
+    query = {"prefix": prefix or None, "values": 1 if options.long or options.output == "json" else None}
+    found = paginate(node, path_of("kv", namespace), "items", **query)
+    if options.output == "json":
+        print_json(found)
+    elif options.long:
+        rows = [(key_text(namespace, one), one["cas"], len(b64decode(one["value"])), _expiry(one)) for one in found]
+        print_table(("KEY", "VERSION", "BYTES", "EXPIRES"), rows)
+    else:
+        for one in found:
+            sys.stdout.buffer.write(os.fsencode(key_text(namespace, one)) + b"\n")
+    return DONE
+
+
+def _expiry(item: dict[str, Any]) -> str | None:
+    return rfc3339(item["expires_at_ms"] / 1000) if "expires_at_ms" in item else None
+
+
+# ---- flags ----
+
+
+def _key(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("key", metavar="NAMESPACE/KEY", help="such as app/theme; the key may contain slashes")
+
+
+def _put_flags(parser: argparse.ArgumentParser) -> None:
+    _key(parser)
+    parser.add_argument("value", metavar="VALUE", nargs="?", help="value to store (default: read standard input)")
+    parser.add_argument(
+        "--cas", metavar="VERSION", type=int, help="write only if the key has this version; 0 means that it must not exist"
+    )
+    parser.add_argument("--ttl", metavar="TIME", type=value_of(duration_ms), help="expire the key after this time, such as 30s")
+
+
+def _remove_flags(parser: argparse.ArgumentParser) -> None:
+    _key(parser)
+    parser.add_argument("--cas", metavar="VERSION", type=int, help="delete only if the key has this version")
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]", nargs="?", default="", help="omit to list the namespaces")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with version, size and expiry")
+
+
+ACTIONS = {
+    "get": Action("print the value of a key", _get, _key),
+    "put": Action("store a value", _put, _put_flags),
+    "rm": Action("delete a key", _remove, _remove_flags),
+    "ls": Action("list keys or namespaces", _list, _list_flags),
+    "watch": Action("print changes as they happen, or run a program for each", kv_watch.run, kv_watch.add_arguments),
+    "lock": Action("run a program while holding a lock", kv_lock.run, kv_lock.add_arguments),
+}

@@ -1,0 +1,277 @@
+"""``ayder produce``: send records. A request whose outcome is unknown is retried with the same idempotency key.
+
+Examples:
+  ayder produce orders hello                        send one record
+  ayder produce orders -K : < lines.txt             the line alice:tea has the key alice and the value tea
+  ayder produce orders --once import-7 < big.json   safe to rerun after an interruption
+  ayder produce sales --csv < sales.csv             send each row as a JSON object
+  ayder produce photos --file *.jpg                 send each file as a record
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import sys
+from collections.abc import Iterator
+from typing import Any, Final
+
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import Progress, amount, records_text, say
+from ayder.cli.parsing.files import read_bytes
+from ayder.cli.parsing.json_input import BrokenDocument
+from ayder.cli.parsing.record_input import Batch, InvalidCsv, MissingKey, RecordForm, batches, csv_batches, encode, input_batches
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import RECORDS, STANDARD_INPUT, Call, path_of
+from ayder.cli.runner import Options, value_of
+from ayder.client import AyderError, Refused
+
+__all__ = ["add_arguments", "run"]
+
+_MAX_BODY_BYTES: Final = 8 << 20
+"""The default of ``http.max_produce_body_bytes``."""
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder produce``."""
+    parser.add_argument("topic", metavar="TOPIC", help="topic to write to; by default it is created if it does not exist")
+    parser.add_argument(
+        "values", metavar="VALUE", nargs="*", default=[], help="record values (default: one record per line of standard input)"
+    )
+    parser.add_argument(
+        "-k", "--key", metavar="KEY", default="", help="key for all records; records with the same key go to the same partition"
+    )
+    parser.add_argument(
+        "-K",
+        "--key-separator",
+        metavar="SEP",
+        default="",
+        help="split each line into key and value at the first SEP; \\t means a tab",
+    )
+    parser.add_argument(
+        "-H", "--header", metavar="NAME=VALUE", action="append", default=[], help="header for all records (repeatable)"
+    )
+    parser.add_argument(
+        "-p", "--partition", metavar="N", type=int, help="partition to write to (default: chosen by key, or round-robin)"
+    )
+    parser.add_argument(
+        "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
+    )
+    parser.add_argument("--csv", action="store_true", help="read CSV and send each row as a JSON object")
+    parser.add_argument(
+        "--decimal",
+        choices=("point", "comma", "json"),
+        help="decimal separator for --csv; json accepts only JSON numbers, so 12,50 stays text",
+    )
+    parser.add_argument("--file", metavar="FILE", nargs="+", default=[], help="send each file as one record")
+    parser.add_argument("--batch", metavar="N", type=int, default=1000, help="maximum records per request (default: %(default)s)")
+    parser.add_argument(
+        "--linger",
+        metavar="TIME",
+        type=value_of(duration_ms),
+        default=5,
+        help="how long to wait for more input before sending a partial batch (default: 5ms)",
+    )
+    parser.add_argument(
+        "--ack",
+        choices=("leader", "majority", "all"),
+        help="nodes that must store a write before it is acknowledged (default: the topic's setting)",
+    )
+    parser.add_argument(
+        "--once", metavar="NAME", help="make the command safe to rerun: the same input with the same NAME is stored only once"
+    )
+
+
+def run(options: Options) -> int:
+    """Send all records and print a summary to standard error."""
+    if not 1 <= options.batch <= 10_000:
+        raise UsageError("--batch must be between 1 and 10000")
+    form = _form(options)
+    sender = _Sender(options)
+    if options.curl and not options.values and not options.file:
+        sender.send(_whole_input(options, form))
+        return DONE
+    try:
+        if options.file:
+            for call in _files(options, form):
+                sender.send(call)
+        elif len(options.values) == 1 and not options.json and not form.separator:
+            sender.send(_single(options, form, options.values[0].encode(errors="surrogateescape")))
+        else:
+            for batch in _batches(options, form):
+                sender.send_batch(batch, form)
+    except (InvalidCsv, BrokenDocument) as error:
+        raise UsageError(f"{error}; nothing was stored") from None
+    except MissingKey as error:
+        sender.stop()
+        raise UsageError(f"{error}; {sender.stored()}") from None
+    except (AyderError, CommandExit) as error:
+        sender.stop()
+        if sender.has_stored:
+            hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | CommandExit) else ""
+            say(f"{sender.stored()}{hint}")
+        raise
+    except KeyboardInterrupt:
+        sender.stop()
+        if options.once:
+            say(f"{sender.stored()}; run the command again to resume")
+        raise
+    sender.end()
+    return DONE
+
+
+class _Sender:
+    """Sends requests one at a time, so that records stay in order."""
+
+    def __init__(self, options: Options) -> None:
+        self._node = Node(options)
+        self._options = options
+        self._progress = Progress("records", quiet=options.quiet)
+        self._calls = 0
+        self._duplicates = 0
+        self._last: dict[str, Any] = {}
+
+    def send(self, call: Call) -> None:
+        """Send one record."""
+        self._calls += 1
+        try:
+            self._send(call, 1, 0)
+        except Refused as refused:
+            raise self._explained(refused) from None
+
+    def send_batch(self, batch: Batch, form: RecordForm) -> None:
+        """Send a batch, in halves (and so on) if it is too large for the node.
+
+        With ``--once``, the first part keeps the idempotency key of the whole. So if a later run finds the limit raised, the node
+        refuses the whole batch as a reuse of that key, instead of storing it again, and the batch is split as before.
+        """
+        self._calls += 1
+        parts = [batch]
+        while parts:
+            part = parts.pop()
+            body, content_type = encode(part, form)
+            can_split = len(part.lines) > 1
+            if len(body) <= _MAX_BODY_BYTES or not can_split:
+                try:
+                    self._send(_batch_call(self._options, body, content_type), len(part.lines), part.first - batch.first)
+                    continue
+                except Refused as refused:
+                    if not can_split or refused.code not in ("payload_too_large", "idempotency_key_reused"):
+                        raise self._explained(refused) from None
+            parts += reversed(part.halves())
+
+    def _explained(self, refused: Refused) -> Exception:
+        if refused.code != "idempotency_key_reused" or not self._options.once:
+            return refused
+        return CommandExit(
+            REFUSED,
+            f"the input differs from the first run with this --once name, in request {self._calls}; choose another --once name",
+        )
+
+    def _send(self, call: Call, count: int, skipped: int) -> None:
+        """Send ``count`` records. ``skipped`` is the number of records that precede them in the same batch."""
+        if self._options.once:
+            key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
+            call = call._replace(headers={**call.headers, "Idempotency-Key": key})
+        response = self._last = self._node.json(call)
+        self._duplicates += count if response.get("duplicate") else 0
+        self._progress.add(count, len(call.body or b""))
+        if self._options.output == "json":
+            print(json.dumps(response, separators=(",", ":")), flush=True)
+
+    @property
+    def has_stored(self) -> bool:
+        """Whether any request has succeeded."""
+        return self._progress.count > 0
+
+    def stop(self) -> None:
+        """Clear the progress line after a failure or an interruption."""
+        self._progress.clear()
+
+    def stored(self) -> str:
+        """Describe how many records were stored, for use in an error message."""
+        return f"{records_text(self._progress.count)} stored so far"
+
+    def end(self) -> None:
+        """Print a summary of what was stored."""
+        count = self._progress.count
+        text = f"{records_text(count)} to {self._options.topic}"
+        if count == 1 and "offset" in self._last:
+            text += f", partition {self._last['partition']}, offset {self._last['offset']}"
+        if self._duplicates:
+            text += f"; {'it was' if count == 1 else f'{amount(self._duplicates)} of them were'} already stored"
+        self._progress.end(text)
+
+
+def _form(options: Options) -> RecordForm:
+    if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
+        raise UsageError("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
+    if options.decimal and not options.csv:
+        raise UsageError("--decimal requires --csv")
+    headers = dict[str, str]()
+    for text in options.header:
+        name, found, value = text.partition("=")
+        if not name or not found:
+            raise UsageError(f"--header {text}: expected NAME=VALUE")
+        headers[name] = value
+    separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()
+    if options.json and (options.key or separator or headers):
+        raise UsageError('with --json, set "key" and "headers" in each input line instead of passing them as flags')
+    if options.key and separator:
+        raise UsageError("--key cannot be combined with --key-separator")
+    if options.file and (options.values or separator or options.json):
+        raise UsageError("--file cannot be combined with values, --key-separator or --json")
+    return RecordForm(options.key, separator, headers, options.json)
+
+
+def _parameters(options: Options) -> dict[str, Any]:
+    return {"partition": options.partition, "ack": options.ack}
+
+
+def _single(options: Options, form: RecordForm, value: bytes) -> Call:
+    """Build the request for a single record, whose value is sent unchanged."""
+    headers = {"Content-Type": "application/octet-stream"}
+    headers |= {f"Ayder-Header-{name}": text for name, text in form.headers.items()}
+    return Call(
+        "POST",
+        path_of("broker", "topics", options.topic, "produce"),
+        _parameters(options) | {"key": form.key or None},
+        value,
+        headers,
+        needs_key=True,
+    )
+
+
+def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
+    path = path_of("broker", "topics", options.topic, "produce-ndjson")
+    return Call("POST", path, _parameters(options), body, {"Content-Type": content_type}, needs_key=True)
+
+
+def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
+    if options.csv:
+        return csv_batches(read_bytes("-"), options.batch, options.decimal)
+    if options.values:
+        lines = [value.encode(errors="surrogateescape") for value in options.values]
+        return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
+    if sys.stdin.isatty() and not options.quiet:
+        say("type one record per line, then press Ctrl-D")
+    read = batches if options.json or form.separator else input_batches
+    return read(sys.stdin.fileno(), options.batch, None if options.once else options.linger / 1000)
+
+
+def _files(options: Options, form: RecordForm) -> Iterator[Call]:
+    for name in options.file:
+        try:
+            with open(name, "rb") as file:
+                value = file.read(_MAX_BODY_BYTES + 1)
+        except OSError as error:
+            raise UsageError(f"--file {name}: {error.strerror}") from None
+        yield _single(options, form, value)
+
+
+def _whole_input(options: Options, form: RecordForm) -> Call:
+    """Build the request with which curl would send all of standard input."""
+    if form.separator or form.key or form.headers:
+        raise UsageError("curl cannot add keys or headers to input lines; with --curl, pass the value as an argument")
+    return _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson")

@@ -1,0 +1,113 @@
+"""``ayder schema``: list, show, register, check and delete schemas."""
+
+from __future__ import annotations
+
+import argparse
+from pathlib import PurePath
+from typing import Any, Final
+
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import say
+from ayder.cli.parsing.files import read_text
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options
+
+__all__ = ["ACTIONS"]
+
+_TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "proto"}
+
+
+def _list(options: Options) -> int:
+    found = paginate(Node(options), path_of("schemas"), "schemas")
+    if options.output == "json":
+        print_json(found)
+    elif options.long:
+        print_table(
+            ("SCHEMA", "VERSION", "ID", "COMPATIBILITY"), [(s["name"], s["version"], s["id"], s["compatibility"]) for s in found]
+        )
+    else:
+        print("".join(f"{one['name']}\n" for one in found), end="")
+    return DONE
+
+
+def _show(options: Options) -> int:
+    version = [] if options.version is None else ["versions", options.version]
+    response = Node(options).json(Call("GET", path_of("schemas", options.name, *version)))
+    print_json([response]) if options.output == "json" else print(response["schema"])
+    return DONE
+
+
+def _body(options: Options) -> dict[str, Any]:
+    kind = options.type or _TYPES.get(PurePath(options.file).suffix.lower())
+    if kind is None and options.file.lower().endswith(".avdl"):
+        raise UsageError(f"{options.file} is Avro IDL; convert it to .avsc files with `avro-tools idl2schemata`")
+    if kind is None:
+        raise UsageError(f"cannot tell the schema type from the name {options.file}; pass --type avro or --type proto")
+    body = {"type": kind, "schema": read_text(options.file), "message": options.message, "compatibility": options.compatibility}
+    return {name: value for name, value in body.items() if value is not None}
+
+
+def _put(options: Options) -> int:
+    response = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
+    known = "now" if response["created"] else "already"
+    report_result(
+        options,
+        response,
+        f"the schema is {known} registered as {options.name} version {response['version']}, id {response['id']}",
+    )
+    return DONE
+
+
+def _check(options: Options) -> int:
+    response = Node(options).json(json_call("POST", path_of("schemas", options.name, "check"), _body(options)))
+    if options.output == "json":
+        print_json([response])
+    if not response["compatible"]:
+        raise CommandExit(REFUSED, f"the schema is not compatible with {options.name}: {'; '.join(response['reasons'])}")
+    if not options.quiet:
+        say(f"the schema is compatible with {options.name}")
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    response = Node(options).json(Call("DELETE", path_of("schemas", options.name)))
+    report_result(options, response, f"{options.name} deleted")
+    return DONE
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with latest version, id and compatibility")
+
+
+def _name(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="SCHEMA")
+
+
+def _show_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument("--version", metavar="N", type=int, help="version to show (default: the latest)")
+
+
+def _file_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument("file", metavar="FILE", help="schema file, or - for standard input")
+    parser.add_argument(
+        "--type", choices=("avro", "proto"), help="schema type (default: inferred from the extension, .avsc or .proto)"
+    )
+    parser.add_argument("--message", metavar="NAME", help="message to use if the .proto file defines several")
+    parser.add_argument(
+        "--compatibility",
+        choices=("backward", "forward", "full", "none"),
+        help="compatibility rule that new versions must satisfy",
+    )
+
+
+ACTIONS = {
+    "ls": Action("list schemas", _list, _list_flags),
+    "show": Action("print the text of a schema", _show, _show_flags),
+    "put": Action("register a schema or a new version of it", _put, _file_flags),
+    "check": Action("check whether a new version is compatible, without registering it", _check, _file_flags),
+    "rm": Action("delete a schema and all its versions", _remove, _name),
+}

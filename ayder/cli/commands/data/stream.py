@@ -1,0 +1,128 @@
+"""``ayder stream``: manage continuous queries, defined by a one-line query or a JSON file."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from typing import Any
+
+from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.output.progress import amount, records_text, say
+from ayder.cli.parsing.files import read_request
+from ayder.cli.parsing.join import ANY_TIME_MS, is_join, parse_join
+from ayder.cli.parsing.query import parse_query
+from ayder.cli.remote.listing import print_json, print_table, report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options
+
+__all__ = ["ACTIONS"]
+
+
+def _list(options: Options) -> int:
+    found = Node(options).json(Call("GET", path_of("streams")))["streams"]
+    if options.output == "json":
+        print_json(found)
+    elif options.long:
+        print_table(("STREAM", "STATE", "LAG"), [(one["stream"], one["state"], amount(one["lag"])) for one in found])
+    else:
+        print("".join(f"{one['stream']}\n" for one in found), end="")
+    return DONE
+
+
+def _show(options: Options) -> int:
+    response = Node(options).json(Call("GET", path_of("streams", options.name)))
+    if options.output == "json":
+        print_json([response])
+        return DONE
+    because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
+    print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
+    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {amount(response['late'])} late")
+    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
+    return DONE
+
+
+def _put(options: Options) -> int:
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
+    report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
+    return DONE
+
+
+def _try(options: Options) -> int:
+    response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
+    rows = response["rows"] or response.get("table", [])
+    print_json([response] if options.output == "json" else [row["value"] for row in rows])
+    if not rows:
+        say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
+    if response["truncated"]:
+        say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
+    return DONE
+
+
+def _definition(options: Options) -> Any:
+    """Return the query's definition for the API. By default, a one-line query writes to a topic with the query's name."""
+    text = " ".join(options.query)
+    if text == "-" or os.path.exists(text) or not text.strip().count(" "):
+        if options.into or options.table:
+            raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
+        return read_request(text)
+    try:
+        body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    if order or limit is not None:
+        raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
+    if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
+        raise UsageError(
+            "a continuous join needs a time limit; add the maximum time between matching records, such as `within 1h`"
+        )
+    into = {"topic": options.into or (None if options.table else options.name), "kv": options.table}
+    return {**body, "into": {name: value for name, value in into.items() if value}}
+
+
+def _control(verb: str, method: str, *names: str) -> Action:
+    def run(options: Options) -> int:
+        query = {"skip_lost": 1} if getattr(options, "skip_lost", False) else {}
+        response = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
+        report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
+        return DONE
+
+    return Action(verb, run, _resume_flags if "resume" in names else _name)
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with state and lag")
+
+
+def _name(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="STREAM")
+
+
+def _definition_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument(
+        "query",
+        metavar="QUERY",
+        nargs="+",
+        help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
+    )
+    parser.add_argument(
+        "--into", metavar="TOPIC", help="write result rows to this topic (default: a topic with the query's name)"
+    )
+    parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
+
+
+def _resume_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument("--skip-lost", action="store_true", help="skip records that were deleted before the query read them")
+
+
+ACTIONS = {
+    "ls": Action("list continuous queries", _list, _list_flags),
+    "show": Action("show a continuous query's state and progress", _show, _name),
+    "put": Action("create a continuous query", _put, _definition_flags),
+    "try": Action("print what a continuous query would write, without creating it", _try, _definition_flags),
+    "pause": _control("pause a continuous query", "POST", "pause"),
+    "resume": _control("resume a paused or failed continuous query", "POST", "resume"),
+    "rm": _control("delete a continuous query, but keep its output", "DELETE"),
+}

@@ -1,0 +1,27 @@
+"""``ayder tail``: show a topic's last records and follow new ones, like ``ayder consume --from -10 -f``."""
+
+from __future__ import annotations
+
+import argparse
+
+from ayder.cli.commands.data import consume
+from ayder.cli.parsing.values import Position
+from ayder.cli.runner import Options
+
+__all__ = ["add_arguments", "run"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder tail``."""
+    consume.add_reading_arguments(parser)
+    parser.add_argument(
+        "-n", "--lines", metavar="N", type=int, default=10, help="number of existing records to show (default: %(default)s)"
+    )
+
+
+def run(options: Options) -> int:
+    """Print records until Ctrl-C."""
+    options.start = Position("tail", options.lines) if options.lines > 0 else Position("latest")
+    options.end = options.count = options.group = None
+    options.follow = True
+    return consume.run(options)

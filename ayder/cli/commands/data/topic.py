@@ -1,0 +1,224 @@
+"""``ayder topic``: list, create, show, change, trim and delete topics."""
+
+from __future__ import annotations
+
+import argparse
+import time
+from typing import Any
+
+from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.output.progress import bytes_text, records_text, say
+from ayder.cli.parsing.values import age_ms, duration_text, position, size_bytes
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.offsets import offsets_at
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options, value_of
+
+__all__ = ["ACTIONS"]
+
+_TOPICS = path_of("broker", "topics")
+_ACK = {"leader": "async", "majority": "sync-majority", "all": "sync-all"}
+
+
+def _list(options: Options) -> int:
+    node = Node(options)
+    topics = [one for one in paginate(node, _TOPICS, "topics") if one["topic"].startswith(options.prefix)]
+    if options.output == "json":
+        print_json(topics)
+    elif not options.long:
+        print("".join(f"{one['topic']}\n" for one in topics), end="")
+    else:
+        shown = [node.json(Call("GET", path_of("broker", "topics", one["topic"]))) for one in topics]
+        rows = [
+            (one["topic"], one["partition_count"], f"{_sums(one)[0]:,}", _sums(one)[1], _kept(one["retention"]), one["storage"])
+            for one in shown
+        ]
+        print_table(("TOPIC", "PARTITIONS", "RECORDS", "SIZE", "KEPT", "STORAGE"), rows)
+    return DONE
+
+
+def _sums(topic: dict[str, Any]) -> tuple[int, str]:
+    """Return a topic's retained record count and its formatted size."""
+    parts = topic["partitions"]
+    count = sum(one["high_watermark"] - one["log_start_offset"] for one in parts)
+    return count, bytes_text(sum(one["bytes"] for one in parts))
+
+
+def _kept(retention: dict[str, int | None]) -> str:
+    limits = [duration_text(retention["ttl_ms"])] if retention["ttl_ms"] else []
+    limits += [bytes_text(retention["max_bytes"])] if retention["max_bytes"] else []
+    return " or ".join(limits) or ("default" if None in retention.values() else "for ever")
+
+
+def _create(options: Options) -> int:
+    retention = _retention(options)
+    body = {
+        "name": options.topic,
+        "partitions": options.partitions,
+        "retention": retention or None,
+        "storage": "rocket" if options.rocket else None,
+        "write_mode": _ACK.get(options.ack),
+        "schema": {"name": options.schema} if options.schema else None,
+    }
+    response = Node(options).json(json_call("POST", _TOPICS, {name: value for name, value in body.items() if value is not None}))
+    made = "created" if response["created"] else "already exists"
+    report_result(options, response, f"{options.topic} {made}, with {_partitions_text(response['partitions'])}")
+    return DONE
+
+
+def _partitions_text(number: int) -> str:
+    return f"{number} partition{'' if number == 1 else 's'}"
+
+
+def _retention(options: Options) -> dict[str, int]:
+    limits = {"ttl_ms": options.keep, "max_bytes": options.max_size}
+    return {name: value for name, value in limits.items() if value is not None}
+
+
+def _show(options: Options) -> int:
+    response = Node(options).json(Call("GET", path_of("broker", "topics", options.topic)))
+    if options.output == "json":
+        print_json([response])
+        return DONE
+    count, size = _sums(response)
+    parts = [f"{options.topic}: {records_text(count)}, {size}", f"kept {_kept(response['retention'])}", response["storage"]]
+    parts += [f"acknowledged {response['write_mode']}"] if response["write_mode"] else []
+    parts += [f"values checked by {response['schema']['name']}"] if response.get("schema") else []
+    print(", ".join(parts))
+    rows = [
+        (one["partition"], one["log_start_offset"], one["high_watermark"], bytes_text(one["bytes"]))
+        for one in response["partitions"]
+    ]
+    print_table(("PARTITION", "FIRST", "END", "SIZE"), rows)
+    return DONE
+
+
+def _set(options: Options) -> int:
+    retention, node = _retention(options), Node(options)
+    if not retention and not options.schema and not options.no_schema and options.partitions is None:
+        raise UsageError("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
+    if options.partitions is not None:
+        response = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
+        if response["changed"] and not options.quiet:
+            say(response["warning"])
+    if retention:
+        partition = {} if options.partition is None else {"partition": options.partition}
+        node.json(json_call("POST", path_of("broker", "retention"), {"topic": options.topic, **partition, **retention}))
+    path = path_of("broker", "topics", options.topic, "schema")
+    if options.schema:
+        node.json(json_call("PUT", path, {"name": options.schema, "encoding": options.encoding}))
+    elif options.no_schema:
+        node.json(Call("DELETE", path))
+    if not options.quiet:
+        say(f"{options.topic}: {', '.join(_changes(options))}")
+    return DONE
+
+
+def _changes(options: Options) -> list[str]:
+    """Describe each setting that the command changed."""
+    changes = [_partitions_text(options.partitions)] if options.partitions is not None else []
+    if options.keep is not None:
+        changes.append(f"records are kept for {duration_text(options.keep)}" if options.keep else "records are kept forever")
+    if options.max_size is not None:
+        changes.append(f"at most {bytes_text(options.max_size)} per partition" if options.max_size else "no size limit")
+    if options.schema or options.no_schema:
+        changes.append(f"values are validated against {options.schema}" if options.schema else "values are not validated")
+    return changes
+
+
+def _trim(options: Options) -> int:
+    node = Node(options)
+    path = path_of("broker", "delete-before")
+    if options.curl:
+        if options.before.kind != "offset" or options.partition is None:
+            raise UsageError("--curl requires --partition and an offset, because any other trim takes several requests")
+        node.json(
+            json_call(
+                "POST", path, {"topic": options.topic, "partition": options.partition, "before_offset": options.before.value}
+            )
+        )
+    only = None if options.partition is None else [options.partition]
+    count = size = 0
+    for partition, offset in offsets_at(node, options.topic, only, options.before).items():
+        response = node.json(json_call("POST", path, {"topic": options.topic, "partition": partition, "before_offset": offset}))
+        count, size = count + response["deleted_count"], size + response["freed_bytes"]
+        if options.output == "json":
+            print_json([{"partition": partition, **response}])
+    if not options.quiet:
+        say(f"{records_text(count)} deleted from {options.topic}, {bytes_text(size)}")
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    node = Node(options)
+    for topic in options.topics:
+        response = node.json(Call("DELETE", path_of("broker", "topics", topic)))
+        report_result(options, response, f"{topic} deleted")
+    return DONE
+
+
+# ---- flags ----
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("prefix", metavar="PREFIX", nargs="?", default="", help="list only names with this prefix")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with partitions, records, size and retention")
+
+
+def _topic(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("topic", metavar="TOPIC")
+
+
+def _retention_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--keep", metavar="TIME", type=value_of(age_ms), help="delete records older than this, such as 7d; 0 keeps them forever"
+    )
+    parser.add_argument(
+        "--max-size", metavar="SIZE", type=value_of(size_bytes), help="maximum size per partition, such as 10G; 0 means no limit"
+    )
+    parser.add_argument("--schema", metavar="NAME", help="reject values that do not match this schema")
+
+
+def _create_flags(parser: argparse.ArgumentParser) -> None:
+    _topic(parser)
+    parser.add_argument(
+        "-p", "--partitions", metavar="N", type=int, help="1 to 1024 (default: topics.default_partitions, normally 8)"
+    )
+    _retention_flags(parser)
+    parser.add_argument("--ack", choices=tuple(_ACK), help="nodes that must store a write before it is acknowledged")
+    parser.add_argument("--rocket", action="store_true", help="keep records in memory only")
+
+
+def _set_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("topic", metavar="TOPIC", help="topic name, or '*' to set the default retention of all topics")
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="change the retention of this partition only")
+    parser.add_argument("--partitions", metavar="N", type=int, help="new number of partitions; it can only increase")
+    _retention_flags(parser)
+    parser.add_argument(
+        "--encoding", choices=("json", "binary"), default="json", help="value encoding for --schema (default: json)"
+    )
+    parser.add_argument("--no-schema", action="store_true", help="stop validating values")
+
+
+def _trim_flags(parser: argparse.ArgumentParser) -> None:
+    _topic(parser)
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="trim only this partition")
+    place = value_of(lambda text: position(text, time.time()))
+    parser.add_argument(
+        "--before", metavar="POSITION", type=place, required=True, help="an offset, latest, -10, @2h or @2026-12-01T08:00Z"
+    )
+
+
+def _remove_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("topics", metavar="TOPIC", nargs="+")
+
+
+ACTIONS = {
+    "ls": Action("list topics", _list, _list_flags),
+    "new": Action("create a topic if it does not exist", _create, _create_flags),
+    "show": Action("show a topic's partitions, offsets and size", _show, _topic),
+    "set": Action("change a topic's retention, schema or number of partitions", _set, _set_flags),
+    "trim": Action("delete the records before a position", _trim, _trim_flags),
+    "rm": Action("delete topics and all their records", _remove, _remove_flags),
+}

@@ -1,0 +1,1 @@
+"""Commands that work on this machine: running a node, restoring a data directory, and local tools."""

@@ -1,0 +1,91 @@
+"""``ayder context``: save a URL and token under a name, so that ``-s`` and ``--token-file`` can be omitted."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+
+from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.output.progress import say
+from ayder.cli.remote.targets import Context, Contexts, read_token, server_urls
+from ayder.cli.runner import Action, Options
+
+__all__ = ["ACTIONS", "IS_LOCAL"]
+
+IS_LOCAL = True
+
+
+def _list(options: Options) -> int:
+    contexts = Contexts()
+    for name, one in sorted(contexts.all.items()):
+        token = "with a token" if one.token else f"token in {one.token_file}" if one.token_file else "no token"
+        print(f"{'*' if name == contexts.current else ' '} {name}\t{one.url}\t{token}")
+    return DONE
+
+
+def _use(options: Options) -> int:
+    contexts = Contexts()
+    if options.name:
+        contexts.named(options.name)
+    contexts.current = options.name or ""
+    contexts.save()
+    return DONE
+
+
+def _set(options: Options) -> int:
+    contexts = Contexts()
+    known = contexts.all.get(options.name)
+    if options.server is None and known is None:
+        raise UsageError("a new context needs a URL; pass --server URL")
+    url = ",".join(server_urls(options.server)) if options.server else known.url if known else ""
+    token, token_file = (known.token, known.token_file) if known and options.server is None else ("", "")
+    if options.token_file == "-":
+        token, token_file = sys.stdin.readline().strip(), ""
+        if not token:
+            raise UsageError("--token-file -: no token on standard input")
+    elif options.token_file:
+        read_token(options.token_file)  # Report an unusable file now, not on first use.
+        token, token_file = "", os.path.abspath(options.token_file)
+    contexts.all[options.name] = Context(url, token, token_file)
+    if not contexts.current:
+        contexts.current = options.name
+    contexts.save()
+    say(f"{options.name} is {url}" + ("; it is the current context" if contexts.current == options.name else ""))
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    contexts = Contexts()
+    contexts.named(options.name)
+    del contexts.all[options.name]
+    if contexts.current == options.name:
+        contexts.current = ""
+    contexts.save()
+    return DONE
+
+
+def _name(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME")
+
+
+def _use_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", nargs="?", help="omit to clear the current context and use the local node")
+
+
+def _set_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument("-s", "--server", metavar="URL[,URL]", help="node URLs; changing them clears the saved token")
+    parser.add_argument(
+        "--token-file",
+        metavar="FILE",
+        help="file from which each command reads the token; - saves a token read from standard input",
+    )
+
+
+ACTIONS = {
+    "ls": Action("list contexts; * marks the current one", _list),
+    "use": Action("select the current context", _use, _use_flags),
+    "set": Action("create or update a context", _set, _set_flags),
+    "rm": Action("delete a context", _remove, _name),
+}

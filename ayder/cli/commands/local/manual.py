@@ -1,0 +1,122 @@
+"""Locates the pages of the manual, the examples and the deployment files by name.
+
+They are in ``ayder/manual`` in an installed package, and at the root of a checkout.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Final
+
+import ayder
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
+
+__all__ = ["directory", "files", "find_file"]
+
+_PACKAGE: Final = Path(ayder.__file__).parent
+_FOLDERS: Final = ("docs", "deploy", "examples")
+_MAX_SUGGESTIONS: Final = 3
+_OLD_NAMES: Final = {
+    "getting-started": "getting-started/quickstart",
+    "http/topics": "guides/topics",
+    "http/produce": "guides/producing",
+    "http/consume": "guides/consuming",
+    "http/groups": "guides/consumer-groups",
+    "http/queues": "guides/work-queues",
+    "http/transactions": "guides/transactions",
+    "http/keys": "guides/kv-store",
+    "http/schemas": "guides/schemas",
+    "http/erase": "guides/data-erasure",
+    "http/rocket-topics": "guides/rocket-topics",
+    "streams": "guides/stream-processing",
+    "recipes": "guides/recipes",
+    "spark": "guides/spark",
+    "migrating": "guides/migrating",
+    "operations/run": "operations/deployment",
+    "operations/proxy": "operations/reverse-proxy",
+    "operations/watch": "operations/monitoring",
+    "operations/renew": "operations/credential-rotation",
+    "operations/grow": "operations/standalone-to-cluster",
+    "operations/members": "operations/membership",
+    "operations/restart": "operations/rolling-restart",
+    "operations/diagnose": "operations/troubleshooting",
+    "http-api": "reference/http",
+    "http/cluster": "reference/http/cluster",
+    "http/operations": "reference/http/admin",
+    "http/queries": "reference/http/queries",
+    "http/continuous-queries": "reference/http/continuous-queries",
+    "http/errors": "reference/errors",
+    "http/metrics": "reference/metrics",
+    "command-line": "reference/cli",
+    "client": "reference/python-client",
+    "console": "reference/console",
+    "configuration": "reference/configuration",
+    "guarantees": "reference/guarantees",
+    "benchmarks": "reference/benchmarks",
+    "glossary": "reference/glossary",
+    "architecture": "internals/architecture",
+    "raft": "internals/raft",
+    "time": "internals/clocks",
+    "storage-format": "internals/storage-format",
+    "peer-protocol": "internals/peer-protocol",
+    "plug-ins": "internals/plug-ins",
+    "testing": "internals/testing",
+}
+"""Page names of releases 0.1.0 and 0.2.0, mapped to the current name of each page."""
+
+
+def directory() -> Path:
+    """Return the directory that contains ``docs``, ``deploy`` and ``examples``. Raise ``CommandExit`` if it was not installed."""
+    for place in (_PACKAGE / "manual", _PACKAGE.parent):
+        if all((place / folder).is_dir() for folder in _FOLDERS):
+            return place
+    raise CommandExit(
+        REFUSED, "this installation has no manual (the container image omits it); install ayder with pip to read it"
+    )
+
+
+def files() -> dict[str, Path]:
+    """Return all text files by name.
+
+    A page is named by its path below ``docs`` without the suffix (``guides/kv-store``), a README by its directory, and any other
+    file by its path (``deploy/nginx.conf``).
+    """
+    root = directory()
+    paths = [path for folder in _FOLDERS for path in sorted((root / folder).rglob("*")) if path.is_file()]
+    names = {_name(path.relative_to(root)): path for path in paths if path.suffix not in (".pyc", ".png")}
+    return names | {"changelog": root / "CHANGELOG.md"}
+
+
+def _name(path: Path) -> str:
+    if path.name == "README.md":
+        return "index" if path.parent == Path("docs") else str(path.parent).removeprefix("docs/")
+    return str(path.relative_to("docs").with_suffix("")) if path.parts[0] == "docs" and path.suffix == ".md" else str(path)
+
+
+def find_file(name: str) -> Path:
+    """Return the file with this current or former name, or with an unambiguous suffix of one.
+
+    Raise ``UsageError``, with suggestions, if there is no such file.
+    """
+    known = files()
+    wanted = name.removeprefix("docs/").removesuffix(".md").removesuffix("/README").removesuffix("/")
+    if wanted in known:
+        return known[wanted]
+    # Former names come first, so that a new page cannot make an abbreviation from an earlier release ambiguous.
+    matches = [new for old, new in _OLD_NAMES.items() if f"/{old}".endswith(f"/{wanted}")]
+    matches = matches or [one for one in known if one.endswith(f"/{wanted}")]
+    if len(matches) == 1:
+        return known[matches[0]]
+    hint = "`ayder docs` lists all pages, and `ayder docs --search WORD` searches them"
+    if suggestions := matches or _similar_names(wanted, known):
+        hint = f"did you mean {' or '.join(suggestions)}? {hint}"
+    raise UsageError(f"the manual has no page {name!r}; {hint}")
+
+
+def _similar_names(wanted: str, known: Mapping[str, Path]) -> list[str]:
+    from difflib import get_close_matches  # noqa: PLC0415  (needed only after a typo)
+
+    by_last_part = {old.rpartition("/")[2]: new for old, new in [*_OLD_NAMES.items(), *((one, one) for one in known)]}
+    close = get_close_matches(wanted.rpartition("/")[2], by_last_part, n=_MAX_SUGGESTIONS)
+    return list(dict.fromkeys(by_last_part[one] for one in close))

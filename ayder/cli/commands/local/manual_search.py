@@ -1,0 +1,89 @@
+"""Full-text search of the manual, using a temporary SQLite FTS5 index with one row per section."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from contextlib import closing
+from typing import Final, NamedTuple
+
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
+
+__all__ = ["Match", "search"]
+
+_SCHEMA: Final = "CREATE VIRTUAL TABLE sections USING fts5(page UNINDEXED, title, heading, body, tokenize='porter unicode61')"
+# bm25() is negative, and lower is better. Its arguments weight the columns. Pages for contributors rank below those for users.
+_QUERY: Final = """
+    SELECT page, heading, highlight(sections, 3, ?, '') FROM sections WHERE sections MATCH ?
+    ORDER BY bm25(sections, 0, 4, 8, 1) * CASE WHEN page LIKE 'internals/%' OR page = 'changelog' THEN 0.6 ELSE 1 END, rowid
+"""
+_MARKUP: Final = re.compile(
+    r"\]\([^)\s]*\)|\[(?=[^\][]*\]\()|</?a\b[^>]*>|<!--.*?-->|^```\w*|^[-|]+$|^\| | \|$|^\* |\*\*|`", re.MULTILINE
+)
+"""Link targets, anchors, comments and formatting, which are neither searched nor shown."""
+_BREAK: Final = re.compile(r"\n(?=\n|\||\* |```)|(?<=[.:])\s+(?=[A-Z])")
+"""The end of a paragraph, table row, list item or sentence."""
+_MARK: Final = "\x01"
+_CONTEXT_CHARS: Final = 115
+
+
+class Match(NamedTuple):
+    """A section that contains all the search terms."""
+
+    page: str
+    heading: str
+    context: str
+
+
+def search(pages: Mapping[str, str], query: str) -> list[Match]:
+    """Return the sections of ``pages`` (Markdown by name) that contain every word of ``query``, best match first.
+
+    Case and English word endings are ignored. A word with punctuation, such as ``ttl_ms``, must match as a phrase.
+    """
+    words = [" ".join(parts) for word in query.split() if (parts := re.findall(r"[^\W_]+", word))]
+    if not words:
+        raise UsageError("--search needs a word that contains a letter or digit")
+    # The whole query as a phrase matches nothing new, but raises the rank of sections that have the words next to each other.
+    expression = " AND ".join(f'"{word}"' for word in words) + f' OR "{" ".join(words)}"'
+    unavailable = CommandExit(
+        REFUSED, "searching needs Python's sqlite3 module with FTS5; use grep in `ayder docs --directory` instead"
+    )
+    try:
+        import sqlite3  # noqa: PLC0415  (optional in Python builds)
+    except ImportError:
+        raise unavailable from None
+    with closing(sqlite3.connect(":memory:")) as index:
+        try:
+            index.execute(_SCHEMA)
+        except sqlite3.OperationalError:
+            raise unavailable from None
+        rows = ((name, *section) for name, text in pages.items() for section in _sections(text))
+        index.executemany("INSERT INTO sections VALUES (?, ?, ?, ?)", rows)
+        return [Match(page, heading, _context(body)) for page, heading, body in index.execute(_QUERY, (_MARK, expression))]
+
+
+def _sections(text: str) -> Iterator[tuple[str, str, str]]:
+    """Yield the page title, heading and plain text of each section. The text has one sentence or row per line."""
+    sections: list[tuple[str, list[str]]] = []
+    in_code = False
+    for line in text.splitlines():
+        in_code ^= line.startswith("```")
+        if not sections or (not in_code and re.match("#+ ", line)):
+            sections.append((_plain(line.lstrip("#")), []))
+        else:
+            sections[-1][1].append(line)
+    for heading, lines in sections:
+        yield sections[0][0], heading, "\n".join(filter(None, map(_plain, _BREAK.split("\n".join(lines)))))
+
+
+def _plain(markdown: str) -> str:
+    return " ".join(_MARKUP.sub("", markdown).split())
+
+
+def _context(body: str) -> str:
+    """Return the first line with the most search terms, shortened around one. ``_MARK`` precedes each term in ``body``."""
+    marked = max(body.split("\n"), key=lambda line: len(set(re.findall(f"{_MARK}\\w+", line.lower()))))
+    line = marked.replace(_MARK, "")
+    start = max(0, min(marked.find(_MARK) - _CONTEXT_CHARS // 3, len(line) - _CONTEXT_CHARS))
+    end = start + _CONTEXT_CHARS
+    return ("…" if start else "") + line[start:end] + ("…" if end < len(line) else "")

@@ -1,0 +1,86 @@
+"""``ayder restore``: create a data directory from a backup, or from an archive at a point in time.
+
+The restore code is imported lazily, so that other commands start quickly.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+
+from ayder.cli.output.progress import Progress
+from ayder.config.loading import ConfigError
+from ayder.config.settings import Config
+from ayder.formats.rfc3339 import parse_time
+
+__all__ = ["add_arguments", "restore"]
+
+
+def add_arguments(parser: argparse.ArgumentParser) -> None:
+    """Add the arguments of ``ayder restore``, other than the settings flags."""
+    parser.add_argument(
+        "source",
+        metavar="BACKUP|DIR|URL",
+        help="a backup file, a stopped node's data directory, or an archive: s3://… or file:///…",
+    )
+    parser.add_argument(
+        "--until",
+        metavar="TIME",
+        help="restore an archive to this point in time, such as 2026-01-31T12:00:00Z (default: the latest)",
+    )
+    parser.add_argument(
+        "--history", metavar="NAME", help="the history to restore if the archive has several; the error message lists them"
+    )
+    parser.add_argument(
+        "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"
+    )
+    parser.add_argument(
+        "--new-cluster", action="store_true", help="use the restored data to start a new cluster of the configured nodes"
+    )
+
+
+def restore(options: argparse.Namespace, config: Config) -> list[str]:
+    """Restore into the data directory of ``config`` and return the lines of a report.
+
+    Raise ``ConfigError`` for invalid flags. Errors from the restore itself propagate.
+    """
+    incarnation = time.time_ns() // 1000
+    if "://" in options.source:
+        return _restore_moment(options, config, incarnation)
+    if options.until is not None:
+        raise ConfigError(
+            ["flag --until applies only to an archive (s3://… or file:///…); a backup holds a single point in time"]
+        )
+    if options.history is not None or options.allow_unencrypted:
+        raise ConfigError(["flags --history and --allow-unencrypted apply only to an archive (s3://… or file:///…)"])
+    from ayder.node import restore as backups  # noqa: PLC0415  (slow, and only needed here)
+
+    return backups.restore(options.source, config, new_cluster=options.new_cluster, incarnation=incarnation).facts
+
+
+def _restore_moment(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
+    from ayder.node import point_in_time  # noqa: PLC0415  (slow, and only needed here)
+
+    until_ms = None if options.until is None else _time(options.until)
+    progress = Progress("pieces", quiet=False)
+    try:
+        found = point_in_time.restore_moment(
+            options.source,
+            config,
+            until_ms=until_ms,
+            new_cluster=options.new_cluster,
+            incarnation=incarnation,
+            on_progress=lambda size: progress.add(1, size),
+            history=options.history,
+            allow_unencrypted=options.allow_unencrypted,
+        )
+    finally:
+        progress.clear()
+    return found.facts
+
+
+def _time(text: str) -> int:
+    try:
+        return parse_time(text)
+    except ValueError as error:
+        raise ConfigError([f"flag --until {text!r}: expected a time such as 2026-01-31T12:00:00Z: {error}"]) from None

@@ -1,0 +1,442 @@
+"""The server commands: ``ayder serve``, ``cluster``, ``restore``, ``verify`` and ``check-config``.
+
+They exit with 0 on success or a clean stop, 1 on failure and 2 for invalid settings. The node's modules are imported only
+when needed, so that other commands start quickly and invalid settings are reported at once.
+"""
+
+import argparse
+import errno
+import functools
+import os
+import re
+import shlex
+import sys
+import traceback
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Any
+
+import attrs
+
+from ayder import __version__
+from ayder.cli.commands.local import restore as restoring
+from ayder.cli.registry import NODE_COMMANDS
+from ayder.config import launch, report
+from ayder.config.loading import DEV_TOKEN, ConfigError, token_hash
+from ayder.config.misplaced_tokens import HIDDEN
+from ayder.config.settings import Config
+from ayder.formats.printable import printable
+from ayder.runtime import platform, process, stdin_watch
+
+__all__ = ["cluster_greeting", "flags_of", "greeting", "main"]
+
+EXIT_FAILED = 1
+EXIT_MISCONFIGURED = 2
+EXIT_INTERRUPTED = 130
+_MIN_CPUS_FOR_FRONTENDS = 4
+"""Minimum CPU count at which ``--workers`` starts frontend processes, so that they do not compete with the node."""
+
+
+def main(argv: Sequence[str]) -> int:
+    """Run a server command and return its exit code. Flags alone mean ``serve``, as in the C implementation."""
+    arguments = ["serve", *argv] if argv[0].startswith("-") else list(argv)
+    options, unknown = _parser().parse_known_args(arguments)
+    if unknown:  # Use the subcommand's parser, so that the error shows its usage.
+        options.parser.error(f"unrecognized arguments: {' '.join(_without_secrets(unknown))}")
+    try:
+        launch.refuse_optimised()
+        command: Callable[[argparse.Namespace], int] = options.command
+        return command(options)
+    except ConfigError as exc:
+        for mistake in exc.mistakes:
+            print(f"ayder: {printable(mistake)}", file=sys.stderr)
+        return EXIT_MISCONFIGURED
+
+
+def _without_secrets(arguments: Sequence[str]) -> list[str]:
+    """Return the arguments with the value of every secret-looking flag redacted."""
+    shown: list[str] = []
+    hides = False
+    for argument in arguments:
+        flag, equals, _ = argument.partition("=")
+        is_flag = argument.startswith("-")
+        secret = is_flag and re.search("token|auth|bearer|secret|pass|key", flag.lower()) is not None
+        shown.append(HIDDEN if hides and not is_flag else f"{flag}={HIDDEN}" if secret and equals else argument)
+        hides = secret and not equals
+    return shown
+
+
+def _configured(options: argparse.Namespace) -> Config:
+    """Load the settings for a command and print their warnings. Raise ``ConfigError`` if they are invalid."""
+    flags, warnings = _settings_of(options)
+    config = launch.config_from_process(flags, config_path=options.config)
+    if config.http.workers and not platform.has_packet_sockets():
+        reason = "frontend processes need SOCK_SEQPACKET Unix sockets, which this system lacks"
+        warnings.append(f"http.workers = {config.http.workers} is ignored: {reason}; the node runs as a single process")
+        config = attrs.evolve(config, http=attrs.evolve(config.http, workers=0))
+    for warning in (*warnings, *config.warnings):
+        print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
+    return config
+
+
+# ---- flags ----
+
+
+def flags_of(command: str) -> list[str]:
+    """Return the long flags of a server command."""
+    words = [command, "-"] if command in ("verify", "restore") else [command]  # These require a positional argument.
+    return sorted(set(re.findall(r"--[\w-]+", _parser().parse_args(words).parser.format_help())))
+
+
+def _parser() -> argparse.ArgumentParser:
+    parser = argparse.ArgumentParser(prog="ayder")
+    commands = parser.add_subparsers(required=True, metavar="COMMAND")
+
+    def command(name: str, run: Callable[[argparse.Namespace], int]) -> argparse.ArgumentParser:
+        summary = NODE_COMMANDS[name]
+        added = commands.add_parser(name, help=summary, description=f"{summary[0].upper()}{summary[1:]}.")
+        added.set_defaults(command=run, parser=added)
+        return added
+
+    serve = command("serve", _serve)
+    check = command("check-config", _check_config)
+    serve.add_argument(
+        "--stop-with-stdin",
+        action="store_true",
+        help="stop when standard input is closed, so that the node cannot outlive a parent that holds the pipe",
+    )
+    restore = command("restore", _restore)
+    restoring.add_arguments(restore)
+    for one in (serve, check, restore):
+        _add_setting_flags(one)
+        _add_legacy_flags(one, hidden=one is restore)
+    verify = command("verify", _verify)
+    verify.add_argument("path", metavar="DIR|ARCHIVE", help="a stopped node's data directory, or a backup file")
+    _add_cluster(command("cluster", _cluster))
+    return parser
+
+
+def _add_cluster(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--nodes", metavar="N", type=int, default=3, help="number of nodes: 1, 3, 5 or 7 (default: 3)")
+    command.add_argument(
+        "--data", metavar="DIR", default="./cluster-data", help="parent directory for the nodes' data (default: %(default)s)"
+    )
+    ports = command.add_mutually_exclusive_group()
+    ports.add_argument(
+        "--port", "-p", metavar="PORT", type=int, help="serve clients on PORT, PORT+1, ...; peer ports follow them"
+    )
+    ports.add_argument(
+        "--base-port",
+        metavar="PORT",
+        type=int,
+        default=11090,
+        help="use PORT, PORT+2, ... for peers, and the next port after each for clients (default: 11090)",
+    )
+    command.add_argument("--config", metavar="FILE.toml", help="configuration file for all nodes")
+    command.add_argument(
+        "--set", metavar="SECTION.KEY=VALUE", action="append", default=[], help="override a setting on all nodes (repeatable)"
+    )
+
+
+def _add_setting_flags(command: argparse.ArgumentParser) -> None:
+    command.add_argument("--bind", metavar="HOST:PORT", help="address to listen on (default: 127.0.0.1:1109)")
+    command.add_argument("--data", metavar="DIR", help="data directory (default: ./data)")
+    command.add_argument("--config", metavar="FILE.toml", help="configuration file; environment variables and flags override it")
+    command.add_argument(
+        "--set",
+        metavar="SECTION.KEY=VALUE",
+        action="append",
+        default=[],
+        help="override a setting (repeatable); `ayder docs configuration` lists them",
+    )
+
+
+def _add_legacy_flags(command: argparse.ArgumentParser, *, hidden: bool) -> None:
+    """Add the C implementation's flags. With ``hidden``, they are accepted but left out of ``--help``."""
+    group = command.add_argument_group("options compatible with the C implementation")
+    for flags, metavar, text in (
+        (("--port", "-p"), "N", "port to listen on"),
+        (("--http",), "[HOST]:N", "address to listen on"),
+        (("--workers",), "N", "start up to N frontend processes to serve event streams; needs at least 4 CPUs"),
+        (("--aof",), "MODE", "ignored; records are always written to disk before they are acknowledged"),
+    ):
+        group.add_argument(*flags, metavar=metavar, help=argparse.SUPPRESS if hidden else text)
+
+
+def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]]:
+    """Return the settings given by flags, keyed by ``section.key``, and any warnings.
+
+    From highest to lowest, the precedence is ``--set``, ``--bind``, ``--port``, ``--http``.
+    """
+    flags: dict[str, str] = {}
+    if options.http is not None:
+        flags |= _address("--http", options.http, host_required=False)
+    if options.port is not None:
+        flags["http.port"] = options.port
+    if options.bind is not None:
+        flags |= _address("--bind", options.bind, host_required=True)
+    if options.data is not None:
+        flags["storage.data_dir"] = options.data
+    for text in options.set:
+        path, equals, value = text.partition("=")
+        if not equals:
+            name = re.match(r"[a-z_]*(\.[a-z_]+)?", text)  # Print only the name; the rest may be a token.
+            raise ConfigError([f"flag --set {name[0] if name else ''}: expected SECTION.KEY=VALUE"])
+        flags[path.strip()] = value
+    frontends = _frontend_count(options.workers)
+    return ({"http.workers": str(frontends)} if frontends else {}) | flags, _warnings_of_ignored(options)
+
+
+def _frontend_count(workers: str | None) -> int:
+    """Return the number of frontend processes for ``--workers N``. N is only a maximum: old scripts pass any number."""
+    cpus = platform.cpu_count()
+    wanted = int(workers) if workers is not None and workers.isdecimal() else 0
+    return min(wanted, cpus - 1, 64) if wanted > 1 and cpus >= _MIN_CPUS_FOR_FRONTENDS else 0
+
+
+def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
+    host, colon, port = text.rpartition(":")
+    if (host_required and not (host and colon)) or not port.isascii() or not port.isdigit():
+        raise ConfigError([f"flag {flag} {text}: expected {'HOST:PORT' if host_required else '[HOST]:PORT'}"])
+    host = host.removeprefix("[").removesuffix("]")
+    return {"http.port": port} | ({"http.host": host} if host else {})
+
+
+def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
+    warnings = []
+    if options.workers not in (None, "0", "1") and not _frontend_count(options.workers):
+        reason = f"frontend processes need at least {_MIN_CPUS_FOR_FRONTENDS} CPUs"
+        warnings.append(f"--workers {options.workers} is ignored: {reason}")
+    if options.aof not in (None, "always"):
+        warnings.append(f"--aof {options.aof} is ignored: records are always written to disk before they are acknowledged")
+    return warnings
+
+
+# ---- commands ----
+
+
+def _check_config(options: argparse.Namespace) -> int:
+    config = _configured(options)
+    if config.auth.skip_prefixes:  # A node logs the same warnings at start-up.
+        from ayder.http import exposure, routes  # noqa: PLC0415  (slow, and only needed here)
+
+        for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
+            print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
+    try:
+        print("\n".join(report.effective_settings(config)), flush=True)
+    except BrokenPipeError:  # `ayder check-config | head`
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+    return 0
+
+
+def _restore(options: argparse.Namespace) -> int:
+    config = _configured(options)
+    try:
+        facts = restoring.restore(options, config)
+    except ConfigError:
+        raise
+    except Exception as exc:
+        _print_causes([exc], config)
+        return EXIT_FAILED
+    print("\n".join((*facts, f"restored into {config.storage.data_dir}")), flush=True)
+    return 0
+
+
+def _verify(options: argparse.Namespace) -> int:
+    from ayder.node import verify  # noqa: PLC0415  (slow, and only needed here)
+
+    try:
+        found = verify.verify(options.path)
+    except Exception as exc:
+        _print_causes([exc], None)
+        return EXIT_FAILED
+    print("\n".join(found.facts), flush=True)
+    for damage in found.damages:
+        print(f"ayder: {damage}", file=sys.stderr)
+    if found.damages:
+        return EXIT_FAILED
+    print(f"{options.path}: whole", flush=True)
+    return 0
+
+
+def _serve(options: argparse.Namespace) -> int:
+    if options.stop_with_stdin:
+        stdin_watch.stop_with_standard_input()
+    config, generated = launch.with_token(_configured(options))
+    process.raise_limit()
+    process.share_heaps()
+    import trio  # noqa: PLC0415  (slow, and only needed here)
+
+    from ayder.http import serve  # noqa: PLC0415
+
+    try:
+        trio.run(_run_and_announce, serve.run_node, config, generated)
+    except (Exception, KeyboardInterrupt, BaseExceptionGroup) as exc:
+        causes = _causes_in(exc)
+        if all(isinstance(cause, KeyboardInterrupt) for cause in causes):
+            return EXIT_INTERRUPTED
+        _print_causes(causes, config)
+        return EXIT_FAILED
+    return 0
+
+
+def _cluster(options: argparse.Namespace) -> int:
+    import trio  # noqa: PLC0415  (slow, and only needed here)
+
+    from ayder.cli.commands.local import local_cluster  # noqa: PLC0415
+
+    try:
+        if options.port is None:
+            members = local_cluster.local_members(options.nodes, options.base_port)
+        else:
+            members = local_cluster.members_for_clients(options.nodes, options.port)
+    except ValueError as exc:
+        ports = f"--base-port {options.base_port}" if options.port is None else f"--port {options.port}"
+        raise ConfigError([f"flags --nodes {options.nodes} {ports}: {exc}"]) from exc
+    if not members:
+        raise ConfigError([f"flag --nodes {options.nodes}: a cluster has 1, 3, 5 or 7 nodes"])
+    more = [
+        *(("--config", options.config) if options.config else ()),
+        *(part for text in options.set for part in ("--set", text)),
+    ]
+    data_dir = os.path.abspath(options.data)
+    flags = local_cluster.serve_flags(members[0], members, data_dir)
+    config = _configured(_parser().parse_args(["serve", *flags, *more]))  # Report invalid settings before any node starts.
+    nodes = local_cluster.local_nodes(members, data_dir, more)
+    cluster = local_cluster.LocalCluster(nodes, functools.partial(print, flush=True), cluster_greeting(config, data_dir))
+    try:
+        return trio.run(cluster.run)
+    except* OSError as group:
+        _print_causes(_causes_in(group), None)
+    return EXIT_FAILED
+
+
+async def _run_and_announce(run_node: Callable[..., Awaitable[None]], config: Config, generated: str | None) -> None:
+    """Run the node, and print the start-up banner once it is listening."""
+    import trio  # noqa: PLC0415
+
+    async with trio.open_nursery() as nursery:
+        urls = await nursery.start(functools.partial(run_node, config))
+        print("\n".join(greeting(config, generated, _first_url(urls, config))), flush=True)
+
+
+def _first_url(urls: Any, config: Config) -> str:
+    """Return the node's first URL, with a wildcard address replaced by loopback. Fall back to the configured address."""
+    if isinstance(urls, (list, tuple)) and urls:
+        urls = urls[0]
+    if isinstance(urls, str) and "://" in urls:
+        return urls.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
+    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.http.host, config.http.host)  # noqa: S104  (compared, not bound)
+    scheme = "https" if config.http.tls_certificate else "http"
+    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.http.port}"
+
+
+def greeting(config: Config, generated: str | None, url: str) -> list[str]:
+    """Return the start-up banner: the URL, other members, token, console URL and three sample curl commands."""
+    token, description = _token_of(config, generated)
+    lines = [
+        f"ayder {__version__} listens on {url}",
+        f"token: {description}",
+        *_console(config, url),
+        _limit_of_dev(config),
+        *_sample_commands(config, token, url),
+    ]
+    if config.cluster.nodes:
+        lines.insert(1, _membership(config))
+    return lines
+
+
+def _console(config: Config, url: str) -> list[str]:
+    return [f"console: {url}/console/"] if config.http.console else []
+
+
+def _membership(config: Config) -> str:
+    others = [f"{member.id} {member.client_url}" for member in config.cluster.nodes if member.id != config.raft.node_id]
+    return f"{config.raft.node_id} of cluster {config.cluster.name}, with {', '.join(others) or 'no other members'}"
+
+
+def cluster_greeting(config: Config, data_dir: str) -> list[str]:
+    """Return the start-up banner of ``ayder cluster``. ``config`` is the configuration of any one of its nodes."""
+    token, description = _token_of(config, None)
+    return [
+        f"ayder {__version__}: a cluster of {len(config.cluster.nodes)}, everything in {data_dir}",
+        *(f"{member.id} listens on {member.client_url}" for member in config.cluster.nodes),
+        f"token: {description}",
+        *_console(config, config.cluster.nodes[0].client_url),
+        _limit_of_dev(config),
+        *_sample_commands(config, token, config.cluster.nodes[0].client_url),
+        "",
+    ]
+
+
+def _token_of(config: Config, generated: str | None) -> tuple[str, str]:
+    """Return a shell expression for the token and a description of it. A configured token is never shown."""
+    if generated is not None:
+        return f"$(cat {shlex.quote(launch.token_path(config))})", f"{generated} (kept in {launch.token_path(config)})"
+    if any(one.sha256 == token_hash(DEV_TOKEN) for one in config.auth.tokens):
+        return DEV_TOKEN, DEV_TOKEN
+    return (
+        "$TOKEN",
+        f"configured: {', '.join(one.name for one in report.printable_tokens(config.auth.tokens))} (set TOKEN to yours)",
+    )
+
+
+def _limit_of_dev(config: Config) -> str:
+    """Return the banner's note that ``dev`` is limited to this machine, or an empty line if that does not apply."""
+    if not config.dev_is_local:
+        return ""
+    return f"{DEV_TOKEN} works on this machine only: behind a reverse proxy, clients need tokens of their own (auth.tokens)"
+
+
+def _sample_commands(config: Config, token: str, url: str) -> list[str]:
+    # A follower redirects to the leader, and without --location-trusted curl does not send the token there.
+    member = bool(config.cluster.nodes)
+    curl = f'curl {"-L --location-trusted " if member else ""}-H "Authorization: Bearer {token}"'
+    first = f"{url}/broker/consume/orders/readers/0"
+    return [
+        f"""{curl} -d '{{"name":"orders","partitions":4}}' {url}/broker/topics""",
+        f"""{curl} -d 'hello' '{url}/broker/topics/orders/produce?partition=0'""",
+        f"{curl} '{first}?redirect=1'" if member else f"{curl} {first}",
+    ]
+
+
+# ---- errors ----
+
+
+def _causes_in(error: BaseException) -> list[BaseException]:
+    """Flatten nested exception groups into a list of exceptions."""
+    if isinstance(error, BaseExceptionGroup):
+        return [cause for part in error.exceptions for cause in _causes_in(part)]
+    return [error]
+
+
+def _print_causes(causes: Sequence[BaseException], config: Config | None) -> None:
+    """Print one line per exception, and a traceback for any that is neither an ayder error nor an ``OSError``."""
+    for cause in causes:
+        expected = isinstance(cause, OSError) or type(cause).__module__.partition(".")[0] == "ayder"
+        if not expected:
+            trace = "".join(traceback.format_exception(cause)).splitlines()
+            print("\n".join(f"    {printable(line)}" for line in trace), file=sys.stderr)
+        text = _describe(cause, config) if isinstance(cause, OSError) else str(cause) or type(cause).__name__
+        print(f"ayder: {printable(text if expected else f'{type(cause).__name__}: {text}')}", file=sys.stderr)
+
+
+def _describe(cause: OSError, config: Config | None) -> str:
+    """Describe an ``OSError``, starting with its file or address. ``config`` is given if there is a data directory."""
+    if cause.filename is None or cause.strerror is None:
+        return str(cause)
+    if cause.errno == errno.EADDRINUSE:
+        return f"{cause.filename} is already in use by another process; {_other_address(cause.filename, config)}"
+    if config is not None and isinstance(cause, FileExistsError | NotADirectoryError):
+        return f"{cause.filename}: expected a directory, but found a file"
+    if config is not None and isinstance(cause, PermissionError) and os.path.isabs(cause.filename):
+        return f"{cause.filename}: {cause.strerror}; choose another directory with --data DIR"
+    return f"{cause.filename}: {cause.strerror}"
+
+
+def _other_address(taken: str, config: Config | None) -> str:
+    """Suggest how to avoid an address in use: the client address, the peer address, or a port of ``ayder cluster``."""
+    if config is None:
+        return "choose other ports with --port PORT"
+    if taken == f"{config.http.host}:{config.http.port}":
+        return "choose another address with --bind HOST:PORT"
+    return "stop it, or give this node another port in cluster.nodes on every node"

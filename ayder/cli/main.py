@@ -1,0 +1,85 @@
+"""The entry point of the command line: prints the top-level help and dispatches to a command.
+
+A command's module is imported only when the command runs. The server commands have their own exit codes.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Final
+
+from ayder import __version__
+from ayder.cli.registry import CLIENT_COMMANDS, CLIENT_FLAGS, NODE_COMMANDS, move_flags_after_command
+
+__all__ = ["main", "overview"]
+
+_HELP_HEADER: Final = """\
+ayder: an HTTP-native durable event log and message bus.
+
+    ayder serve                       run a node on 127.0.0.1:1109
+    ayder produce greetings hello     send it a record
+    ayder consume greetings           read it back
+"""
+_HELP_FOOTER: Final = """\
+Run `ayder COMMAND --help` for a command's options. Choose a node with AYDER_URL and AYDER_TOKEN, or with a context.
+Exit status: 0 success, 1 rejected, 2 usage error, 3 outcome unknown, 4 no node available, 130 interrupted.
+"""
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    """Run one command and return its exit code."""
+    arguments = move_flags_after_command(list(sys.argv[1:] if argv is None else argv))
+    if not arguments:
+        print(overview(), end="", file=sys.stderr)  # An empty variable in a script must not look like success.
+        return 2
+    if arguments[0] == "help" and len(arguments) > 1:
+        arguments = [*arguments[1:], "--help"]
+    name = arguments[0]
+    if name in ("-h", "--help", "help"):
+        print(overview(), end="")
+        return 0
+    if name in ("--version", "version"):
+        print(version())
+        return 0
+    if name.partition("=")[0] in CLIENT_FLAGS:
+        print("ayder: no command given, as in `ayder -s URL topic ls`; `ayder --help` lists all commands", file=sys.stderr)
+        return 2
+    if name.startswith("-") or name in NODE_COMMANDS:  # The C implementation was started with flags only.
+        from ayder.cli.commands.local import serve  # noqa: PLC0415  (imports the settings)
+
+        return serve.main(arguments)
+    if name == "__complete":
+        from ayder.cli.commands.local import completion  # noqa: PLC0415  (each command imports what it needs)
+
+        return completion.complete(arguments[1:])
+    if not any(name in commands for commands in CLIENT_COMMANDS.values()):
+        return _unknown(name)
+    from ayder.cli import runner  # noqa: PLC0415
+
+    return runner.run(name, arguments[1:])
+
+
+def version() -> str:
+    """Return the text of ``ayder --version``. It says whether the build is compiled, which affects benchmarks."""
+    from ayder.model import runs  # noqa: PLC0415
+
+    return f"ayder {__version__}" if runs.__file__.endswith(".py") else f"ayder {__version__}, compiled"
+
+
+def overview() -> str:
+    """Return the text of ``ayder --help``."""
+    lines = [_HELP_HEADER]
+    for title, commands in (*CLIENT_COMMANDS.items(), ("Server", NODE_COMMANDS)):
+        lines += [title, *(f"    {name:<14}{summary}" for name, summary in commands.items()), ""]
+    return "\n".join([*lines, _HELP_FOOTER])
+
+
+def _unknown(name: str) -> int:
+    from difflib import get_close_matches  # noqa: PLC0415
+
+    known = [*NODE_COMMANDS, *(name for commands in CLIENT_COMMANDS.values() for name in commands)]
+    near = get_close_matches(name, known, n=1)
+    hint = f"did you mean `ayder {near[0]}`?" if near else "`ayder --help` lists all commands"
+    print(f"ayder: unknown command {name!r}; {hint}", file=sys.stderr)
+    return 2

@@ -1,0 +1,1 @@
+"""Formats records and progress for the terminal."""

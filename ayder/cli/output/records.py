@@ -1,0 +1,78 @@
+"""Formats records for output: as bare values, as the API's JSON messages, or with a ``--format`` template."""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64encode
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ayder.cli.parsing.values import rfc3339
+from ayder.client import Record
+
+__all__ = ["PLACEHOLDERS", "as_message", "formatter", "values_in_lines"]
+
+PLACEHOLDERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
+_PARTS: Final = re.compile(r"%(.)|\\(.)|([^%\\]+)|(.)", re.DOTALL)
+_ESCAPES: Final = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}
+_FIELDS: Final[dict[str, Callable[[Record], bytes]]] = {
+    "v": lambda record: record.value,
+    "k": lambda record: record.key,
+    "p": lambda record: b"%d" % record.partition,
+    "o": lambda record: b"%d" % record.offset,
+    "t": lambda record: rfc3339(record.timestamp_ms / 1000).encode(),
+    "h": lambda record: _json(dict(record.headers)),
+    "%": lambda record: b"%",
+}
+Printer = Callable[[Sequence[Record]], bytes]
+
+
+def values_in_lines(records: Sequence[Record]) -> bytes:
+    """Return the values, each followed by a line feed."""
+    return b"".join([value for record in records for value in (record.value, b"\n")])
+
+
+def messages(records: Sequence[Record]) -> bytes:
+    """Return the records as JSON lines in the API's message format."""
+    return b"".join([_json(as_message(record)) + b"\n" for record in records])
+
+
+def formatter(output: str, format: str | None) -> Printer:
+    """Return the formatter for ``--output`` and ``--format``. Raise ``ValueError`` for an unknown placeholder."""
+    if format is None:
+        return messages if output == "json" else values_in_lines
+    parts = [_part(*found.groups()) for found in _PARTS.finditer(format)]
+    return lambda records: b"".join([part if isinstance(part, bytes) else part(record) for record in records for part in parts])
+
+
+def _part(letter: str | None, escaped: str | None, text: str | None, alone: str | None) -> bytes | Callable[[Record], bytes]:
+    if letter is not None and letter in _FIELDS:
+        return _FIELDS[letter]
+    if escaped is not None and escaped in _ESCAPES:
+        return _ESCAPES[escaped]
+    if text is None:
+        raise ValueError(
+            f"--format: unknown placeholder {'%' if letter else chr(92)}{letter or escaped or ''}; use {PLACEHOLDERS}"
+        )
+    return text.encode()
+
+
+def as_message(record: Record) -> dict[str, Any]:
+    """Return a record as the API represents it in a JSON page."""
+    message: dict[str, Any] = {"offset": record.offset, "partition": record.partition}
+    message |= _text_or_base64("key", record.key) | {"timestamp_ms": record.timestamp_ms} | _text_or_base64("value", record.value)
+    if record.headers:
+        message["headers"] = dict(record.headers)
+    return message
+
+
+def _text_or_base64(name: str, data: bytes) -> dict[str, str]:
+    try:
+        return {name: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{name}_b64": b64encode(data).decode()}
+
+
+def _json(document: object) -> bytes:
+    return json.dumps(document, ensure_ascii=False, separators=(",", ":")).encode()

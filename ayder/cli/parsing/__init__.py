@@ -1,0 +1,1 @@
+"""Parsers for command-line arguments, query text and input files."""

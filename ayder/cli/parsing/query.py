@@ -1,0 +1,261 @@
+"""Parses one-line queries such as ``orders where n > 3 group by item select sum(n) as total``.
+
+The result contains the body of ``POST /broker/query``. Queries that this grammar cannot express are written in JSON.
+
+    query     TOPIC clause ... · or as in SQL: select ITEM, ... from TOPIC clause ...
+    clause    where CONDITION · group by FIELD, ... · select ITEM, ... · window TIME [in ZONE] [on FIELD [in UNIT]]
+              order by NAME [desc], ... (groups only; NAME may be an aggregate such as sum(FIELD)) · limit NUMBER
+    TIME      10m, 1h, ... · minute, hour · day, week, month (calendar periods in a ZONE such as Europe/Berlin) · all
+    UNIT      for a numeric FIELD: s, ms, us, ns, or ymd for dates such as 20260301
+    CONDITION comparisons combined with and, or, not, ( )
+    ITEM      * · FIELD · count · sum(FIELD), avg, min, max, first, last, distinct, p50, p95, p99 · with "as NAME"
+    compare   = != > >= < <= · in (a, b) · contains · prefix · exists · missing · since TIME · before TIME
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from decimal import Decimal, InvalidOperation
+from typing import Any, Final, NamedTuple
+
+from ayder.cli.parsing.values import duration_ms
+
+__all__ = ["Order", "ParsedQuery", "parse_query"]
+
+_TOKEN: Final = re.compile(
+    r"""\s*(?:(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<sign><=|>=|!=|<>|==|[=<>(),])|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""
+)
+_COMPARE: Final = {
+    "=": "eq", "==": "eq", "!=": "ne", "<>": "ne", ">": "gt", ">=": "ge", "<": "lt", "<=": "le",
+    "contains": "contains", "prefix": "prefix", "since": "since", "before": "before",
+}  # fmt: skip
+_MEASURES: Final = ("count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99")
+_COUNT: Final = {"op": "count"}
+_SPANS: Final = {"minute": "1m", "hour": "1h"}
+_CALENDAR: Final = ("day", "week", "month", "all")
+_CLAUSES: Final = ("where", "group", "select", "window", "order", "limit")
+_END: Final = ""
+_MAX_DEPTH: Final = 100
+"""Maximum nesting of parentheses and ``not``. It is above the node's limit and well below the recursion limit."""
+Order = list[tuple[str, bool]]
+"""A sort order, as pairs of a column name and whether it is descending."""
+
+
+class ParsedQuery(NamedTuple):
+    """A parsed query: the request body, and the clauses that the command line applies itself."""
+
+    body: dict[str, Any]
+    """The request body."""
+    order: Order
+    """The sort order of the groups. The API does not sort them."""
+    limit: int | None
+    """Maximum number of rows or groups to show."""
+
+
+def parse_query(text: str) -> ParsedQuery:
+    """Parse a query. Raise ``ValueError``, saying what was expected, if it is invalid."""
+    parser = _Parser(text.rstrip().removesuffix(";"))
+    return ParsedQuery(parser.query(), parser.order, parser.limit)
+
+
+class _Parser:
+    def __init__(self, text: str) -> None:
+        self._tokens: list[tuple[str, str]] = [
+            (str(found.lastgroup), found[str(found.lastgroup)]) for found in _TOKEN.finditer(text)
+        ]
+        self._at = self._depth = 0
+        self._measures: list[dict[str, str]] = []
+        self._ordering: list[tuple[str | dict[str, str], bool]] = []
+        self.limit: int | None = None
+
+    @property
+    def order(self) -> Order:
+        """The sort order, with aggregates such as ``sum(n)`` resolved to their column names."""
+        called = {(one["op"], one.get("field")): one.get("as", "count") for one in self._measures}
+        return [
+            (one if isinstance(one, str) else called.get((one["op"], one.get("field")), one.get("as", "count")), is_descending)
+            for one, is_descending in self._ordering
+        ]
+
+    # ---- tokens ----
+
+    @property
+    def _word(self) -> str:
+        """The next token in lower case. A string keeps its quotes, so that it never matches a keyword."""
+        return self._tokens[self._at][1].lower() if self._at < len(self._tokens) else _END
+
+    def _take(self, *expected: str) -> str:
+        if expected and self._word not in expected:
+            raise self._syntax_error(" or ".join(repr(one) for one in expected))
+        self._at += 1
+        return self._tokens[self._at - 1][1]
+
+    def _takes(self, word: str) -> bool:
+        if self._word == word:
+            self._at += 1
+            return True
+        return False
+
+    def _syntax_error(self, expected: str) -> ValueError:
+        found = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
+        return ValueError(f"the query {found} where {expected} is expected")
+
+    def _put_the_topic_first(self) -> None:
+        """Rewrite ``select item from orders where …`` as ``orders select item where …``."""
+        words = [text.lower() for _, text in self._tokens]
+        if words[:1] != ["select"]:
+            return
+        if "from" not in words:
+            raise ValueError("the query names no topic; write `select item from orders` or `orders select item`")
+        at = words.index("from")
+        topic = self._tokens[at + 1 : at + 2]
+        self._tokens = topic + self._tokens[:at] + self._tokens[at + 2 :] if topic else []
+
+    def _name(self, what: str) -> str:
+        """Consume a field or topic name. A quoted name may contain spaces or equal a keyword."""
+        if self._word == _END or self._tokens[self._at][0] in ("sign", "bad"):
+            raise self._syntax_error(what)
+        return _unquoted(self._take())
+
+    def _listed(self, element: Callable[[], Any]) -> list[Any]:
+        found = [element()]
+        while self._takes(","):
+            found.append(element())
+        return found
+
+    # ---- grammar ----
+
+    def query(self) -> dict[str, Any]:
+        self._put_the_topic_first()
+        body: dict[str, Any] = {"source": {"topic": self._name("a topic"), "partitions": "all"}}
+        fields: list[str] = []
+        measures = self._measures
+        groups: list[str] = []
+        while self._word != _END:
+            clause = self._take(*_CLAUSES).lower()
+            if clause == "where":
+                body["filter"] = [self._any_of()]
+            elif clause == "group":
+                self._take("by")
+                groups = self._listed(lambda: self._name("a field"))
+            elif clause == "order":
+                self._take("by")
+                self._ordering = self._listed(self._ordered)
+            elif clause == "window":
+                body["window"] = self._window()
+            elif clause == "limit":
+                if not self._word.isdecimal():
+                    raise self._syntax_error("a number of rows")
+                self.limit = int(self._take())
+            elif not self._takes("*"):
+                for item in self._listed(self._item):
+                    (measures if isinstance(item, dict) else fields).append(item)
+        if groups or measures or "window" in body:
+            if fields and not set(fields) <= set(groups):
+                raise ValueError("a query with aggregates can select only fields that are listed in `group by`")
+            # Groups always include a count, but a query without `group by` needs at least one explicit measure.
+            explicit = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
+            body["aggregate"] = {"group_by": groups, "measures": explicit}
+        elif self._ordering:
+            raise ValueError("`order by` can sort only groups, not records; add `group by`")
+        elif fields:
+            body["transform"] = {"left_fields": fields}
+        return body
+
+    def _ordered(self) -> tuple[str | dict[str, str], bool]:
+        is_measure = self._word in _MEASURES and self._tokens[self._at + 1 : self._at + 2] == [("sign", "(")]
+        column = self._item() if is_measure else self._name("a column")
+        is_descending = self._word == "desc"
+        if self._word in ("asc", "desc"):
+            self._take()
+        return column, is_descending
+
+    def _window(self) -> dict[str, Any]:
+        if self._word in _CALENDAR:
+            window: dict[str, Any] = {"type": self._take().lower()}
+        else:
+            size = self._name("a window size (such as 1m, hour, day, week, month or all)")
+            window = {"type": "tumbling", "size_ms": duration_ms(_SPANS.get(size.lower(), size))}
+        if self._takes("in"):
+            window["time_zone"] = self._name("a time zone")
+        if self._takes("on"):
+            window["time_field"] = self._name("a field")
+            if self._takes("in"):
+                window["time_unit"] = self._name("s, ms, us, ns or ymd")
+        return window
+
+    def _item(self) -> str | dict[str, str]:
+        if self._word not in _MEASURES:
+            return self._name("a field or an aggregate such as sum(field)")
+        op = self._take().lower()
+        field = ""
+        if self._takes("("):
+            if op != "count" or not (self._takes("*") or self._word == ")"):
+                field = self._name("a field")
+            self._take(")")
+        elif op != "count":
+            raise self._syntax_error("'('")
+        measure = {"op": op, "field": field, "as": f"{op}_{field}"} if field else dict(_COUNT)
+        return {**measure, "as": self._name("a name")} if self._takes("as") else measure
+
+    def _any_of(self) -> dict[str, Any]:
+        found = [self._all_of()]
+        while self._takes("or"):
+            found.append(self._all_of())
+        return found[0] if len(found) == 1 else {"any": found}
+
+    def _all_of(self) -> dict[str, Any]:
+        found = [self._condition()]
+        while self._takes("and"):
+            found.append(self._condition())
+        return found[0] if len(found) == 1 else {"all": found}
+
+    def _condition(self) -> dict[str, Any]:
+        if self._word not in ("not", "("):
+            return self._comparison()
+        self._depth += 1
+        if self._depth > _MAX_DEPTH:
+            raise ValueError(f"the conditions of the query are nested more than {_MAX_DEPTH} deep")
+        if self._take().lower() == "not":
+            inner = {"not": self._condition()}
+        else:
+            inner = self._any_of()
+            self._take(")")
+        self._depth -= 1
+        return inner
+
+    def _comparison(self) -> dict[str, Any]:
+        field = self._name("a field")
+        if self._word in ("exists", "missing"):
+            return {"field": field, "op": self._take().lower(), "value": True}
+        if self._takes("in"):
+            self._take("(")
+            values = self._listed(self._value)
+            self._take(")")
+            return {"field": field, "op": "in", "value": values}
+        if self._word not in _COMPARE:
+            raise self._syntax_error("= != > >= < <=, in, contains, prefix, exists, missing, since or before")
+        op, value = _COMPARE[self._take().lower()], self._value()
+        if value is None and op in ("eq", "ne"):  # No value compares equal to null, so test for a missing field.
+            return {"field": field, "op": "missing", "value": op == "eq"}
+        return {"field": field, "op": op, "value": value}
+
+    def _value(self) -> Any:
+        """Consume a literal: a number, ``true``, ``false``, ``null``, or a string with or without quotes."""
+        word = self._word
+        if word in ("true", "false", "null"):
+            self._at += 1
+            return {"true": True, "false": False, "null": None}[word]
+        if re.fullmatch(r"-?(0|[1-9]\d*)", word):  # 007 is a string, because JSON numbers have no leading zeros.
+            return int(self._take())
+        if re.fullmatch(r"-?\d*\.\d+(e-?\d+)?|-?\d+e-?\d+", word):
+            try:
+                return Decimal(self._take())
+            except InvalidOperation:
+                raise ValueError(f"the exponent of {word} is too large") from None
+        return self._name("a value")
+
+
+def _unquoted(text: str) -> str:
+    return re.sub(r"\\(.)", r"\1", text[1:-1]) if text[:1] in ("'", '"') else text

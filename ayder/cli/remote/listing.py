@@ -1,0 +1,62 @@
+"""Fetches paginated lists, and prints results as tables, JSON lines or one-line summaries."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, Final
+
+from ayder.cli.output.progress import say
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call
+from ayder.cli.runner import Options
+
+__all__ = ["paginate", "print_json", "print_table", "report_result", "table"]
+
+_PAGE: Final = 1000
+
+
+def paginate(node: Node, path: str, field: str, **query: Any) -> Iterator[Any]:
+    """Yield the items in ``field`` from every page of a list endpoint."""
+    after = None
+    while True:
+        page = node.json(Call("GET", path, {"limit": _PAGE, **query, "after": after}))
+        yield from page[field]
+        after = page.get("next_after")
+        if after is None:
+            return
+
+
+def print_json(documents: Iterable[Any]) -> None:
+    """Print one JSON object per line."""
+    for document in documents:
+        print(json.dumps(document, ensure_ascii=False, separators=(",", ":")))
+
+
+def report_result(options: Options, response: Any, sentence: str) -> None:
+    """Report the result of a change: the response with ``-o json``, otherwise ``sentence`` on standard error."""
+    if options.output == "json":
+        print_json([response])
+    elif not options.quiet:
+        say(sentence)
+
+
+def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
+    """Print a table with aligned columns."""
+    print("\n".join(table(heads, rows)))
+
+
+def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
+    """Return the lines of a table. Numeric columns are right-aligned, and ``None`` is shown as a dash."""
+    texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
+    widths = [max(map(len, column)) for column in zip(heads, *texts, strict=True)]
+    numeric = [
+        bool(column) and all(cell == "-" or cell.lstrip("+-")[:1].isdigit() for cell in column)
+        for column in zip(*texts, strict=True)
+    ]
+    is_right = numeric or [False] * len(heads)
+    return ["  ".join(_aligned(*cell) for cell in zip(row, widths, is_right, strict=True)).rstrip() for row in (heads, *texts)]
+
+
+def _aligned(text: str, width: int, is_right: bool) -> str:
+    return text.rjust(width) if is_right else text.ljust(width)

@@ -1,0 +1,37 @@
+"""Resolves a position in a topic, such as "two hours ago", to an offset in each partition."""
+
+from __future__ import annotations
+
+from ayder.cli.exit_codes import REFUSED, CommandExit
+from ayder.cli.parsing.values import Position
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, path_of
+
+__all__ = ["Offsets", "offsets_at"]
+
+Offsets = dict[int, int]
+"""Maps each partition to an offset."""
+
+
+def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Position) -> Offsets:
+    """Return the offset of the first record at or after ``place`` in each given partition (default: all)."""
+    shown = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
+    bounds = {one["partition"]: (one["log_start_offset"], one["high_watermark"]) for one in shown}
+    absent = set(partitions or ()) - bounds.keys()
+    if absent:
+        raise CommandExit(REFUSED, f"{topic} has no partition {min(absent)}; its partitions are 0 to {len(bounds) - 1}")
+    return {at: _offset(node, topic, place, at, *bounds[at]) for at in (partitions or bounds)}
+
+
+def _offset(node: Node, topic: str, place: Position, partition: int, low: int, high: int) -> int:
+    match place.kind:
+        case "earliest":
+            return low
+        case "latest":
+            return high
+        case "tail":
+            return max(low, high - int(place.value))
+        case "offset":
+            return int(place.value)
+    page = node.json(Call("GET", path_of("broker", "topics", topic, partition, "records"), {"from": place.word, "limit": 1}))
+    return int(page["messages"][0]["offset"]) if page["messages"] else high

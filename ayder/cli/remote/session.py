@@ -1,0 +1,74 @@
+"""Sends a command's requests through the Python client, or prints them as curl commands.
+
+This module applies ``-s``, ``--context``, ``--token-file``, ``--timeout`` and ``--curl``. The client handles redirects,
+failover and retries, and ``cli/runner.py`` maps its exceptions to exit codes.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+from contextlib import ExitStack
+from functools import cached_property
+from typing import Any
+
+from ayder.cli.environment import is_terminal
+from ayder.cli.exit_codes import DONE, CommandExit, UsageError
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.remote.targets import DEV_TOKEN, find_target
+from ayder.cli.remote.waiting import report_retries
+from ayder.cli.requests import Call, as_curl
+from ayder.cli.runner import Options
+from ayder.client import Client, Reply
+
+__all__ = ["Node"]
+
+
+class Node:
+    """The node or cluster that a command talks to."""
+
+    def __init__(self, options: Options) -> None:
+        self.target = find_target(options.server, options.context, options.token_file)
+        self._is_printing = options.curl
+        self._closing: ExitStack = options.closing
+        self._reports_retries = is_terminal() and not options.quiet
+        self._limit = options.timeout
+        try:
+            self._timeout_s = duration_ms(options.timeout) / 1000
+        except ValueError as error:
+            raise UsageError(f"--timeout: {error}") from None
+
+    @cached_property
+    def client(self) -> Client:
+        """The client, created on first use and closed when the command finishes."""
+        try:
+            client = Client(self.target.urls, token=self.target.token, timeout=self._timeout_s)
+        except ValueError as error:
+            raise UsageError(str(error)) from None
+        if self._reports_retries:
+            self._closing.enter_context(report_retries(self._limit))
+        return self._closing.enter_context(client)
+
+    def ask(self, call: Call, timeout_s: float | None = None) -> Reply:
+        """Send a request, retrying until its outcome is known. With ``--curl``, print it and end the command instead."""
+        if self._is_printing:
+            self.print_call(call)
+            raise CommandExit(DONE)
+        key = secrets.token_hex(12) if call.needs_key and "Idempotency-Key" not in call.headers else None
+        return self.client.api(
+            call.method,
+            call.target,
+            call.body or b"",
+            headers=call.headers,
+            idempotency_key=key,
+            repeatable=call.is_repeatable or None,
+            timeout=timeout_s,
+        )
+
+    def json(self, call: Call, timeout_s: float | None = None) -> Any:
+        """Send a request and return the parsed JSON response."""
+        return json.loads(self.ask(call, timeout_s).body)
+
+    def print_call(self, call: Call) -> None:
+        """Print a request as a curl command."""
+        print(as_curl(call, self.target.urls[0], may_use_dev=self.target.token == DEV_TOKEN))

@@ -1,0 +1,128 @@
+"""Chooses a command's node and token: from flags, environment variables or a context, or else the local node.
+
+A context's token is used only with that context's URL, never with ``-s`` or ``AYDER_URL``. The contexts file is readable only
+by its owner and is replaced atomically.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from typing import Any, Final, NamedTuple
+from urllib.parse import urlsplit
+
+from ayder.cli.environment import settings_path, variable
+from ayder.cli.exit_codes import UsageError
+
+__all__ = ["DEFAULT_URL", "DEV_TOKEN", "Context", "Contexts", "Target", "find_target", "read_token", "server_urls"]
+
+DEFAULT_URL: Final = "http://127.0.0.1:1109"
+DEV_TOKEN: Final = "dev"
+"""The token that a node on loopback accepts from local clients when no tokens are configured."""
+_LOOPBACK: Final = ("localhost", "::1")
+
+
+class Target(NamedTuple):
+    """The URLs of one cluster's nodes, in the order in which they are tried, and their token."""
+
+    urls: tuple[str, ...]
+    token: str
+
+
+class Context(NamedTuple):
+    """A saved URL and its token. At most one of ``token`` and ``token_file`` is set."""
+
+    url: str
+    token: str = ""
+    token_file: str = ""
+
+
+class Contexts:
+    """The saved contexts. A missing file counts as empty, and an unreadable one raises ``UsageError``."""
+
+    def __init__(self) -> None:
+        self.path = settings_path("contexts.json")
+        try:
+            with open(self.path, encoding="utf-8") as file:
+                kept: dict[str, Any] = json.load(file)
+            self.current = str(kept["current"])
+            self.all = {str(name): Context(**fields) for name, fields in kept["contexts"].items()}
+        except FileNotFoundError:
+            self.current, self.all = "", {}
+        except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
+            raise UsageError(f"{self.path} cannot be read: {error}") from None
+
+    def named(self, name: str) -> Context:
+        """Return the named context, or raise ``UsageError``."""
+        if name not in self.all:
+            raise UsageError(
+                f"there is no context {name!r}; list contexts with `ayder context ls`, or create one with `ayder context set`"
+            )
+        return self.all[name]
+
+    def save(self) -> None:
+        """Write the contexts file atomically."""
+        os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)
+        fields = {name: {key: value for key, value in one._asdict().items() if value} for name, one in self.all.items()}
+        temporary = f"{self.path}.{os.getpid()}"
+        with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w", encoding="utf-8") as file:
+            json.dump({"current": self.current, "contexts": fields}, file, indent=1)
+            file.write("\n")
+        os.replace(temporary, self.path)
+
+
+def find_target(server: str | None, context_name: str | None, token_file: str | None) -> Target:
+    """Resolve the URLs and token from ``-s``, ``--context``, ``--token-file``, the environment and the contexts file."""
+    token = read_token(token_file) if token_file else ""
+    address = server or ("" if context_name else variable("AYDER_URL"))
+    if not address:
+        contexts = Contexts()
+        name = context_name or contexts.current
+        if name:
+            kept = contexts.named(name)
+            address = kept.url
+            token = token or kept.token or (read_token(kept.token_file) if kept.token_file else "")
+    urls = server_urls(address or DEFAULT_URL)
+    return Target(urls, token or variable("AYDER_TOKEN") or (DEV_TOKEN if all(map(_is_loopback, urls)) else ""))
+
+
+def server_urls(text: str) -> tuple[str, ...]:
+    """Parse ``URL[,URL]``. The scheme defaults to http."""
+    urls = []
+    for part in filter(None, map(str.strip, text.split(","))):
+        url = (part if "://" in part else f"http://{part}").rstrip("/")
+        try:
+            parts = urlsplit(url)
+            wrong = (
+                parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or parts.query or parts.fragment
+            )
+        except ValueError:
+            wrong = True
+        if wrong or parts.username is not None:
+            raise UsageError(
+                f"{part if '@' not in part else 'an address with a user'} is not a valid node URL; expected one like "
+                f"{DEFAULT_URL}"
+            )
+        urls.append(url)
+    if not urls:
+        raise UsageError("no node URL given")
+    return tuple(urls)
+
+
+def read_token(path: str) -> str:
+    """Read a token from a file that contains nothing else."""
+    from ayder.formats.text_encoding import decode_text  # noqa: PLC0415  (most commands read no file)
+
+    try:
+        with open(path, "rb") as file:
+            token = decode_text(file.read(4096)).strip()
+    except (OSError, ValueError) as error:
+        raise UsageError(f"--token-file {path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+    if not token or len(token.split()) != 1 or not token.isprintable():
+        raise UsageError(f"--token-file {path}: expected a single token on one line")
+    return token
+
+
+def _is_loopback(url: str) -> bool:
+    host = urlsplit(url).hostname or ""
+    return host in _LOOPBACK or host.startswith("127.")

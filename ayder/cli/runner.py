@@ -1,0 +1,166 @@
+"""Runs a client command: parses its arguments, calls it, and maps the outcome to an exit code.
+
+A command's module defines either ``add_arguments(parser)`` and ``run(options)``, or ``ACTIONS``, which maps subcommand names
+(the ``ls`` in ``ayder topic ls``) to ``Action`` objects. It sets ``IS_LOCAL`` if it contacts no node. ``run`` returns the
+exit code or raises ``CommandExit``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import re
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+from ayder.cli.exit_codes import DONE, INTERRUPTED, CommandExit, outcome_of
+from ayder.cli.parser import CommandParser
+from ayder.cli.registry import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
+
+__all__ = ["Action", "Options", "flags_of", "run", "value_of"]
+
+Options = argparse.Namespace
+"""A command's parsed arguments, plus ``closing``, an ``ExitStack`` that is closed when the command finishes."""
+_RUN_PROGRAMS: Final = ("work", "kv lock", "kv watch")
+"""Commands that accept a program and its arguments after ``--``. These are stored in ``options.program``."""
+
+
+class Action(NamedTuple):
+    """A subcommand, such as ``ls`` in ``ayder topic ls``."""
+
+    summary: str
+    run: Callable[[Options], int]
+    add_arguments: Callable[[argparse.ArgumentParser], None] = lambda parser: None
+
+
+def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
+    """Wrap a parser as an argparse ``type`` so that the user sees the message of its ``ValueError``."""
+
+    def convert(text: str) -> Any:
+        try:
+            return read(text)
+        except ValueError as error:
+            raise argparse.ArgumentTypeError(str(error)) from None
+
+    return convert
+
+
+def run(name: str, arguments: list[str]) -> int:
+    """Run the command ``name`` with the given arguments and return its exit code."""
+    try:
+        options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), arguments)
+        with ExitStack() as options.closing:
+            code: int = options.run(options)
+        sys.stdout.flush()
+        return code
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except BrokenPipeError:  # Not an error: the reader is done, as in `ayder consume orders | head`.
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        return DONE
+    except Exception as error:
+        end = outcome_of(error)
+        if end is None:
+            raise
+        if end.message:
+            print(f"ayder: {end.message}", file=sys.stderr)
+        return end.code
+
+
+def _parse(name: str, module: ModuleType, arguments: list[str]) -> Options:
+    actions: dict[str, Action] | None = getattr(module, "ACTIONS", None)
+    is_client = not getattr(module, "IS_LOCAL", False)
+    if actions is None:
+        return _parse_flags(name, _only_action(name, module), module.__doc__ or "", arguments, is_client=is_client)
+    arguments = move_flags_after_command(arguments)
+    if not arguments or arguments[0] in ("-h", "--help"):
+        print(_overview(name, actions), file=sys.stdout if arguments else sys.stderr)
+        raise CommandExit(DONE if arguments else 2)
+    arguments = [_resolve_synonym(arguments[0], actions), *arguments[1:]]
+    if arguments[0] not in actions:
+        raise CommandExit(2, f"`ayder {name}` has no subcommand {arguments[0]!r}; choose from {', '.join(actions)}")
+    return _parse_flags(f"{name} {arguments[0]}", actions[arguments[0]], "", arguments[1:], is_client=is_client)
+
+
+def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
+    """Resolve an undocumented synonym, such as ``list``, to the subcommand's name, such as ``ls``."""
+    also = next((name for name in SYNONYMS.get(word, ()) if name in actions), word)
+    return word if word in actions else also
+
+
+def _only_action(name: str, module: ModuleType) -> Action:
+    summary = next(commands[name] for commands in CLIENT_COMMANDS.values() if name in commands)
+    return Action(summary, module.run, module.add_arguments)
+
+
+def flags_of(command: str) -> list[str]:
+    """Return the long flags of a command such as ``consume`` or ``topic ls``."""
+    name, _, action = command.partition(" ")
+    module = import_module(f"ayder.cli.{module_of(name)}")
+    about = module.ACTIONS[action] if action else _only_action(name, module)
+    parser = _parser(command, about, "", is_client=not getattr(module, "IS_LOCAL", False))
+    return sorted(set(re.findall(r"--[\w-]+", parser.format_usage() + parser.format_help())))
+
+
+def _overview(name: str, actions: dict[str, Action]) -> str:
+    lines = [f"usage: ayder {name} {'|'.join(actions)} ...", ""]
+    lines += [f"    {action:<9}{about.summary}" for action, about in actions.items()]
+    return "\n".join([*lines, "", f"Run `ayder {name} {next(iter(actions))} --help` to see the options of a subcommand."])
+
+
+def _parse_flags(command: str, action: Action, document: str, arguments: Sequence[str], *, is_client: bool) -> Options:
+    parser = _parser(command, action, document, is_client=is_client)
+    program: list[str] = []
+    if command in _RUN_PROGRAMS:
+        at = list(arguments).index("--") if "--" in arguments else len(arguments)
+        arguments, program = arguments[:at], list(arguments[at + 1 :])
+        parser.takes_program = True
+        parser.usage = f"{parser.format_usage().removeprefix('usage: ').strip()} -- PROGRAM [ARGUMENT ...]"
+    options = parser.parse_flags(arguments)
+    options.program, options.parser, options.run = program, parser, action.run
+    return options
+
+
+def _parser(command: str, action: Action, document: str, *, is_client: bool) -> CommandParser:
+    parser = CommandParser(
+        prog=f"ayder {command}",
+        description=f"{action.summary[0].upper()}{action.summary[1:]}.",
+        epilog=_examples(document),
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        allow_abbrev=False,  # A new flag could make an abbreviation ambiguous and break scripts.
+    )
+    action.add_arguments(parser)
+    if is_client:
+        _add_common_flags(parser)
+    return parser
+
+
+def _examples(document: str) -> str | None:
+    """Return the "Examples:" section of a module docstring, formatted for ``--help``, or ``None``."""
+    _, found, examples = document.partition("\nExamples:\n")
+    return f"examples:\n{examples.rstrip()}" if found else None
+
+
+def _add_common_flags(parser: argparse.ArgumentParser) -> None:
+    common = parser.add_argument_group("common options")
+    common.add_argument(
+        "-s",
+        "--server",
+        metavar="URL[,URL]",
+        help="URL of a node, or of several nodes of one cluster (default: $AYDER_URL, the current context, or "
+        "http://127.0.0.1:1109)",
+    )
+    common.add_argument("--context", metavar="NAME", help="use the URL and token saved by `ayder context set`")
+    common.add_argument("--token-file", metavar="FILE", help="read the token from this file instead of $AYDER_TOKEN")
+    common.add_argument(
+        "-o", "--output", choices=("text", "json"), default="text", help="json prints one object per line (default: text)"
+    )
+    common.add_argument(
+        "--timeout", metavar="TIME", default="30s", help="how long to keep retrying a request, such as 5m (default: %(default)s)"
+    )
+    common.add_argument("-q", "--quiet", action="store_true", help="do not print progress or a summary")
+    common.add_argument("--curl", action="store_true", help="print the request as a curl command instead of sending it")

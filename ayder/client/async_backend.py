@@ -1,0 +1,150 @@
+"""The async backend, which runs plans under Trio or asyncio."""
+
+from __future__ import annotations
+
+import ssl
+from collections import deque
+from collections.abc import Callable
+from contextlib import nullcontext
+from typing import Generic, TypeVar, assert_never
+
+import anyio
+import anyio.lowlevel
+from anyio.abc import TaskGroup
+
+from ayder.client.async_transport import AsyncTransport
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
+
+__all__ = ["AsyncBackend"]
+
+T = TypeVar("T")
+
+CLEANUP_TIMEOUT_S = 2.0
+"""Maximum time, in seconds, that a cancelled block spends releasing its lock or lease."""
+
+
+class AsyncBackend:
+    """The ``Backend`` of ``AsyncClient``."""
+
+    def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
+        self.http = AsyncTransport(verify)
+
+    async def run(self, plan: Plan[T]) -> T:
+        """Run a plan and return its result."""
+        runner = PlanRunner(plan)
+        while runner.advance():
+            with runner:
+                runner.result = await self._wait_for(runner.effect)
+        return runner.returned
+
+    async def close(self) -> None:
+        """Close the connections, even if the caller has been cancelled."""
+        await self.http.close()
+
+    async def checkpoint(self) -> None:
+        """Let other tasks run."""
+        await anyio.lowlevel.checkpoint()
+
+    def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
+        """Return an async iterator over the items of all pages."""
+        return _AsyncItems(self, items)
+
+    async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
+        """Run a plan in a new task. Tasks are cheap, so it starts at once, whatever ``idle_s`` is."""
+        task = BackgroundTask(self, anyio.create_task_group())
+        await task.start(plan)
+        return task
+
+    def event(self) -> TaskEvent:
+        """Return an event that wakes a plan in another task."""
+        return TaskEvent()
+
+    def lock(self) -> nullcontext[None]:
+        """Return a lock that does nothing, because tasks switch only where a plan waits."""
+        return nullcontext()
+
+    async def _wait_for(self, effect: Effect) -> object:
+        match effect:
+            case Exchange():
+                return await self.http.exchange(effect)
+            case Pause(seconds):
+                await anyio.sleep(seconds)
+            case Wait(TaskEvent() as wakeup, seconds):
+                await wakeup.wait(seconds)
+            case Wait():
+                raise TypeError("the event belongs to a different backend")
+            case _:
+                assert_never(effect)
+        return None
+
+
+class _AsyncItems(Generic[T]):
+    """An async iterator over pages. It is not a generator, so leaving the loop early needs no cleanup."""
+
+    def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
+        self._backend = backend
+        self._items = items
+        self._page: deque[T] = deque()
+
+    def __aiter__(self) -> _AsyncItems[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        while not self._page:
+            page = await self._backend.run(self._items.next_page())
+            if page is None:
+                raise StopAsyncIteration
+            self._page.extend(page)
+        return self._page.popleft()
+
+
+class BackgroundTask:
+    """A task that runs concurrently with an ``async with`` block, and cancels the block if its plan returns ``True``."""
+
+    def __init__(self, backend: AsyncBackend, group: TaskGroup) -> None:
+        self._backend = backend
+        self._group = group
+
+    async def start(self, plan: Plan[bool]) -> None:
+        """Enter the task group and start the plan."""
+        await self._group.__aenter__()
+        self._group.start_soon(self._work, plan)
+
+    async def _work(self, plan: Plan[bool]) -> None:
+        if await self._backend.run(plan):
+            self._group.cancel_scope.cancel()
+
+    async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
+        """Wait for the task, then run ``end``.
+
+        ``error`` is the exception that left the block. Return whether it is this task's own cancellation, which must be
+        suppressed.
+        """
+        cancelled = error if isinstance(error, anyio.get_cancelled_exc_class()) else None
+        try:  # pass only cancellations to the task group, which would wrap any other error in an exception group
+            caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
+        except BaseException as outer:
+            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
+                await self._backend.run(end(outer))
+            raise
+        ours = cancelled is not None and bool(caught)
+        await self._backend.run(end(None if ours else error))
+        return ours
+
+
+class TaskEvent:
+    """An ``Event`` for tasks."""
+
+    def __init__(self) -> None:
+        self._event = anyio.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    async def wait(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
+        event = self._event
+        with anyio.move_on_after(seconds):
+            await event.wait()
+            if self._event is event:  # unless another waiter has already cleared it
+                self._event = anyio.Event()

@@ -1,0 +1,161 @@
+"""The blocking backend, which runs plans in the calling thread."""
+
+from __future__ import annotations
+
+import math
+import os
+import ssl
+import threading
+import time
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import TypeVar, assert_never
+
+from ayder.client.blocking_transport import BlockingTransport
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
+
+__all__ = ["BlockingBackend"]
+
+T = TypeVar("T")
+
+STARTER_CHECK_S = 1.0
+"""Maximum time, in seconds, for which the thread of a ``_ThreadStarter`` outlives its last scheduled start."""
+
+
+class BlockingBackend:
+    """The ``Backend`` of ``Client``."""
+
+    def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
+        self.http = BlockingTransport(verify)
+        self._starter: _ThreadStarter | None = None
+
+    def run(self, plan: Plan[T]) -> T:
+        """Run a plan and return its result."""
+        runner = PlanRunner(plan)
+        while runner.advance():
+            with runner:
+                runner.result = self._wait_for(runner.effect)
+        return runner.returned
+
+    def iterate(self, items: Pages[T]) -> Iterator[T]:
+        """Yield the items of all pages."""
+        while (page := self.run(items.next_page())) is not None:
+            yield from page
+
+    def checkpoint(self) -> None:
+        """Do nothing, because threads are preempted."""
+
+    def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundThread:
+        """Run a plan in a new thread after ``idle_s`` seconds, unless it is joined before then."""
+        thread = BackgroundThread(partial(self.run, plan))
+        if idle_s <= 0:
+            thread.start()
+            return thread
+        starter = self._starter
+        if starter is None or starter.pid != os.getpid():  # threads do not survive a fork
+            starter = self._starter = _ThreadStarter()
+        starter.schedule(thread, idle_s)
+        return thread
+
+    def event(self) -> ThreadEvent:
+        """Return an event that wakes a plan in another thread."""
+        return ThreadEvent()
+
+    def lock(self) -> threading.Lock:
+        """Return a lock for state that several threads change."""
+        return threading.Lock()
+
+    def _wait_for(self, effect: Effect) -> object:
+        match effect:
+            case Exchange():
+                return self.http.exchange(effect)
+            case Pause(seconds):
+                time.sleep(seconds)
+            case Wait(ThreadEvent() as wakeup, seconds):
+                wakeup.wait(seconds)
+            case Wait():
+                raise TypeError("the event belongs to a different backend")
+            case _:
+                assert_never(effect)
+        return None
+
+
+class BackgroundThread:
+    """A thread whose start can be postponed. Joining it before it has started cancels it."""
+
+    def __init__(self, target: Callable[[], object]) -> None:
+        self.starter: _ThreadStarter | None = None
+        self._target = target
+        self._thread: threading.Thread | None = None
+
+    def start(self) -> None:
+        thread = threading.Thread(target=self._target, name="ayder client", daemon=True)
+        thread.start()
+        self._thread = thread
+
+    def join(self, timeout: float | None) -> None:
+        if self.starter is not None:
+            self.starter.cancel(self)
+        if self._thread is not None:
+            self._thread.join(timeout)
+
+
+class _ThreadStarter:
+    """Starts threads after a delay.
+
+    Most jobs finish long before their lease needs to be renewed, and a thread for each would cost more than its requests. The
+    starter's own thread is woken only for an earlier start than it is waiting for, and exits when nothing is scheduled.
+    """
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self._lock = threading.Lock()
+        self._changed = threading.Condition(self._lock)
+        self._start_times: dict[BackgroundThread, float] = {}
+        self._wake_at = math.inf
+        """When the starter's thread wakes next; infinite if there is no such thread."""
+
+    def schedule(self, thread: BackgroundThread, delay_s: float) -> None:
+        thread.starter = self
+        start_at = time.monotonic() + delay_s
+        with self._lock:
+            if self._wake_at == math.inf:
+                threading.Thread(target=self._run, name="ayder client timer", daemon=True).start()
+            self._start_times[thread] = start_at
+            if start_at < self._wake_at:
+                self._wake_at = start_at
+                self._changed.notify()
+
+    def cancel(self, thread: BackgroundThread) -> None:
+        """Remove a thread from the schedule. On return, it has either started or never will."""
+        if self.pid == os.getpid():  # a forked child may have copied the lock in the locked state
+            with self._lock:
+                self._start_times.pop(thread, None)
+
+    def _run(self) -> None:
+        with self._lock:
+            try:
+                while self._start_times:
+                    now = time.monotonic()
+                    for thread in [thread for thread, start_at in self._start_times.items() if start_at <= now]:
+                        del self._start_times[thread]
+                        thread.start()
+                    self._wake_at = min([now + STARTER_CHECK_S, *self._start_times.values()])
+                    self._changed.wait(self._wake_at - now)
+            finally:
+                self._wake_at = math.inf
+
+
+class ThreadEvent:
+    """An ``Event`` for threads."""
+
+    def __init__(self) -> None:
+        self._event = threading.Event()
+
+    def set(self) -> None:
+        self._event.set()
+
+    def wait(self, seconds: float) -> None:
+        """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
+        self._event.wait(seconds)
+        self._event.clear()

@@ -1,0 +1,234 @@
+"""Detect CSV files as spreadsheets export them, and convert each row to a JSON object.
+
+The first row names the fields, and a row that does not match it is rejected. A numeric cell becomes a number, an empty cell
+``null``, and any other cell a string. In a column that contains codes such as ``007`` or ``A12``, integers also remain
+strings; otherwise only some of the codes would equal those from a JSON source. A column that contains only true and false
+becomes boolean.
+
+The file is read twice, first to validate it and infer the column types, so only a few rows are in memory at a time. The
+format is RFC 4180, plus the semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+import sys
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import chain, islice
+from typing import Any, Final
+
+import msgspec
+
+from ayder.formats.csv_numbers import Decimals, number_reader
+from ayder.formats.text_encoding import decode_text
+from ayder.model.work_meter import UNMETERED, WorkMeter
+
+__all__ = ["csv_objects", "delimiter_of"]
+
+_DELIMITERS: Final = "\t|;,"
+"""Candidate delimiters in order of preference. Those that are rarer in ordinary text come first."""
+_BLANKS: Final = " \t\u00a0"
+"""Padding that is stripped from cells."""
+_CELL: Final = "x"
+"""Placeholder for a quoted cell while delimiters are counted."""
+_QUOTED: Final = re.compile(r'"(?:[^"]++|"")*+"?')
+_SEPARATOR_LINE: Final = re.compile(r"sep=(.)\r?\n", re.IGNORECASE)
+_SAMPLE_CHARACTERS: Final = 1 << 16
+_SAMPLE_LINES: Final = 10
+"""Number of lines sampled to detect the delimiter."""
+_MAX_COLUMNS: Final = 100_000
+_BLOCK_CHARACTERS: Final = 16 << 10
+_MAX_CELL_CHARACTERS: Final = 1 << 20
+"""Maximum cell length, including quotes and leading spaces. The ``csv`` module has a lower limit for a cell's content."""
+_CELLS_AT_ONCE: Final = 1024
+_CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
+_BOOLEANS: Final = {"true": True, "false": False, "": None}
+"""Boolean cells in lower case. Excel writes TRUE and Python writes True."""
+_encode: Final = msgspec.json.Encoder().encode
+
+
+def delimiter_of(lines: Sequence[bytes]) -> str | None:
+    """Return the delimiter that occurs equally often in each of two or more lines, or ``None`` if they do not look like CSV."""
+    if any(len(line) > _SAMPLE_CHARACTERS for line in lines):
+        return None
+    texts = [_QUOTED.sub(_CELL, line.decode("utf-8", "replace")).strip() for line in lines]
+    if len(texts) < 2 or any(text.startswith(("{", "[")) or "\n" in text for text in texts):
+        return None
+    return next((one for one in _DELIMITERS if texts[0].count(one) and len({text.count(one) for text in texts}) == 1), None)
+
+
+def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED) -> Iterator[bytes]:
+    """Return up to ``max_rows`` data rows as JSON objects. ``decimals`` selects the number format.
+
+    Raises ``ValueError``, which describes the problem and its line, before returning the iterator.
+    """
+    text = decode_text(data)
+    meter.allocate(sys.getsizeof(text))
+    given = _SEPARATOR_LINE.match(text)
+    if given is not None:
+        text = text[given.end() :]
+    delimiter = given[1] if given is not None else _delimiter(text)
+    lines_before = 0 if given is None else 1
+    names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    columns = _ColumnTypes(len(names))
+    observed = columns.observe(rows)
+    number = number_reader(observed, names, delimiter, decimals)
+    for _ in observed:  # ``number_reader`` reads no rows when ``decimals`` is given
+        pass
+    readers = list(zip(names, columns.readers(number), strict=True))
+    _, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
+    return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
+
+
+def _delimiter(text: str) -> str:
+    """Detect the header's delimiter. If there are several candidates, prefer one that occurs equally often in every line."""
+    lines = list(islice(filter(str.strip, _QUOTED.sub(_CELL, text[:_SAMPLE_CHARACTERS]).splitlines()), _SAMPLE_LINES))
+    found = [one for one in _DELIMITERS if lines and one in lines[0]]
+    if not found:  # a table of one column, or a title above the table
+        return delimiter_of([line.encode() for line in lines[1:]]) or ","
+    even = [one for one in found if len({line.count(one) for line in lines}) == 1]
+    return max(even or found, key=lines[0].count)
+
+
+class _Rows:
+    """Iterates over the rows that are not blank.
+
+    ``csv.reader`` holds the GIL until it has parsed a whole line, so a long line is passed to it in pieces that end after a
+    delimiter. Inside quotes the reader just continues with the next piece. Outside quotes it returns a partial row.
+    """
+
+    def __init__(self, text: str, delimiter: str, lines_before: int, meter: WorkMeter) -> None:
+        self._meter = meter
+        self._line_shift = lines_before
+        self._is_partial = False
+        self._source = self._blocks(text, delimiter)
+        self._reader = csv.reader(chain.from_iterable(self._source), delimiter=delimiter, skipinitialspace=True, strict=True)
+
+    @property
+    def line(self) -> int:
+        """The number of the line that was read most recently."""
+        return self._reader.line_num + self._line_shift
+
+    def _blocks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
+        boundary = re.compile(rf"\r\n?|\n|({re.escape(delimiter)})(?=[^\r\n])")
+        start = 0
+        while start < len(text):
+            after = start + _BLOCK_CHARACTERS
+            found = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
+            end = min(len(text), after + _MAX_CELL_CHARACTERS) if found is None else found.end()
+            lines = io.StringIO(text[start:end], newline="").readlines()
+            self._meter.spend(len(lines) // 4)
+            if end == len(text) or (found is not None and found[1] is None):
+                yield lines
+            else:
+                yield lines[:-1]
+                self._is_partial = True
+                yield lines[-1:]
+                if found is None:
+                    raise ValueError(f"a cell is longer than {_MAX_CELL_CHARACTERS} characters")
+                self._is_partial = False
+                self._line_shift -= 1
+            start = end
+
+    def __iter__(self) -> Iterator[list[str]]:
+        try:
+            yield from self._rows()
+        finally:
+            self._source.close()  # it refers to ``self``, and that cycle would keep the text in memory
+
+    def _rows(self) -> Iterator[list[str]]:
+        cells = list[str]()
+        for piece in filter(None, self._reader):
+            self._meter.spend(2 + len(piece))
+            cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
+            if len(cells) > _MAX_COLUMNS:
+                raise ValueError(
+                    f"the row has more than {_MAX_COLUMNS} columns; curl -d removes the line feeds, --data-binary "
+                    "@FILE keeps them"
+                )
+            if not self._is_partial:
+                if any(map(str.strip, cells)):
+                    yield cells
+                cells = []
+
+
+def _table(source: _Rows, max_rows: int) -> tuple[list[str], Iterator[tuple[int, list[str]]]]:
+    """Return the column names, and an iterator over the data rows with the number of each row's last line."""
+
+    def checked() -> Iterator[tuple[int, list[str]]]:
+        names = list[str]()
+        try:
+            for row in islice(source, min(max_rows + 1, sys.maxsize)):
+                if names:
+                    _require_matching_row(names, row)
+                    yield source.line, row
+                else:
+                    names = _header(row)
+                    yield source.line, names
+        except (csv.Error, ValueError) as error:
+            raise ValueError(f"line {source.line}: {error}") from None
+
+    rows = checked()
+    return next(rows, (0, []))[1], rows
+
+
+def _header(row: list[str]) -> list[str]:
+    names = [name.strip() for name in row]
+    while not names[-1]:
+        names.pop()
+    if "" in names:
+        raise ValueError(f"column {names.index('') + 1} has no name; the first line must name every column")
+    twice = next((name for name, count in Counter(names).items() if count > 1), None)
+    if twice is not None:
+        raise ValueError(f"two columns are named {twice!r}")
+    return names
+
+
+def _require_matching_row(names: list[str], row: list[str]) -> None:
+    if len(row) >= len(names) and not any(row[len(names) :]):
+        return
+    if len(names) == 1:
+        raise ValueError(
+            f"the row has {len(row)} values, but the first line has only {names[0]!r}; remove any lines above the column names"
+        )
+    raise ValueError(f"the row has {len(row)} values, but the first line names {len(names)} columns")
+
+
+class _ColumnTypes:
+    """Finds the columns that hold only booleans, and those that hold codes."""
+
+    def __init__(self, count: int) -> None:
+        self._is_boolean = [True] * count
+        """An empty column counts as boolean: its cells are ``null`` either way."""
+        self._has_codes = [False] * count
+
+    def observe(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, list[str]]]:
+        """Yield the rows unchanged while recording the types of their cells."""
+        count = len(self._has_codes)
+        while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(count, 1))):
+            for at, column in zip(range(count), zip(*(row for _, row in block), strict=False), strict=False):
+                cells = set(column)
+                self._is_boolean[at] = self._is_boolean[at] and all(cell.lower() in _BOOLEANS for cell in cells)
+                self._has_codes[at] = self._has_codes[at] or any(_CODE.fullmatch(cell) for cell in cells)
+            yield from block
+
+    def readers(self, number: Callable[[str], str | None]) -> list[Callable[[str], Any]]:
+        """Return one function per column that converts a cell to its value."""
+
+        def boolean(cell: str) -> Any:
+            return _BOOLEANS[cell.lower()]
+
+        def plain(cell: str) -> Any:
+            if not cell:
+                return None
+            found = number(cell)
+            return cell if found is None else msgspec.Raw(found.encode())
+
+        def code(cell: str) -> Any:
+            return cell if cell.isdecimal() else plain(cell)
+
+        kinds = zip(self._is_boolean, self._has_codes, strict=True)
+        return [boolean if is_boolean else code if has_codes else plain for is_boolean, has_codes in kinds]

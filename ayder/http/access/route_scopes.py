@@ -1,0 +1,92 @@
+"""Checks the scope that a route requires, and names the narrowest missing scope in the 403.
+
+Most routes name their resource in the path. The others name it in the query or the body, and their handlers check it. A token
+with no scope at all for such a route's action never reaches the handler, but its 403 should still say ``consume:orders`` rather
+than ``consume``. So the request is refused by a stand-in handler that only looks up the name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+import attrs
+import msgspec
+
+from ayder.http.auth import DESCRIBE, Principal
+from ayder.http.messages import Answer, Request
+from ayder.http.parsing.params import Query
+from ayder.http.router import Body, Match
+from ayder.model.errors import AyderError
+
+__all__ = ["authorized", "require_scope", "required_scope"]
+
+_NAMED_IN_BODY: Final = ("consume", "transact")
+"""Actions whose routes name a topic or namespace in the body if they name none in the path."""
+_OPERATIONS: Final = {"produce": "produce", "put": "kv", "delete": "kv", "commit": "consume", "ack": "consume", "nack": "consume"}
+"""The action that each kind of transaction operation requires."""
+
+
+def required_scope(match: Match) -> tuple[str, str | None]:
+    """Return the action and the resource that a matched route requires."""
+    scope = match.route.scope
+    assert scope is not None
+    resource = scope.resource if scope.parameter is None else match.parameters[scope.parameter].decode("utf-8", "replace")
+    return scope.action, resource
+
+
+def require_scope(principal: Principal, match: Match) -> None:
+    """Raise ``AyderError`` (forbidden; unauthorized without a token) unless the principal has the route's scope."""
+    principal.require(*required_scope(match))
+
+
+def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
+    """Return ``match`` if the request has the route's scope. Otherwise raise, or return a match whose handler refuses it.
+
+    A body is read for the sake of the error message only if the token is valid and the body is at most ``max_body_bytes`` long.
+    """
+    principal, scope = request.principal, match.route.scope
+    assert scope is not None
+    if scope.parameter is None and not principal.allows(scope.action) and not principal.is_anonymous:
+        if scope.action == DESCRIBE:
+            raise principal.refusal(DESCRIBE, Query(request.query).text("topic") or None)
+        if scope.action in _NAMED_IN_BODY and int(request.headers.get(b"content-length", b"0")) <= max_body_bytes:
+            return Match(attrs.evolve(match.route, handler=_refuse, body=Body.CONTROL), match.parameters)
+    require_scope(principal, match)
+    return match
+
+
+def _refuse(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Raise ``AyderError`` (forbidden), naming the resource from the body if there is one."""
+    assert isinstance(request.route, Match) and request.route.route.scope is not None
+    try:
+        body = msgspec.json.decode(request.body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        body = None
+    raise _refusal(request.principal, request.route.route.scope.action, body)
+
+
+def _refusal(principal: Principal, action: str, body: Any) -> AyderError:
+    for needed, name in _candidates(action, _first(body)):
+        if isinstance(name, str):
+            return principal.refusal(needed, name)
+    return principal.refusal(action)
+
+
+def _candidates(action: str, body: Any) -> Iterator[tuple[str, Any]]:
+    """Yield each value in a body that may name its first resource, with the action required on that resource."""
+    if action == "transact":
+        operation = _first(_field(body, "operations"))
+        for kind, needed in _OPERATIONS.items():
+            yield needed, _field(_field(operation, kind), "namespace" if needed == "kv" else "topic")
+    else:
+        for part in (body, _field(body, "source"), _field(body, "left")):
+            yield action, _field(part, "topic")
+
+
+def _first(value: Any) -> Any:
+    return value[0] if isinstance(value, list) and value else value
+
+
+def _field(value: Any, name: str) -> Any:
+    return value.get(name) if isinstance(value, dict) else None

@@ -1,0 +1,1 @@
+"""Encodes pages of records, and the durability fields of write responses."""

@@ -1,0 +1,169 @@
+"""Encodes pages that would block the event loop, with the same result as ``pages.py``.
+
+A worker thread is not enough, because a C function holds the GIL until it returns: 8 MiB of control characters become 48 MiB of
+JSON, and even copying that takes longer than a request may block the loop. So records are encoded in small steps, large values
+included, and the body is assembled once, in the thread. Pages are encoded one at a time, which bounds the memory they take.
+"""
+
+from __future__ import annotations
+
+import codecs
+import io
+from base64 import b64encode
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from functools import partial
+from itertools import chain, repeat
+from typing import Final
+
+import msgspec
+
+from ayder.broker.record_reader import Slice
+from ayder.http.encoding.pages import BINARY, NDJSON, binary_parts, open_message_with, open_messages
+from ayder.http.threads import Threads, parse_in_thread
+from ayder.model.runs import KEYS
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["cost_us", "is_slow", "join_messages", "render_in_thread"]
+
+# Encoding each of these amounts takes about 15 ms.
+_MANY_HEADER_BYTES: Final = 128 << 10
+_MANY_RECORD_BYTES: Final = 2 << 20
+_MANY_BINARY_BYTES: Final = 8 << 20
+
+_ESCAPE_BYTES: Final = len(r"\u0000")
+_NOT_CONTROL: Final = b"\b\t\n\f\r" + bytes(range(32, 256))
+"""The bytes that JSON writes as at most two characters."""
+_SAMPLED_SLICES: Final = 8
+_SAMPLED_BYTES: Final = 256
+_STEP_BYTES: Final = 48 << 10
+"""A multiple of 3, so that base64 pads only the last step of a value."""
+_STEP_US: Final = 500
+_encode = msgspec.json.Encoder().encode
+
+
+def cost_us(slices: list[Slice], count: int, body_bytes: int, *, binary: bool = False) -> int:
+    """Estimate the CPU time, in microseconds, of encoding and sending ``count`` records on the event loop."""
+    if binary or not slices:
+        return len(slices) + body_bytes // 1024
+    has_columns = slices[0].cached.run.flags  # keys, headers and timestamps are handled record by record
+    return (count if has_columns else len(slices)) + body_bytes // 256
+
+
+def is_slow(slices: list[Slice], *, b64: bool, binary: bool = False) -> bool:
+    """Return whether encoding these records would block the event loop for too long."""
+    if sum([piece.cached.length for piece in slices]) <= (_MANY_BINARY_BYTES if binary else _MANY_HEADER_BYTES):
+        return False  # the common case, decided without inspecting the runs
+    header_bytes = record_bytes = 0
+    for piece in slices:
+        run = piece.cached.run
+        if piece.last - piece.first == run.count:
+            record_bytes += run.record_bytes
+            header_bytes += run.headers_length
+        else:
+            size = run.bytes_until(piece.last) - run.bytes_until(piece.first)
+            record_bytes += size
+            header_bytes += piece.weight - size if run.headers_length else 0
+    if binary:
+        return header_bytes + record_bytes > _MANY_BINARY_BYTES
+    if header_bytes > _MANY_HEADER_BYTES or record_bytes > _MANY_RECORD_BYTES:
+        return True
+    return not b64 and record_bytes * _ESCAPE_BYTES > _MANY_RECORD_BYTES and _has_many_escapes(slices)
+
+
+def _has_many_escapes(slices: list[Slice]) -> bool:
+    """Return whether over a quarter of the bytes are control characters.
+
+    This uses a sample, because counting all bytes costs as much as encoding them.
+    """
+    control = total = 0
+    for piece in slices[:: len(slices) // _SAMPLED_SLICES + 1]:
+        run = piece.cached.run
+        columns = [run.value_columns(piece.first, piece.last)[1]]
+        if run.flags & KEYS:
+            columns.append(run.blob_columns(KEYS, piece.first, piece.last)[1])
+        for column in columns:
+            stride = len(column) // _SAMPLED_BYTES | 1  # odd, or UTF-16 would show only one byte of each pair
+            control += len(bytes(column[::stride]).translate(None, _NOT_CONTROL)) * stride
+            total += len(column)
+    return control * 4 > total
+
+
+async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
+    """Encode a non-empty page in a worker thread, with the same result as ``page_formats.render``."""
+    if content_type == BINARY:
+        return await parse_in_thread(partial(_join_frames, slices), None, Threads.ENCODING)
+    if content_type == NDJSON:
+        return await join_messages(slices, b"", repeat(b"}\n"), b64=b64)
+    count = sum([piece.last - piece.first for piece in slices])
+    return await join_messages(slices, b'{"messages":[', chain(repeat(b"},", count - 1), [b"}]," + fields]), b64=b64)
+
+
+async def join_messages(slices: list[Slice], start: bytes, endings: Iterable[bytes], *, b64: bool) -> bytes:
+    """Return ``start``, then the JSON of each record without its closing brace, each followed by the next of ``endings``.
+
+    An ending may add fields before it closes the message. ``endings`` is iterated in the worker thread. Put everything that
+    the response needs into ``start`` and the last ending: adding to the result would copy it on the event loop.
+    """
+
+    def encode(meter: WorkMeter) -> bytes:
+        parts, ending = [start], iter(endings)
+        for step in _steps(slices):
+            if step.last - step.first == 1 and step.weight > _STEP_BYTES:
+                parts += _large_message(step, meter, b64=b64)
+                parts.append(next(ending))
+            else:
+                parts += chain.from_iterable(zip(open_messages([step], b64=b64), ending, strict=False))
+                meter.spend(_STEP_US)
+        return b"".join(parts)  # releases the GIL, provided that every part is a bytes object
+
+    return await parse_in_thread(encode, None, Threads.ENCODING)
+
+
+def _steps(slices: list[Slice]) -> Iterator[Slice]:
+    """Split slices into ones of at most ``_STEP_BYTES``, or of a single record."""
+    for piece in slices:
+        first, weight_until = piece.first, piece.cached.run.weight_until
+        while first < piece.last:
+            ends = range(first + 2, piece.last + 1)
+            last = first + 1 + bisect_right(ends, weight_until(first) + _STEP_BYTES, key=weight_until)
+            yield Slice(piece.cached, first, last)
+            first = last
+
+
+def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]:
+    """Encode one large record as a list of JSON fragments, without the closing brace."""
+    value = record.cached.run.value_columns(record.first, record.last)[1]
+    parts = None if b64 else _escaped(value, meter)
+    # The other fields are encoded around a one-byte stand-in. Only headers, which follow the value, can repeat its field name.
+    if parts is None:
+        parts = [b64encode(chunk) for chunk in _chunks(value, meter)]
+        before, field, after = open_message_with(record, b"\xff", b64=b64).partition(b',"value_b64":"')
+        return [before, field, *parts, after.removeprefix(b"/w==")]
+    before, field, after = open_message_with(record, b"x", b64=False).partition(b',"value":"')
+    return [before, field, *parts, after.removeprefix(b"x")]
+
+
+def _escaped(value: memoryview, meter: WorkMeter) -> list[bytes] | None:
+    """Encode a value as fragments of a JSON string, without its quotes. Return ``None`` if the value is not UTF-8."""
+    decoder = codecs.getincrementaldecoder("utf-8")()
+    try:
+        parts = [_encode(decoder.decode(chunk))[1:-1] for chunk in _chunks(value, meter)]
+        decoder.decode(b"", final=True)
+    except UnicodeDecodeError:
+        return None
+    return parts
+
+
+def _join_frames(slices: list[Slice], meter: WorkMeter) -> bytes:
+    parts = binary_parts(slices)
+    body = io.BytesIO(bytes(sum(map(len, parts))))  # ``bytes.join`` would hold the GIL while it copies memoryviews
+    for part in parts:
+        body.writelines(_chunks(memoryview(part), meter))
+    return body.getvalue()
+
+
+def _chunks(data: memoryview, meter: WorkMeter) -> Iterator[memoryview]:
+    for start in range(0, len(data), _STEP_BYTES):
+        yield data[start : start + _STEP_BYTES]
+        meter.spend(_STEP_US)

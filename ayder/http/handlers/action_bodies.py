@@ -1,0 +1,58 @@
+"""Decodes the JSON bodies of transactions and queue requests, which may be as large as a produce request, in a thread."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial, wraps
+from typing import Any, Final
+
+import msgspec
+
+from ayder.http.awaiting import response_of
+from ayder.http.context import Context
+from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.parsing.large_json import decode_in_steps
+from ayder.http.parsing.params import decode_json
+from ayder.http.threads import parse_in_thread
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
+
+MAX_INLINE_BYTES: Final = 256 << 10
+"""Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
+_MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
+"""The same limit for queue requests. It fits 10,000 receipts, so that no ordinary acknowledgement is decoded twice."""
+
+_Decode = Callable[[bytes], Any]
+_Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
+
+
+async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
+    """Decode a large body in a thread. Raise the errors of ``decode_json``, and also payload_too_large and overloaded."""
+
+    def work(meter: WorkMeter) -> Any:
+        def in_steps(text: bytes) -> Any:
+            meter.allocate(len(text))  # the decoded values
+            return decode_in_steps(decode, text, meter, max_operations)
+
+        return decode_json(decode, request.body, in_steps)
+
+    return await parse_in_thread(work, request.reservation)
+
+
+def with_large_bodies(handler: _Handler, decode: _Decode) -> _Handler:
+    """Wrap a queue handler that decodes its body with ``decode``. A large body is first validated and compacted in a thread."""
+
+    async def compact_and_handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Response:
+        request.body = msgspec.json.encode(await decode_in_thread(decode, request))
+        if request.reservation is not None:
+            request.reservation.resize(len(request.body))
+        return await response_of(handler(context, request, parameters))
+
+    @wraps(handler)
+    def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+        if len(request.body) <= _MAX_INLINE_QUEUE_BYTES:
+            return handler(context, request, parameters)
+        return Work(partial(compact_and_handle, context, request, parameters))
+
+    return handle

@@ -1,0 +1,1 @@
+"""Endpoints for health, metrics, backups, cluster membership and the web console."""

@@ -1,0 +1,59 @@
+"""Handler for ``GET /admin/checkup``, which returns the diagnostic data that `ayder doctor` evaluates.
+
+Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+import trio
+
+from ayder import __version__
+from ayder.http.context import Context
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.router import Route, Scope
+from ayder.node.machine import machine_info
+from ayder.raft.peers.handshake import NEWEST_VERSION
+from ayder.raft.peers.network import PeerClocks, PeerStatus
+from ayder.runtime import clocks as system_clocks
+
+__all__ = ["ROUTES"]
+
+_NO_STORE: Final = ((b"cache-control", b"no-store"),)
+
+
+def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /admin/checkup``."""
+
+    async def run() -> Response:
+        config = context.config  # the tokens may have been reloaded since start-up
+        config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
+        machine = await trio.to_thread.run_sync(machine_info, config)
+        members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
+        about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
+        access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
+        return json_response({**about, **machine, **access, "members": members}, headers=_NO_STORE)
+
+    return Work(run)
+
+
+def _member(name: str, peer: PeerStatus) -> dict[str, object]:
+    peer_version = peer.newest_version
+    return {
+        "node_id": name,
+        "connected": peer.connected,
+        "refusal": peer.refusal or None,
+        "older_release": bool(peer_version) and peer_version < NEWEST_VERSION,
+        "clock_ahead_ms": None if peer.clocks is None else _ahead_ms(peer.clocks),
+    }
+
+
+def _ahead_ms(clocks: PeerClocks) -> int:
+    """Return how many milliseconds a peer's wall clock is ahead of this node's, based on the peer's last report."""
+    age_ms = (system_clocks.boot_clock_ns() - clocks.at_ns) // 1_000_000
+    return clocks.wall_ms + age_ms - system_clocks.wall_clock_ms()
+
+
+ROUTES = (Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Get diagnostic data for `ayder doctor`"),)

@@ -1,0 +1,200 @@
+"""Handlers for cluster membership, node status and leadership transfer (Raft thesis, section 3.10).
+
+Membership changes are handled in ``membership.py``.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import msgspec
+import trio
+
+from ayder.config.settings import MemberConfig
+from ayder.http.context import Context
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.entries import NodeId
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.consensus import Role
+from ayder.raft.progress import ProgressState
+
+__all__ = ["ROUTES", "TransferBody", "format_address", "known_nodes", "require_leader"]
+
+_NO_STORE: Final = ((b"cache-control", b"no-store"),)
+
+
+class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /ha/transfer``. Without ``node_id``, the voter with the longest log becomes the leader."""
+
+    node_id: str | msgspec.UnsetType = msgspec.UNSET
+
+
+_decode_transfer = msgspec.json.Decoder(TransferBody).decode
+
+
+# -- describe -----------------------------------------------------------------------------------------------------
+def membership(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /ha/membership``: return this node's current membership, as a node list and as bit masks over it."""
+    consensus = context.broker.driver.consensus
+    names = known_nodes(context)
+    members = consensus.membership
+    state = context.broker.state
+    details = {
+        "epoch": context.broker.membership_epoch,
+        "joint_active": members.is_joint,
+        "voters_old_mask": _mask(names, members.outgoing or members.voters),
+        "voters_new_mask": _mask(names, members.voters),
+        "learners_mask": _mask(names, members.learners),
+        "node_count": len(names),
+        "applied_index": state.applied_index,
+        "state_hash": state.state_hash.hex(),
+        "nodes": [_node_details(context, index, name) for index, name in enumerate(names)],
+    }
+    return json_response({"ok": True, "membership": details}, headers=_NO_STORE)
+
+
+def known_nodes(context: Context) -> list[NodeId]:
+    """Return the ids of all nodes: first the configured ones, whose order never changes, then those added later."""
+    configured = [member.id for member in context.config.cluster.nodes]
+    return configured + [name for name in context.broker.driver.consensus.membership.members if name not in configured]
+
+
+def _mask(names: list[NodeId], chosen: tuple[NodeId, ...]) -> int:
+    return sum(1 << index for index, name in enumerate(names) if name in chosen)
+
+
+def _node_details(context: Context, index: int, name: NodeId) -> dict[str, object]:
+    consensus, http = context.broker.driver.consensus, context.config.http
+    member = context.config.cluster.member(name)
+    added = next((one for one in consensus.membership.addresses if one.node_id == name), None)
+    if member is None and added is not None:
+        where = {
+            "advertise_addr": added.advertise_addr,
+            "http_addr": added.http_url.partition("://")[2],
+            "http_url": added.http_url,
+            "priority": added.priority,
+        }
+    elif member is None:
+        own = format_address(http.host, http.port)
+        scheme = "https" if http.tls_certificate else "http"
+        where = {"advertise_addr": None, "http_addr": own, "http_url": f"{scheme}://{own}", "priority": 10}
+    else:
+        where = _configured_addresses(member)
+    return {
+        "index": index,
+        "node_id": name,
+        **where,
+        "is_voter": consensus.membership.is_voter(name),
+        "is_learner": name in consensus.membership.learners,
+        "is_leader": name == consensus.leader_id,
+    }
+
+
+def _configured_addresses(member: MemberConfig) -> dict[str, object]:
+    return {
+        "advertise_addr": format_address(member.host, member.raft_port),
+        "http_addr": format_address(*member.client_address),
+        "http_url": member.client_url,
+        "priority": member.priority,
+    }
+
+
+def format_address(host: str, port: int) -> str:
+    return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
+    require_leader(context)
+    consensus = context.broker.driver.consensus
+    statuses = [
+        {**_node_summary(context, index, name), **_replication_status(context, name)}
+        for index, name in enumerate(known_nodes(context))
+    ]
+    return json_response({"ok": True, "leader": consensus.node_id, "nodes": statuses}, headers=_NO_STORE)
+
+
+def _node_summary(context: Context, index: int, name: NodeId) -> dict[str, object]:
+    details = _node_details(context, index, name)
+    roles = {"leader": details["is_leader"], "voter": details["is_voter"], "learner": details["is_learner"]}
+    return {
+        "node_id": name,
+        "http_url": details["http_url"],
+        "role": next((role for role, holds in roles.items() if holds), "none"),
+    }
+
+
+def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
+    """Return whether the leader can reach a node, and by how many log entries the node lags."""
+    consensus = context.broker.driver.consensus
+    if name == consensus.node_id:
+        return {"state": "ready", "lag_entries": 0, "reason": None}
+    peer = context.node.peer_status().get(name)
+    progress = None if consensus.leadership is None else consensus.leadership.progress.get(name)
+    lag = None  # after an election, the lag is unknown until the node has responded
+    if progress and progress.match_index:
+        lag = consensus.last_index - progress.match_index
+    needs_snapshot = progress is not None and progress.state is ProgressState.SNAPSHOT
+    if peer is None or not peer.connected or _is_silent(context, name):
+        state = "unreachable"
+    elif progress and progress.damaged:
+        state = "repairing"
+    else:
+        state = "behind" if needs_snapshot or (lag or 0) > consensus.limits.catch_up_entries else "ready"
+    return {"state": state, "lag_entries": lag, "reason": (peer.refusal or None) if peer else None}
+
+
+def _is_silent(context: Context, name: NodeId) -> bool:
+    """Return whether a node has not responded to the leader for two election timeouts.
+
+    The connection state is not enough, because a hung node keeps its connection open.
+    """
+    lead, raft = context.broker.driver.consensus.leadership, context.config.raft
+    if lead is None or name not in lead.progress:
+        return False
+    return (lead.now - lead.progress[name].last_contact) * raft.tick_ms > 2 * raft.election_timeout_ms
+
+
+def require_leader(context: Context) -> None:
+    """Raise ``AyderError`` (not_leader, no_quorum) unless this node is the leader and has applied its log."""
+    broker = context.broker
+    if broker.driver.consensus.role is not Role.LEADER or not broker.driver.ready:
+        raise broker.not_ready()
+
+
+# -- leadership ---------------------------------------------------------------------------------------------------
+def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /ha/transfer``. The response is sent once the new leader is known."""
+    body: TransferBody = decode_json(_decode_transfer, request.body or b"{}")
+    consensus = context.broker.driver.consensus
+    require_leader(context)
+    requested = None if body.node_id is msgspec.UNSET else body.node_id
+    if requested is not None and requested not in consensus.voters:
+        raise invalid("node_id", f"must be one of the voters: {', '.join(consensus.voters)}")
+    return Work(partial(_transfer, context, requested))
+
+
+async def _transfer(context: Context, requested: NodeId | None) -> Response:
+    driver, consensus = context.broker.driver, context.broker.driver.consensus
+    if requested != consensus.node_id:
+        term = consensus.current_term
+        target = consensus.transfer_leadership(requested)
+        driver.advance()
+        with trio.move_on_after(3 * context.config.raft.election_timeout_ms / 1000):
+            while consensus.transfer_to == target or consensus.leader_id is None:
+                await driver.wait_moved()
+        if consensus.current_term == term or consensus.leader_id is None:
+            raise AyderError(
+                ErrorCode.COMMIT_TIMEOUT, f"{target} did not become the leader in time; the transfer may still complete"
+            )
+    return json_response({"ok": True, "node_id": consensus.leader_id, "term": consensus.current_term})
+
+
+ROUTES = (
+    Route("GET", "/ha/membership", membership, Scope("admin"), summary="Get the cluster membership"),
+    Route("GET", "/ha/nodes", nodes, Scope("admin"), summary="Get the reachability and replication lag of each node"),
+    Route("POST", "/ha/transfer", transfer, Scope("admin"), summary="Transfer leadership to another node"),
+)

@@ -1,0 +1,96 @@
+"""Handlers for the web console: the static files of a page that uses the public API.
+
+All files are read once, at import, so a request path never reaches the file system. The files need no authentication; the
+page asks for a token and sends it with its own requests. The content security policy allows only same-origin scripts, styles
+and requests, and forbids converting text to markup (Trusted Types), so the content of a record is never executed.
+
+References: RFC 9110 sections 8.8.3 and 13.1.2; Content Security Policy Level 3.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from ayder.http.context import Context
+from ayder.http.messages import Answer, Headers, Request, Response
+from ayder.http.router import Route
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["FILES", "ROUTES", "browser_redirect"]
+
+_FOLDER: Final = Path(__file__).parents[2] / "console"
+_TYPES: Final = {
+    ".css": b"text/css; charset=utf-8",
+    ".html": b"text/html; charset=utf-8",
+    ".js": b"text/javascript; charset=utf-8",
+    ".svg": b"image/svg+xml",
+}
+_POLICY: Final = (
+    b"default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; base-uri 'none'; "
+    b"form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'"
+)
+_PAGE: Final = "index.html"
+
+
+@attrs.frozen(slots=True)
+class _File:
+    body: bytes
+    content_type: bytes
+    headers: Headers
+    etag: bytes
+
+
+def _read(path: Path) -> _File:
+    body = path.read_bytes()
+    etag = b'"%b"' % hashlib.sha256(body).hexdigest()[:32].encode()
+    headers = (
+        (b"etag", etag),
+        (b"cache-control", b"no-cache"),  # cache, but revalidate on each use, so that upgrades show immediately
+        (b"content-security-policy", _POLICY),
+        (b"x-content-type-options", b"nosniff"),
+        (b"referrer-policy", b"no-referrer"),
+    )
+    return _File(body, _TYPES[path.suffix], headers, etag)
+
+
+FILES: Final = {path.name: _read(path) for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
+"""The console's files, by name."""
+
+
+def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /console/``. Redirect a path without the trailing slash, which would break the page's relative links."""
+    if not request.path.endswith(b"/"):
+        return Response(308, headers=((b"location", b"console/"),), content_type=b"")
+    return _file_response(FILES[_PAGE], request)
+
+
+def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /console/{file}``."""
+    file = FILES.get(parameters[0].decode("latin-1"))
+    if file is None:
+        raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "the console has no such file")
+    return _file_response(file, request)
+
+
+def _file_response(file: _File, request: Request) -> Response:
+    held = [tag.strip().removeprefix(b"W/") for tag in request.headers.get(b"if-none-match", b"").split(b",")]
+    if file.etag in held or b"*" in held:
+        return Response(304, headers=file.headers, content_type=b"")
+    return Response(200, file.body, file.content_type, file.headers)
+
+
+def browser_redirect(request: Request) -> Response | None:
+    """Return a redirect to the console if a browser requests ``/``, or ``None`` for any other request."""
+    if request.path != b"/" or request.method not in ("GET", "HEAD") or b"text/html" not in request.headers.get(b"accept", b""):
+        return None
+    return Response(302, headers=((b"location", b"console/"), (b"vary", b"accept")), content_type=b"")
+
+
+ROUTES = (
+    Route("GET", "/console", console_page, None, summary="Open the web console"),
+    Route("GET", "/console/{file}", console_file, None, summary="Get a static file of the web console"),
+)

@@ -1,0 +1,385 @@
+"""Handlers for operators: health, readiness, metrics, disk usage, snapshots and backups.
+
+``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` are legacy endpoints that all run the same garbage
+collection (``broker/log_cleaner.py``): sealed segments with no retained records are deleted, and those with few are
+rewritten. ``max_age_ms`` (log time since a segment's newest entry) and ``max_bytes`` (total size of all segments) are only
+targets. No retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep
+less data, lower the retention limits first.
+
+Invariants: ``last_synced_batch_id`` never decreases, even across a restart. Metrics are rendered for one scrape at a time,
+off the event loop.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+import trio
+
+from ayder.broker.queues.stats import sample as sample_queues
+from ayder.broker.state.topics import Topic
+from ayder.http.context import Context, require_ready
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import decode_json
+from ayder.http.router import Route, Scope
+from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
+from ayder.node.traffic_history import INTERVAL_S
+from ayder.raft.consensus import Consensus, Role
+from ayder.raft.snapshot_stream import TransferCounts
+from ayder.runtime.clocks import wall_clock_ms
+
+__all__ = ["ROUTES", "CollectBody"]
+
+INT64_MAX: Final = (1 << 63) - 1
+_ROLES: Final = {Role.LEADER: 0, Role.FOLLOWER: 1, Role.CANDIDATE: 2}
+_LEARNER: Final = 3
+"""Values of the gauge ``ayder_raft_role``."""
+_INITIALIZING, _READY, _DEGRADED = 0, 1, 3
+"""Values of the gauge ``ramforge_ha_state``."""
+_ITEMS_PER_SLICE: Final = 2000
+"""Number of topics that a scrape processes between two Trio checkpoints."""
+_HEALTHY: Final = b'{"ok":1}'
+_NO_STORE: Final = ((b"cache-control", b"no-store"),)
+
+
+class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /admin/sealed/gc``. A field that is 0 or omitted sets no target."""
+
+    max_age_ms: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
+    max_bytes: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
+
+
+_decode_collect = msgspec.json.Decoder(CollectBody).decode
+
+
+# -- health -------------------------------------------------------------------------------------------------------
+def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /health``, which succeeds as long as the event loop is running."""
+    return Response(200, _HEALTHY)
+
+
+def ready(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /ready``: return 200 if the node can serve requests, or else 503 with the reasons.
+
+    A full disk is only a warning, because reads still work.
+    """
+    reasons = context.node.starting_reasons
+    consensus = context.broker.driver.consensus
+    body = {
+        "ready": not reasons,
+        "reasons": reasons,
+        "warnings": context.node.warnings,
+        "role": consensus.role.value,
+        "leader": consensus.leader_id,
+        "term": consensus.current_term,
+        "commit_index": consensus.commit_index,
+        "applied_index": context.broker.applied_index,
+    }
+    if not reasons:
+        return json_response(body, headers=_NO_STORE)
+    retry_after = (b"retry-after", b"%d" % context.config.http.retry_after_s)
+    return json_response(body, status=503, headers=(*_NO_STORE, retry_after))
+
+
+# -- metrics ------------------------------------------------------------------------------------------------------
+_scraping = trio.CapacityLimiter(1)
+
+
+def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /metrics``."""
+
+    async def run() -> Response:
+        async with _scraping:
+            sample = await _sample(context)
+            text = await trio.to_thread.run_sync(context.metrics.render, sample)
+        return Response(200, text, CONTENT_TYPE, _NO_STORE)
+
+    return Work(run)
+
+
+def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /metrics_ha``: return the cluster metrics, under both their current and their legacy names."""
+    consensus = context.broker.driver.consensus
+    lead = consensus.leadership
+    gauges = {
+        "ramforge_ha_role": _role(consensus),
+        "ramforge_ha_state": _state(context),
+        "ramforge_ha_term": consensus.current_term,
+        "ramforge_ha_epoch": context.broker.membership_epoch,
+        "ramforge_ha_joint_active": int(consensus.membership.is_joint),
+        "ramforge_ha_fresh_quorum": int(consensus.leader_id is not None if lead is None else lead.has_contact()),
+        **_raft_gauges(context),
+    }
+    return Response(200, context.metrics.render_gauges(gauges, _peers(context)), CONTENT_TYPE, _NO_STORE)
+
+
+def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /metrics/history``: return this node's traffic over the last hour, in ten-second intervals."""
+    now_ms = wall_clock_ms()
+    figures = context.node.traffic_history.columns(trio.current_time(), now_ms)
+    body = {"ok": True, "now_ms": now_ms, "interval_ms": round(INTERVAL_S * 1000), "figures": figures}
+    return json_response(body, headers=_NO_STORE)
+
+
+def _role(consensus: Consensus) -> int:
+    return _LEARNER if consensus.node_id in consensus.membership.learners else _ROLES[consensus.role]
+
+
+def _state(context: Context) -> int:
+    """Return the value of ``ramforge_ha_state``.
+
+    The node is initializing while there is no leader, or while it is the leader and has not yet applied its log.
+    """
+    driver = context.broker.driver
+    if not context.node.starting_reasons:
+        return _DEGRADED if driver.refuse_until_ns else _READY
+    leads = driver.consensus.role is Role.LEADER
+    return _INITIALIZING if driver.consensus.leader_id is None or (leads and not driver.ready) else _DEGRADED
+
+
+def _peers(context: Context) -> dict[str, PeerSample]:
+    """Return the connection and replication metrics of each peer."""
+    consensus = context.broker.driver.consensus
+    progress = {} if consensus.leadership is None else consensus.leadership.progress
+    sampled = {}
+    for name, status in context.node.peer_status().items():
+        match = progress[name].match_index if name in progress else None
+        sampled[name] = PeerSample(
+            status.connected,
+            status.queued_bytes,
+            status.counters.sent_bytes,
+            status.counters.received_bytes,
+            match,
+            None if match is None else consensus.last_index - match,
+        )
+    return sampled
+
+
+def _raft_gauges(context: Context) -> dict[str, float]:
+    consensus = context.broker.driver.consensus
+    return {
+        "ayder_raft_role": _role(consensus),
+        "ayder_raft_term": consensus.current_term,
+        "ayder_raft_commit_index": consensus.commit_index,
+        "ayder_raft_applied_index": context.broker.applied_index,
+        "ayder_raft_voters": len(consensus.voters),
+        "ayder_raft_learners": len(consensus.membership.learners),
+        "ayder_raft_joint": int(consensus.membership.is_joint),
+        "ayder_raft_damaged": int(consensus.damaged),
+    }
+
+
+def _snapshot_gauges(context: Context) -> dict[str, float]:
+    streams = context.broker.driver.snapshots
+    return {
+        "ayder_raft_snapshots_installing": int(streams is not None and streams.receiver.installing),
+        "ayder_raft_snapshots_pinned_index": 0 if streams is None else streams.sender.pinned_index or 0,
+    }
+
+
+def _snapshot_counters(context: Context) -> dict[str, float]:
+    streams = context.broker.driver.snapshots
+    counts = TransferCounts() if streams is None else streams.counts
+    return {
+        "ayder_raft_snapshots_pinned": counts.pinned,
+        "ayder_raft_snapshots_installed": counts.installed,
+        "ayder_raft_snapshots_failed": counts.failed,
+        "ayder_raft_snapshots_sent_bytes": counts.sent_bytes,
+        "ayder_raft_snapshots_received_bytes": counts.received_bytes,
+    }
+
+
+async def _sample(context: Context) -> Sample:
+    """Collect the metrics for one scrape. Other tasks run between slices of topics and groups, so it is not atomic."""
+    broker = context.broker
+    segments = broker.store.segments()
+    catalogue, groups = broker.state.catalogue, broker.state.groups
+    sample = Sample()
+    sample.gauges = {
+        **_raft_gauges(context),
+        **_snapshot_gauges(context),
+        "ayder_ready": int(not context.node.starting_reasons),
+        "ayder_tick_lateness_seconds": broker.driver.tick_lateness_s,
+        "ayder_aof_files_total": len(segments),
+        "ayder_aof_generation": segments[-1].segment_id if segments else 0,
+        "ayder_log_segments": len(segments),
+        "ayder_log_bytes": sum(segment.size_bytes for segment in segments),
+        "ayder_log_first_index": broker.store.first_index,
+        "ayder_log_last_index": broker.store.last_index,
+        "ayder_log_collectable_index": context.cleaner.collectable_index,
+        "ayder_tail_cache_bytes": broker.tail.size_bytes,
+        "ayder_topics": len(catalogue.by_name),
+        "ayder_consumer_groups": len(groups.committed),
+    }
+    sample.peers = _peers(context)
+    sample.gauges["ayder_rocket_memory_bytes"] = context.rocket.memory.used_bytes
+    sample.gauges["ayder_rocket_memory_limit_bytes"] = context.rocket.memory.limit_bytes
+    sample.counters["ayder_cold_reads"] = context.fetcher.cold_reads
+    sample.counters["ayder_rocket_refused"] = context.rocket.memory.refused
+    sample.counters["ayder_rocket_epochs"] = context.rocket.epochs
+    sample.counters["ayder_stream_steps"] = context.streams.steps
+    sample.counters["ayder_stream_records"] = context.streams.records
+    sample.counters |= _snapshot_counters(context)
+    scrubber = context.cleaner.scrubber
+    sample.gauges["ayder_scrub_last_pass_seconds"] = scrubber.last_pass_ms / 1000
+    sample.gauges["ayder_scrub_damaged_files"] = len(scrubber.damages)
+    sample.counters |= {"ayder_scrub_bytes": scrubber.bytes_read, "ayder_scrub_damages": scrubber.damages_found}
+    sample.gauges["ayder_kv_watchers"] = context.watchers.subscribers
+    sample.counters["ayder_schema_mismatches"] = context.schema_check.mismatches
+    sample.counters["ayder_kv_changes_sent"] = context.watchers.changes_sent
+    context.metrics.forget_topics(catalogue.by_id)
+    sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
+    await _add_lag(context, sample)
+    for names, status in (await sample_queues(context.broker, MAX_LABELS)).items():
+        oldest_s = (status.oldest_ms or 0) / 1000
+        sample.queues[names] = QueueSample(status.ready, status.in_flight, status.delayed, status.dead, status.removed, oldest_s)
+    return context.metrics.sample(sample)
+
+
+async def _add_traffic(context: Context, sample: Sample) -> int:
+    """Add each topic's traffic to ``sample`` and return the total number of partitions."""
+    partitions, rest = 0, TopicTraffic()
+    for at, topic in enumerate(list(context.broker.state.catalogue.by_id.values()), 1):
+        partitions += len(topic.partitions)
+        if len(sample.topics) < MAX_LABELS and topic.name != OTHER:
+            sample.topics[topic.name] = _traffic(context, topic)
+        else:
+            rest += _traffic(context, topic)
+        if at % _ITEMS_PER_SLICE == 0:
+            await trio.lowlevel.checkpoint()
+    if rest != TopicTraffic():
+        sample.topics[OTHER] = rest
+    return partitions
+
+
+def _traffic(context: Context, topic: Topic) -> TopicTraffic:
+    broker, topic_id = context.broker, topic.topic_id
+    records_out, bytes_out = context.metrics.out_of(topic_id)
+    return TopicTraffic(broker.records_in.get(topic_id, 0), broker.bytes_in.get(topic_id, 0), records_out, bytes_out)
+
+
+async def _add_lag(context: Context, sample: Sample) -> None:
+    """Add each group's lag per topic to ``sample``. Series beyond ``MAX_LABELS`` are summed under ``_other``."""
+    sample.group_lag, others = await context.group_lag.sample(MAX_LABELS)
+    if others is not None:
+        sample.group_lag[OTHER, OTHER] = others + sample.group_lag.get((OTHER, OTHER), 0)
+
+
+# -- the log on disk ----------------------------------------------------------------------------------------------
+def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /admin/sealed/status``. Writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
+    consensus = context.broker.driver.consensus
+    segments = context.broker.store.segments()
+    body = {
+        "ok": True,
+        "last_synced_batch_id": consensus.persisted_index,
+        "commit_index": consensus.commit_index,
+        "applied_index": context.broker.applied_index,
+        "first_index": context.broker.store.first_index,
+        "segments": len(segments),
+        "sealed_segments": sum(segment.sealed for segment in segments),
+        "sealed_bytes": _size_bytes(context),
+    }
+    return json_response(body, headers=_NO_STORE)
+
+
+def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/sealed/gc``."""
+    body: CollectBody = decode_json(_decode_collect, request.body or b"{}")
+
+    async def run() -> Response:
+        freed = await context.cleaner.reclaim()
+        size = _size_bytes(context)
+        met = _targets_met(context, body, size)
+        return json_response({"ok": True, "sealed_bytes_after": size, "freed_bytes": freed, "targets_met": met})
+
+    return Work(run)
+
+
+def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
+    if body.max_bytes and size_bytes > body.max_bytes:
+        return False
+    if not body.max_age_ms:
+        return True
+    horizon_ms = context.broker.state.log_time_ms - body.max_age_ms
+    return all(segment.last_time_ms >= horizon_ms for segment in context.broker.store.segments() if segment.sealed)
+
+
+def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/compact``. The response is sent after the collection finishes, so ``async`` is false."""
+
+    async def run() -> Response:
+        freed = await context.cleaner.reclaim()
+        return json_response({"ok": True, "result": "compaction_started", "async": False, "freed_bytes": freed})
+
+    return Work(run)
+
+
+def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
+
+    async def run() -> Response:
+        freed = await context.cleaner.reclaim()
+        return json_response({"ok": True, "released": 1, "freed_bytes": freed})
+
+    return Work(run)
+
+
+def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
+    require_ready(context)
+    return json_response({"ok": True, "counted_ms": context.node.confirm_clock()}, headers=_NO_STORE)
+
+
+def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/snapshot``: write the applied state to sealed segments, a checkpoint and a KV store export."""
+
+    async def run() -> Response:
+        taken = await context.backups.snapshot()
+        body = {
+            "ok": True, "index": taken.index, "bytes": taken.size_bytes, "ms": taken.milliseconds, "kv_index": taken.kv_index
+        }  # fmt: skip
+        return json_response(body, headers=_NO_STORE)
+
+    return Work(run)
+
+
+def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /admin/backup``: take a snapshot and stream it as a tar file. An interrupted one has no end marker."""
+
+    async def run() -> Response:
+        context.backups.require_idle()
+        taken = await context.backups.snapshot()
+        context.backups.require_idle()  # another backup may have begun during the snapshot
+        named = b'attachment; filename="ayder-%d.tar"' % taken.index
+        headers = (*_NO_STORE, (b"content-disposition", named), (b"x-accel-buffering", b"no"))
+        return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)
+
+    return Work(run)
+
+
+def _size_bytes(context: Context) -> int:
+    return sum(segment.size_bytes for segment in context.broker.store.segments())
+
+
+ROUTES = (
+    Route("GET", "/health", health, None, summary="Check that the process is alive"),
+    Route("GET", "/ready", ready, None, summary="Check that the node is ready to serve requests"),
+    Route("GET", "/metrics", metrics, None, summary="Get Prometheus metrics"),
+    Route("GET", "/metrics_ha", metrics_ha, None, summary="Get the cluster's Prometheus metrics"),
+    Route("GET", "/metrics/history", metrics_history, None, summary="Get rates and latencies for the last hour"),
+    Route("GET", "/admin/sealed/status", sealed_status, Scope("admin"), summary="Get the log's size and sync status"),
+    Route("POST", "/admin/sealed/gc", sealed_gc, Scope("admin"), summary="Reclaim disk space"),
+    Route("POST", "/admin/sealed/release", sealed_release, Scope("admin"), summary="Reclaim disk space (legacy name)"),
+    Route(
+        "POST",
+        "/admin/clock/confirm",
+        confirm_clock,
+        Scope("admin"),
+        summary="Confirm the wall clock and count downtime as elapsed",
+    ),
+    Route("POST", "/admin/snapshot", take_snapshot, Scope("admin"), summary="Write a snapshot of all state to disk"),
+    Route("GET", "/admin/backup", backup, Scope("admin"), summary="Download a consistent backup"),
+    Route("POST", "/admin/compact", compact, Scope("admin"), summary="Reclaim disk space (legacy name)"),
+)

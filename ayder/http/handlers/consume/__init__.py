@@ -1,0 +1,1 @@
+"""Endpoints that read records and manage consumer groups."""

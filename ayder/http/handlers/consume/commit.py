@@ -1,0 +1,324 @@
+"""Handler for consumer group offset commits.
+
+``offset`` is the last record processed and ``next_offset`` is the first one not yet processed. A ``cursor`` holds a next
+offset for every partition of a topic. All commits in a request form one log command and are applied atomically. A commit to a
+partition that does not exist, or beyond the end of one, is rejected. As an exception, an ``offset`` equal to the high
+watermark marks all records as processed, because some clients commit the offset that they will read next.
+
+Offsets in a rocket topic are kept in memory, like its records, and are only valid within one epoch. Such a commit returns
+immediately with ``durable`` set to false. One request cannot mix rocket and sealed topics.
+
+Invariants: -1 is never stored. ``offset`` -1 (``next_offset`` 0) deletes the committed offset, and only with ``reset``.
+Groups are compared by name, not by a hash. See guarantees G-1 to G-4.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+
+from ayder.broker.idle_groups import obsolete_groups, removal
+from ayder.broker.rocket import RocketPartition, require_epoch
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.groups import AT_START
+from ayder.broker.state.machine import Committed
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.http.auth import Principal
+from ayder.http.awaiting import response_of
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import Context, require_ready, topic_cursors
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.http.threads import run_first_steps, run_steps
+from ayder.model.commands import GROUPS_LEVEL, CommitOffset, CommitOffsets
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import NO_PARTITION, check_name, partition_of
+
+__all__ = [
+    "ROUTES",
+    "CommitBody",
+    "cursor_commits",
+    "enable_start_commits",
+    "group_evictions",
+    "last_processed",
+    "max_expanded",
+    "position_of",
+]
+
+logger = logging.getLogger("ayder.groups")
+
+INT64_MAX: Final = (1 << 63) - 1
+_MAX_EXPANDED: Final = 10_000
+_MAX_CURSOR_CHARACTERS: Final = 16 << 10
+"""Maximum length of a cursor. The longest valid one, with 1,024 offsets of 63 bits, has about 12,400 characters."""
+
+
+class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
+    """One offset commit. ``offset`` and ``next_offset`` are mutually exclusive."""
+
+    topic: str
+    group: str
+    partition: Annotated[int, msgspec.Meta(ge=NO_PARTITION, le=INT64_MAX)] | None = None
+    offset: Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)] | None = None
+    next_offset: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
+    reset: bool = False
+    epoch: str | None = None
+    cursor: str | None = None
+    """A topic cursor, given instead of partition, offset and epoch. All records before it are marked as processed."""
+
+
+class _Commit(NamedTuple):
+    """The commit command for one partition, with the details that the response needs."""
+
+    command: CommitOffset
+    topic: Topic
+    partition: Partition
+    adjusted: bool = False
+
+
+_warned: BoundedCache[str, bool] = BoundedCache(1024)
+"""Groups for which the warning about committing the high watermark has already been logged."""
+_decode_commit = msgspec.json.Decoder(CommitBody | list[CommitBody]).decode
+
+
+# -- commit -------------------------------------------------------------------------------------------------------
+def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/commit``. The body is one commit or an array of commits."""
+    require_ready(context)
+    body: CommitBody | list[CommitBody] = decode_json(_decode_commit, request.body)
+    bodies = body if isinstance(body, list) else [body]
+    if not bodies:
+        raise AyderError(ErrorCode.MISSING_FIELDS, "the array is empty; send at least one commit")
+    requested = list[list[_Commit]]()
+    steps = _expand(context, request.principal, bodies, requested)
+    if run_first_steps(steps):
+        return _submit(context, body, requested)
+
+    async def finish() -> Response:
+        await run_steps(steps)
+        require_ready(context)
+        _require_same_epochs(context, requested)
+        return await response_of(_submit(context, body, requested))
+
+    return Work(finish)
+
+
+def max_expanded(context: Context) -> int:
+    """Return the maximum number of operations in a request, where a cursor counts once for each partition.
+
+    The limit exists because all operations are applied in one step. A low ``topics.max_batch_records`` does not lower it,
+    since the cursor of a topic with many partitions must still fit.
+    """
+    return max(_MAX_EXPANDED, context.config.topics.max_batch_records)
+
+
+def _expand(context: Context, principal: Principal, bodies: list[CommitBody], requested: list[list[_Commit]]) -> Iterator[int]:
+    """Validate each body and append its commits to ``asked``, yielding the cost of each step. Raise ``AyderError`` if invalid."""
+    count, limit = 0, max_expanded(context)
+    for body in bodies:
+        requested.append(_commits(context, principal, body))
+        count += len(requested[-1])
+        if count > limit:
+            raise AyderError(
+                ErrorCode.PAYLOAD_TOO_LARGE,
+                f"a request can contain at most {limit} commits, and a cursor counts as one for each partition; send "
+                "several requests",
+                max_operations=limit,
+            )
+        yield 2 * len(requested[-1])
+
+
+def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> None:
+    """Raise ``AyderError`` if a rocket topic was deleted, or began a new epoch, after its commits were checked."""
+    for first, *_ in requested:
+        if isinstance(first.partition, RocketPartition):
+            topic = context.broker.topic(first.topic.name)
+            partitions = topic_cursors(context, topic).partitions
+            require_epoch(first.partition.epoch, partitions[0])
+
+
+def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
+    commits = [one for body_commits in requested for one in body_commits]
+    commands = tuple([one.command for one in commits])
+    removed = group_evictions(context, commands)
+    kinds = {one.topic.storage == ROCKET for one in commits}
+    if len(kinds) > 1:
+        raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
+    if kinds == {True}:
+        ignored = _ignored(commands, context.rocket.commit(_effective(commands)))
+        return _response(body, _results(requested, ignored), batch_id=0, durable=False)
+
+    async def run() -> Response:
+        moved, log_index = [], context.broker.applied_index
+        if moving := _effective(commands):
+            enable_start_commits(context, moving)
+            result, log_index = await context.broker.execute(CommitOffsets((*removed, *moving)))
+            assert isinstance(result, Committed), result
+            moved = list(result.moved[len(removed) :])
+        return _response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index)
+
+    return Work(run)
+
+
+def _response(body: CommitBody | list[CommitBody], results: list[dict[str, object]], **fields: object) -> Response:
+    if isinstance(body, CommitBody):
+        return json_response({**results[0], **fields})
+    return json_response({"ok": True, "results": results, **fields})
+
+
+def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[str, object]]:
+    """Return one result for each commit in the request. A cursor counts as ignored only if no partition's offset moved."""
+    flags, results = iter(ignored), []
+    for commits in requested:
+        result: dict[str, object] = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
+        if any(one.adjusted for one in commits):
+            result["adjusted"] = True
+        if isinstance(commits[0].partition, RocketPartition):
+            result["epoch"] = commits[0].partition.epoch
+        results.append(result)
+    return results
+
+
+def _commits_high_watermark(body: CommitBody, partition: Partition) -> bool:
+    """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
+
+    Clients of the C implementation commit the offset that they will read next, meaning that all earlier records are
+    processed.
+    """
+    if body.offset != partition.next_offset:
+        return False
+    if _warned.get(body.group) is None:
+        _warned.add(body.group, True)
+        logger.warning(
+            "a client committed the high watermark as offset, which can skip a record that arrives at the same time; "
+            "it should send next_offset instead",
+            extra={"group": body.group, "topic": body.topic},
+        )
+    return True
+
+
+def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> None:
+    """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
+    if any(one.offset == AT_START for one in commits):
+        try:
+            context.broker.proposals.put_first(context.node.levels.require(GROUPS_LEVEL))
+        except AyderError:
+            return  # such groups are forgotten until the last old node is upgraded
+
+
+def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
+    """Return the commits that can have an effect. A ``next_offset`` of 0 without ``reset`` has none: every group starts there."""
+    return tuple(one for one in commits if one.offset >= 0 or one.reset)
+
+
+def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
+    """Return whether each of ``commits`` was ignored. ``moved`` has one flag for each of ``_moving(commits)``."""
+    flags = iter(moved)
+    return [(one.offset < 0 and not one.reset) or not next(flags) for one in commits]
+
+
+def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_Commit]:
+    """Validate one commit from the request and return a ``_Commit`` for each partition that it covers."""
+    check_name("group", body.group)
+    name = check_name("topic", body.topic)
+    principal.require("consume", name)
+    if body.cursor is not None:
+        return cursor_commits(context, body, context.broker.topic(name), body.cursor)
+    offset = last_processed(body)
+    topic = context.broker.topic(name)
+    partition = context.broker.partition(topic, _partition_number(body))
+    if topic.storage == ROCKET:
+        partition = context.rocket.partition(topic, partition_of(partition.uid))
+    if body.epoch:
+        require_epoch(body.epoch, partition)
+    adjusted = _commits_high_watermark(body, partition)
+    return [_Commit(_commit_offset(body, topic, partition, offset - adjusted), topic, partition, adjusted)]
+
+
+def cursor_commits(context: Context, body: CommitBody, topic: Topic, cursor: str) -> list[_Commit]:
+    """Return one commit per partition, marking all records before ``cursor`` as processed. Raise ``AyderError`` if invalid."""
+    if body.partition not in (None, NO_PARTITION) or (body.offset, body.next_offset, body.epoch) != (None, None, None):
+        raise invalid("cursor", "covers all partitions, so it cannot be combined with partition, offset, next_offset or epoch")
+    cursors = topic_cursors(context, topic)
+    return [
+        _Commit(_commit_offset(body, topic, partition, next_offset - 1), topic, partition)
+        for partition, next_offset in zip(cursors.partitions, position_of(cursors, cursor), strict=False)
+    ]
+
+
+def position_of(cursors: TopicCursors, cursor: str, name: str = "cursor") -> tuple[int, ...]:
+    """Return the offsets in a cursor from a JSON body. Raise ``AyderError`` if the cursor is invalid.
+
+    The length is checked first, because a string in a body, unlike one in a query string, can be megabytes long.
+    """
+    if len(cursor) > _MAX_CURSOR_CHARACTERS:
+        raise invalid(name, "is too long to be a cursor; send the next_cursor of a page unchanged")
+    return cursors.position(cursor.encode(), name).offsets
+
+
+def _partition_number(body: CommitBody) -> int:
+    if body.partition is None:
+        raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
+    if body.partition == NO_PARTITION:
+        raise invalid("partition", "must be 0 or greater")
+    return body.partition
+
+
+def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset: int) -> CommitOffset:
+    """Return the command for one commit. Raise ``AyderError`` if the offset is not before the end of the partition.
+
+    The state machine repeats this check when it applies the command.
+    """
+    number = partition_of(partition.uid)
+    if offset >= partition.next_offset:
+        raise AyderError(
+            ErrorCode.OFFSET_BEYOND_END, f"cannot commit offset {offset}: it is at or beyond the end of the partition",
+            topic=topic.name, partition=number, offset=offset,
+            log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
+        )  # fmt: skip
+    return CommitOffset(topic.topic_id, number, body.group, offset, body.reset)
+
+
+def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
+    """Return the commits that remove obsolete groups, so that the new groups in ``commits`` fit within ``topics.max_groups``.
+
+    A group is obsolete if it would read the same records as a new group. The number of groups is limited because all of them
+    are kept in memory and in checkpoints. Raise ``AyderError`` if too few groups are obsolete.
+    """
+    sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
+    new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
+    max_groups = context.config.topics.max_groups
+    surplus = len(sealed) + len(rocket) + len(new) - max_groups if new else 0
+    obsolete = obsolete_groups(context.broker.state, surplus) if surplus > 0 else {}
+    if len(obsolete) < surplus:
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            f"the limit of {max_groups} consumer groups is reached; delete unused groups or raise topics.max_groups",
+            max_groups=max_groups,
+        )
+    return tuple(one for group, offsets in obsolete.items() for one in removal(group, offsets))
+
+
+def last_processed(body: CommitBody) -> int:
+    """Return the last processed offset that a commit stores, or -1 for the start. Raise ``AyderError`` if it is invalid."""
+    if body.offset is None and body.next_offset is None:
+        raise AyderError(
+            ErrorCode.MISSING_FIELDS, "offset (the last record processed) or next_offset is required", parameter="offset"
+        )
+    if body.offset is not None and body.next_offset is not None:
+        raise invalid("next_offset", "cannot be combined with offset")
+    offset = body.offset if body.next_offset is None else body.next_offset - 1
+    assert offset is not None
+    if offset < 0 and body.next_offset is None and not body.reset:
+        raise invalid("offset", '-1 deletes the committed offset and requires "reset":true')
+    return offset
+
+
+ROUTES = (Route("POST", "/broker/commit", commit, Scope("consume"), summary="Commit a consumer group's offsets"),)

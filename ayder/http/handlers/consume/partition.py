@@ -1,0 +1,366 @@
+"""Handlers that read one partition as a page, a long poll or a tail, with or without a consumer group.
+
+This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
+page that is in memory is returned immediately. A read that waits or needs the disk becomes a ``Work``, which is cancelled
+when the client disconnects. See guarantees C-1 to C-5.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+import attrs
+import trio
+
+from ayder.broker.record_reader import Page
+from ayder.broker.rocket import RocketPartition, require_epoch
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.broker.topic_reader import TopicPage
+from ayder.formats.rfc3339 import parse_time
+from ayder.http.awaiting import response_of
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import Context, linearizable, wants_local
+from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
+from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
+from ayder.http.fan_out.records import PartitionHub
+from ayder.http.handlers.consume.tail import resume_offset, tail_response
+from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
+from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
+from ayder.http.router import Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name
+
+__all__ = ["ROUTES", "ReadOptions", "long_poll", "page_response", "page_type", "position_of", "read_options"]
+
+DEFAULT_LIMIT = 100
+MAX_LIMIT = 10_000
+DEFAULT_PAGE_BYTES = 1 << 20
+MAX_PAGE_BYTES = 16 << 20
+_CACHE_ENTRIES = 1024
+_PARTITION = re.compile(rb"[0-9]{1,9}")
+
+
+@attrs.frozen(slots=True)
+class ReadOptions:
+    """The query parameters shared by partition reads and topic reads."""
+
+    offset: int | None
+    start: str
+    limit: int
+    max_bytes: int
+    wait_ms: int
+    b64: bool
+    local: bool
+    epoch: str
+
+
+_cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
+"""Parsed options, by raw query string."""
+
+
+def read_options(raw: bytes) -> ReadOptions:
+    """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
+    found = _cached_options.get(raw)
+    if found is not None:
+        return found
+    query = Query(raw)
+    offset = query.integer("offset", None, least=-1)
+    options = ReadOptions(
+        offset=None if offset is None or offset < 0 else offset,
+        start="earliest" if offset is not None and offset < 0 else query.text("from"),
+        limit=query.limit(DEFAULT_LIMIT, MAX_LIMIT),
+        max_bytes=query.integer("max_bytes", DEFAULT_PAGE_BYTES, least=1, most=MAX_PAGE_BYTES) or DEFAULT_PAGE_BYTES,
+        wait_ms=query.integer("wait_ms", 0) or 0,
+        b64=query.text("encoding") == "b64",
+        local=wants_local(query),
+        epoch=query.text("epoch"),
+    )
+    if offset is not None and query.text("from"):
+        raise invalid("from", "cannot be combined with offset")
+    _cached_options.add(raw, options)
+    return options
+
+
+@attrs.define(slots=True, eq=False)
+class _Reader:
+    """The state of one request to read a partition."""
+
+    context: Context
+    topic: Topic
+    partition: Partition
+    options: ReadOptions
+    committed: int | None
+    accept: bytes
+    skips: bool
+    """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
+
+
+def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/consume/{topic}/{group}/{partition}``. By default, start after the group's committed offset.
+
+    An offset before the log start is advanced to the log start. Consumers that track their own offset also use this endpoint,
+    and have no other way to continue when retention has deleted their next record.
+    """
+    group = check_name("group", parameters[1].decode("utf-8", "replace"))
+    return _read(context, request, parameters[0], parameters[2], group)
+
+
+def records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics/{topic}/{partition}/records``: read without a group. Reject offsets before the log start."""
+    return _read(context, request, parameters[0], parameters[1], None)
+
+
+def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: bytes, group: str | None) -> Answer:
+    options = read_options(request.query)
+    if options.local:
+        return _read_here(context, request, options, raw_topic, raw_partition, group)
+    return linearizable(context, lambda: _read_here(context, request, options, raw_topic, raw_partition, group))
+
+
+def _read_here(
+    context: Context, request: Request, options: ReadOptions, raw_topic: bytes, raw_partition: bytes, group: str | None
+) -> Response | Work:
+    broker = context.broker
+    topic = broker.topic(check_name("topic", raw_topic.decode("utf-8", "replace")))
+    if not _PARTITION.fullmatch(raw_partition):
+        raise invalid("partition", "must be a decimal number")
+    partition, groups = broker.partition(topic, int(raw_partition)), broker.state.groups
+    if topic.storage == ROCKET:
+        partition, groups = context.rocket.partition(topic, int(raw_partition)), context.rocket.committed()
+    if options.epoch:
+        require_epoch(options.epoch, partition)
+    committed = None if group is None else groups.get(group, partition.uid)
+    accept = request.header(b"accept") or b""
+    reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
+    if group is not None and context.config.topics.group_idle_ms:
+        context.node.group_reads(group)
+    if accept and wants_stream(accept):
+        if not broker.driver.ready:
+            raise broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
+        resumed = resume_offset(request)
+        if resumed is not None and (resumed[1] or topic.storage == ROCKET):
+            require_epoch(resumed[1], partition)
+        return Work(lambda: _tail(reader, None if resumed is None else resumed[0]))
+    start = _start_in_memory(reader)
+    if start is not None:
+        page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
+        if page is not None and (page.slices or not options.wait_ms):
+            return _response(reader, start, page)
+    return Work(lambda: _fetch(reader))
+
+
+async def _fetch(reader: _Reader) -> Response:
+    start = await _start(reader)
+    options, partition, fetcher = reader.options, reader.partition, reader.context.fetcher
+    page = await long_poll(
+        reader.context,
+        options.wait_ms,
+        partition,
+        lambda: fetcher.fetch(partition, start, options.limit, options.max_bytes),
+        lambda deadline: fetcher.wait_for_records(partition, max(start, partition.log_start_offset), deadline),
+    )
+    return await response_of(_response(reader, start, page))
+
+
+P = TypeVar("P", Page, TopicPage)
+
+
+async def long_poll(
+    context: Context,
+    wait_ms: int,
+    partition: Partition,
+    read: Callable[[], Awaitable[P]],
+    wait: Callable[[float], Awaitable[None]],
+) -> P:
+    """Long-poll: call ``read`` until it returns a non-empty page, and return that page.
+
+    Return an empty page if ``wait_ms`` passes, the partition ceases to exist or the node shuts down. ``wait`` is called with
+    the deadline and returns when another read may find more records.
+    """
+    deadline = trio.current_time() + min(wait_ms, context.config.http.max_long_poll_ms) / 1000
+    while True:
+        page = await read()
+        finished = trio.current_time() >= deadline or not context.fetcher.is_live(partition) or context.broker.shutting_down
+        if finished or not page.is_empty:
+            return page
+        await wait(deadline)
+
+
+async def _tail(reader: _Reader, resumed: int | None) -> Response:
+    context, partition = reader.context, reader.partition
+    start = await _start(reader) if resumed is None else resumed
+    if start > partition.next_offset:  # probably from a deleted topic of this name; waiting would silently skip records
+        raise AyderError(
+            ErrorCode.OFFSET_BEYOND_END, f"offset {start} is beyond the end of the partition",
+            offset=start, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
+        )  # fmt: skip
+    hub = PartitionHub(context.broker, context.fetcher, partition)
+    return tail_response(context, hub, start, reader.options.max_bytes, b64=reader.options.b64)
+
+
+# -- start offset -------------------------------------------------------------------------------------------------
+def _start_in_memory(reader: _Reader) -> int | None:
+    """Return the start offset, or ``None`` for ``from=time:…``, which may need to read the disk."""
+    options, partition = reader.options, reader.partition
+    if options.offset is not None:
+        if not reader.skips:
+            _require_retained(partition, options.offset)
+        return options.offset
+    if not options.start:
+        return partition.log_start_offset if reader.committed is None else reader.committed + 1
+    if options.start == "earliest":
+        return partition.log_start_offset
+    if options.start == "latest":
+        return partition.next_offset
+    kind, _, value = options.start.partition(":")
+    if kind == "tail" and re.fullmatch(r"[0-9]{1,18}", value):
+        return max(partition.log_start_offset, partition.next_offset - int(value))
+    if kind == "time":
+        return None
+    raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
+
+
+async def _start(reader: _Reader) -> int:
+    start = _start_in_memory(reader)
+    if start is None:
+        time_ms = _parse_time(reader.options.start.partition(":")[2])
+        start = await reader.context.fetcher.offset_at_time(reader.partition, time_ms)
+    return start
+
+
+async def position_of(context: Context, partition: Partition, start: str) -> int:
+    """Return the offset that ``from=start`` refers to. Raise ``AyderError`` (invalid_request) if ``start`` is invalid."""
+    if not start:
+        raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
+    topic = context.broker.state.catalogue.by_id[partition.uid >> 16]
+    options = ReadOptions(None, start, 1, 1, 0, b64=False, local=False, epoch="")
+    return await _start(_Reader(context, topic, partition, options, None, b"", skips=True))
+
+
+def _parse_time(text: str) -> int:
+    try:
+        return parse_time(text)
+    except ValueError:
+        plus = "; in a URL, write + as %2B" if " " in text else ""
+        raise invalid(
+            "from", f"time: {text!r} is not an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z{plus}"
+        ) from None
+
+
+def _require_retained(partition: Partition, offset: int) -> None:
+    if offset < partition.log_start_offset:
+        raise AyderError(
+            ErrorCode.OFFSET_OUT_OF_RANGE,
+            f"offset {offset} is before the log start offset {partition.log_start_offset}; those records have been deleted",
+            offset=offset,
+            log_start_offset=partition.log_start_offset,
+            high_watermark=partition.next_offset,
+        )
+
+
+# -- response -----------------------------------------------------------------------------------------------------
+def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
+    options, partition = reader.options, reader.partition
+    epoch = ""
+    if isinstance(partition, RocketPartition):
+        epoch = partition.epoch
+        require_epoch(epoch, partition)  # the epoch may have ended during a long poll
+    skipped = page.start_offset if page.start_offset > requested else None
+    if skipped is not None and options.offset is not None and not reader.skips:
+        _require_retained(reader.partition, options.offset)  # retention moved the log start during this read
+    content_type, fields = page_type(reader.accept), b""
+    headers: Headers = ()
+    if content_type != JSON:
+        headers = _page_headers(page, reader.committed, skipped)
+        if options.local:
+            headers += ((b"ayder-as-of-index", b"%d" % reader.context.broker.applied_index),)
+        if epoch:
+            headers += ((b"ayder-epoch", epoch.encode()),)
+    else:
+        extra = b"" if skipped is None else b',"skipped_to":%d' % skipped
+        if options.local:
+            extra += b',"as_of_index":%d' % reader.context.broker.applied_index
+        if epoch:
+            extra += b',"epoch":"%b"' % epoch.encode()
+        fields = page_fields(page, reader.committed, extra)
+    return page_response(reader.context, reader.topic, [page], content_type, headers, fields, b64=options.b64)
+
+
+def page_response(
+    context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
+) -> Response | Work:
+    """Return a response with the records of ``parts``. ``fields`` is passed to ``render``.
+
+    The page is encoded immediately if the event loop's time budget allows. Otherwise the result is a ``Work`` that encodes it
+    later or in a thread.
+    """
+    slices, count, budget = [], 0, context.page_budget
+    for part in parts:
+        slices += part.slices
+        count += part.count
+
+    def respond(body: bytes) -> Response:
+        context.metrics.records_out(topic.topic_id, count, len(body))
+        return Response(200, body, content_type, headers)
+
+    def now() -> Response:
+        body = render(parts, content_type, b64=b64, fields=fields)
+        budget.spend(cost_us(slices, count, len(body), binary=content_type == BINARY))
+        return respond(body)
+
+    async def in_turn() -> Response:
+        await budget.renew()
+        return now()
+
+    async def in_thread() -> Response:
+        return respond(await render_in_thread(slices, content_type, b64=b64, fields=fields))
+
+    if is_slow(slices, b64=b64, binary=content_type == BINARY):
+        return Work(in_thread)
+    return Work(in_turn) if budget.is_spent and count else now()
+
+
+def page_type(accept: bytes) -> bytes:
+    """Return the content type of a page for an Accept header. Raise ``AyderError`` (not_acceptable) if none matches."""
+    if not accept or accept == b"application/json":
+        return JSON
+    for kind in accepted(accept):
+        if kind in (NDJSON, BINARY):
+            return kind
+        if kind in (b"application/*", b"*/*") or kind.endswith(b"json"):
+            return JSON
+    raise AyderError(
+        ErrorCode.NOT_ACCEPTABLE,
+        "the Accept header must allow application/json, application/x-ndjson, application/octet-stream or text/event-stream",
+    )
+
+
+def _page_headers(page: Page, committed: int | None, skipped: int | None) -> Headers:
+    headers = [
+        (b"ayder-count", b"%d" % page.count),
+        (b"ayder-next-offset", b"%d" % page.next_offset),
+        (b"ayder-truncated", b"true" if page.truncated else b"false"),
+        (b"ayder-log-start-offset", b"%d" % page.log_start_offset),
+        (b"ayder-high-watermark", b"%d" % page.high_watermark),
+    ]
+    if committed is not None:
+        headers.append((b"ayder-committed-offset", b"%d" % committed))
+    if skipped is not None:
+        headers.append((b"ayder-skipped-to", b"%d" % skipped))
+    return tuple(headers)
+
+
+ROUTES = (
+    Route(
+        "GET",
+        "/broker/consume/{topic}/{group}/{partition}",
+        consume,
+        Scope("consume", 0),
+        summary="Read a partition as a consumer group",
+    ),
+    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("consume", 0), summary="Read a partition"),
+)

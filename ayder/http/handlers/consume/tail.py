@@ -1,0 +1,93 @@
+"""Tails, which stream the records of a partition or topic as server-sent events as soon as they are committed.
+
+``http/fan_out/records.py`` wakes all subscribers of a partition or topic together, and ``http/fan_out/feeds.py`` sends the
+stream.
+
+Invariant: within a stream, each partition's offsets only increase, and every gap is announced by a ``skipped`` event.
+References: HTML Living Standard 9.2 (server-sent events); guarantees C-1 and C-5.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final, Generic
+
+import trio
+
+from ayder.http.context import Context
+from ayder.http.fan_out.feeds import Feed, Portion, event, event_stream
+from ayder.http.fan_out.records import Hub, S
+from ayder.http.messages import Request, Response
+from ayder.http.parsing.params import invalid
+from ayder.model.records import topic_of
+
+__all__ = ["resume_offset", "tail_response"]
+
+MAX_PIECE_BYTES: Final = 64 << 10
+_EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18})")
+
+
+def resume_offset(request: Request) -> tuple[int, str] | None:
+    """Return the offset after ``Last-Event-ID`` and its epoch, or ``None`` if the header is absent.
+
+    Raise ``AyderError`` if the header is malformed.
+    """
+    raw = request.headers.get(b"last-event-id", b"")
+    if not raw:
+        return None
+    found = _EVENT_ID.fullmatch(raw)
+    if found is None:
+        raise invalid("Last-Event-ID", "must be the id of an earlier event: an offset, or EPOCH:OFFSET for a rocket topic")
+    return int(found[2]) + 1, (found[1] or b"").decode()
+
+
+def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool) -> Response:
+    """Return a response that streams records from ``start``, in chunks limited by ``limit_bytes``.
+
+    Raise ``AyderError`` (overloaded) if too many streams are open.
+    """
+    feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
+    return event_stream(feed, context.stream_limiter.acquire())
+
+
+class _Records(Feed[S], Generic[S]):
+    """A feed of the records of one partition or topic."""
+
+    def __init__(self, context: Context, hub: Hub[Any, S], position: S, limit_bytes: int, *, b64: bool) -> None:
+        super().__init__(position)
+        self._context = context
+        self._fan_out = context.fan_out
+        self._hub = hub
+        self._limit_bytes = limit_bytes
+        self._b64 = b64
+
+    def join(self) -> None:
+        self._hub = self.pacer = self._fan_out.join(self._hub)
+        self.kind = (self._hub, self._limit_bytes, self._b64)
+
+    def leave(self) -> None:
+        self._fan_out.leave(self._hub)
+
+    @property
+    def end_reason(self) -> str:
+        return self._hub.end_reason
+
+    async def read(self) -> Portion[S] | None:
+        hub, position = self._hub, self.position
+        if (skip := hub.skip(position)) is not None:
+            return Portion(b"id: %b\n" % skip.event_id + event("skipped", skip.facts), skip.reached)
+        if not hub.has_more(position):
+            return None
+        piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
+        if not piece.count:
+            await trio.lowlevel.checkpoint()  # the next ``skip`` reports the records that retention has just deleted
+        return Portion(piece.data, piece.reached, piece.count)
+
+    async def wait(self) -> None:
+        await self._hub.wait()
+
+    def heartbeat(self, position: S) -> bytes:
+        return b": heartbeat\n\n"
+
+    def count(self, portion: Portion[S], streams: int) -> None:
+        self._context.metrics.records_out(topic_of(self._hub.uid), portion.items * streams, len(portion.data) * streams)

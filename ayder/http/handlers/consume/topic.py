@@ -1,0 +1,180 @@
+"""Handler that reads all partitions of a topic with one cursor, as a page, a long poll or a tail.
+
+Cursors are encoded in ``http/parsing/cursors.py``, and ``broker/topic_reader.py`` divides a page among the partitions. Code
+shared with partition reads is in ``partition.py``.
+
+Cursors are opaque, so a client cannot advance one itself. If retention has deleted unread records, the read therefore
+continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
+"""
+
+from __future__ import annotations
+
+import attrs
+import msgspec
+
+from ayder.broker.rocket import require_epoch
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.topics import Topic
+from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
+from ayder.http.awaiting import response_of
+from ayder.http.context import Context, linearizable, topic_cursors
+from ayder.http.fan_out.topics import TopicHub
+from ayder.http.handlers.consume.partition import ReadOptions, long_poll, page_response, page_type, position_of, read_options
+from ayder.http.handlers.consume.tail import tail_response
+from ayder.http.messages import JSON, Answer, Request, Response, Work
+from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.params import Query, invalid, wants_stream
+from ayder.http.router import Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import TopicPosition, check_name, partition_of
+
+__all__ = ["ROUTES"]
+
+_CURSOR_HEADER = "Last-Event-ID"
+_MAX_CURSOR_BYTES = 1 << 20
+"""Upper bound on a cursor's size. In practice the lower limits on the request line and headers apply first."""
+
+
+@attrs.frozen(slots=True, eq=False)
+class _Reader:
+    """The state of one request to read a topic."""
+
+    context: Context
+    topic: Topic
+    cursors: TopicCursors
+    options: ReadOptions
+    accept: bytes
+    start: TopicPosition | None
+    """The start position, or ``None`` if it must be resolved from the ``from`` parameter, which may need the disk."""
+
+
+def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics/{topic}/records``."""
+    options, query = read_options(request.query), Query(request.query)
+    query.refuse_partition("must be part of the path; to read one partition, use GET /broker/topics/{topic}/{partition}/records")
+    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+    group = query.text("group")
+    if group:
+        check_name("group", group)
+    resumed = request.header(_CURSOR_HEADER.lower().encode()) or b""
+    cursor = resumed or query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES)
+    if options.offset is not None:
+        raise invalid("offset", "applies to a single partition; to read all partitions, use cursor instead")
+    if options.start and cursor and not resumed:
+        raise invalid("from", "cannot be combined with cursor")
+
+    def read() -> Response | Work:
+        topic = context.broker.topic(name)
+        cursors = topic_cursors(context, topic)
+        if options.epoch:
+            require_epoch(options.epoch, cursors.partitions[0])
+        if cursor:
+            place = _CURSOR_HEADER if resumed else "cursor"
+            start: TopicPosition | None = cursors.position(cursor, place, may_be_ahead=options.local)
+        else:
+            start = None if options.start else _committed_position(context, topic, cursors, group)
+        if group and context.config.topics.group_idle_ms:
+            context.node.group_reads(group)
+        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
+
+    return read() if options.local else linearizable(context, read)
+
+
+def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, group: str) -> TopicPosition:
+    """Return the position after the group's committed offsets. Partitions without a commit begin at the log start."""
+    groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
+    start = start_of(cursors.partitions)
+    committed = [groups.get(group, partition.uid) if group else None for partition in cursors.partitions]
+    return TopicPosition(
+        tuple([first if last is None else last + 1 for first, last in zip(start.offsets, committed, strict=True)])
+    )
+
+
+def _respond(reader: _Reader) -> Response | Work:
+    context, start, options = reader.context, reader.start, reader.options
+    if start is not None and not options.local:
+        _require_not_beyond_end(reader.cursors, start)
+    if reader.accept and wants_stream(reader.accept):
+        if not context.broker.driver.ready:
+            raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
+        return Work(lambda: _tail(reader))
+    if start is not None:
+        page = _read_from(reader, start).from_memory(context.fetcher)
+        if page is not None and not (page.is_empty and options.wait_ms):
+            return _page(reader, page)
+    return Work(lambda: _fetch(reader))
+
+
+def _require_not_beyond_end(cursors: TopicCursors, start: TopicPosition) -> None:
+    """Raise ``AyderError`` if ``start`` is beyond the end of a partition. Waiting there would silently skip records."""
+    for partition, offset in zip(cursors.partitions, start.offsets, strict=False):
+        if offset > partition.next_offset:
+            number = partition_of(partition.uid)
+            raise AyderError(
+                ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}; records may have been lost",
+                partition=number, offset=offset, high_watermark=partition.next_offset,
+            )  # fmt: skip
+
+
+def _read_from(reader: _Reader, start: TopicPosition) -> TopicRead:
+    partitions, options = reader.cursors.partitions, reader.options
+    return TopicRead(partitions, start, end_of(partitions), options.limit, options.max_bytes)
+
+
+async def _start(reader: _Reader) -> TopicPosition:
+    if reader.start is not None:
+        return reader.start
+    partitions = reader.cursors.partitions
+    return TopicPosition(tuple([await position_of(reader.context, partition, reader.options.start) for partition in partitions]))
+
+
+async def _fetch(reader: _Reader) -> Response:
+    start = await _start(reader)
+    fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
+    page = await long_poll(
+        reader.context,
+        reader.options.wait_ms,
+        partitions[0],
+        lambda: _read_from(reader, start).fetch(fetcher),
+        lambda deadline: wait_for_records(fetcher, partitions, start, deadline),
+    )
+    return await response_of(_page(reader, page))
+
+
+async def _tail(reader: _Reader) -> Response:
+    context, options = reader.context, reader.options
+    hub = TopicHub(context.broker, context.fetcher, reader.cursors)
+    return tail_response(context, hub, await _start(reader), options.max_bytes, b64=options.b64)
+
+
+def _page(reader: _Reader, page: TopicPage) -> Response | Work:
+    """Return the response for a page. Its metadata goes into the body for JSON, and into headers for other formats."""
+    cursors, options = reader.cursors, reader.options
+    metadata: dict[str, object] = {
+        "count": page.count,
+        "next_cursor": cursors.cursor(page.reached).decode(),
+        "truncated": page.truncated,
+    }
+    if page.skipped:
+        metadata["skipped"] = [{"partition": one[0], "from": one[1], "log_start_offset": one[2]} for one in page.skipped]
+    if options.local:
+        metadata["as_of_index"] = reader.context.broker.applied_index
+    if cursors.epoch:
+        require_epoch(cursors.epoch, cursors.partitions[0])  # the epoch may have ended during a long poll
+        metadata["epoch"] = cursors.epoch
+    content_type = page_type(reader.accept)
+    if content_type == JSON:
+        return page_response(
+            reader.context, reader.topic, page.parts, JSON, (), msgspec.json.encode(metadata)[1:], b64=options.b64
+        )
+    headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in metadata.items()])
+    return page_response(reader.context, reader.topic, page.parts, content_type, headers, b"", b64=options.b64)
+
+
+def _header(value: object) -> bytes:
+    return value.encode() if isinstance(value, str) else msgspec.json.encode(value)
+
+
+ROUTES = (
+    Route("GET", "/broker/topics/{topic}/records", topic_records, Scope("consume", 0), summary="Read all partitions of a topic"),
+)

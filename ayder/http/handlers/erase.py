@@ -1,0 +1,171 @@
+"""Handlers that erase all records with given keys and report the progress of an erasure.
+
+``broker/erasure_mask.py`` hides the records from readers, and ``broker/erasure.py`` removes them from disk.
+"""
+
+from __future__ import annotations
+
+from binascii import Error as Base64Error
+from binascii import a2b_base64
+from collections import defaultdict
+from contextlib import suppress
+from typing import Annotated, Final, Literal
+
+import msgspec
+import trio
+
+from ayder.broker.rocket_topics import ROCKET
+from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.model.entries import LogIndex
+from ayder.model.erasure import Erasure
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import topic_of
+from ayder.streams.continuous.outputs import keys_of_rows, output_topics
+
+__all__ = ["ROUTES", "EraseBody"]
+
+_MAX_KEYS: Final = 100
+_EXPIRY_POLL_S, _EXPIRY_POLLS = 0.05, 100
+_ARCHIVE_HOURS: Final = 24
+"""Time, in hours, that rewriting a large archive may take. It is reported as ``archive_hours``."""
+
+
+class StoredKey(msgspec.Struct, forbid_unknown_fields=True):
+    """A key in the KV store."""
+
+    namespace: str
+    key: str
+
+
+class EraseBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /broker/erase``: record keys with their topics (``"*"`` for all topics), and KV keys in ``stored``."""
+
+    keys: Annotated[list[Annotated[str, msgspec.Meta(min_length=1)]], msgspec.Meta(max_length=_MAX_KEYS)] = []
+    topics: Literal["*"] | list[str] = []
+    stored: Annotated[list[StoredKey], msgspec.Meta(max_length=_MAX_KEYS)] = []
+
+
+_decode = msgspec.json.Decoder(EraseBody).decode
+
+
+def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/erase``. The records are hidden before the response is sent, and removed from disk later."""
+    require_ready(context)
+    body: EraseBody = decode_json(_decode, request.body)
+    if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
+        raise invalid("keys", 'must be given together with topics ("*" means all topics); to erase KV keys, list them in stored')
+    as_bytes = _from_base64 if Query(request.query).text("encoding", choices=("b64",)) == "b64" else str.encode
+    keys, stored = [as_bytes(key) for key in body.keys], [(one.namespace, as_bytes(one.key)) for one in body.stored]
+    topic_ids = _topics(context, body.topics)
+    keys += keys_of_rows(context.broker.state, topic_ids, keys)
+    for namespace, key in stored:
+        context.kv.stored_key(namespace, key)  # raises if the namespace or key is invalid
+
+    context.node.eraser.prepare()
+
+    async def run() -> Response:
+        deleted = {context.kv.stored_key(*one): await _delete(context, *one) for one in stored}
+        return json_response(_erasure_status(context, await context.node.eraser.begin(keys, topic_ids, deleted=deleted)))
+
+    return Work(run)
+
+
+async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
+    """Delete a KV key and return the log index of the deletion."""
+    broker = context.broker
+    waiter = CommandWaiter(broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000)
+    context.kv.delete(namespace, key, waiter)
+    result, index = await waiter.result()
+    if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
+        stored = context.kv.stored_key(namespace, key)
+        with suppress(KvDamaged):
+            for _ in range(_EXPIRY_POLLS):
+                if broker.state.kv.recall(stored) is None:
+                    break
+                await trio.sleep(_EXPIRY_POLL_S)
+    return index
+
+
+def _from_base64(key: str) -> bytes:
+    try:
+        return a2b_base64(key, strict_mode=True)
+    except (Base64Error, ValueError) as error:
+        raise invalid("encoding", f"the keys must be valid base64 with encoding=b64: {error}") from error
+
+
+def _topics(context: Context, names: str | list[str]) -> list[int]:
+    """Return the ids of the topics to erase from. Raise ``AyderError`` for an unknown topic or a rocket topic.
+
+    ``"*"`` includes deleted topics, because the archive still has their records.
+    """
+    if isinstance(names, str):
+        catalogue = context.broker.state.catalogue
+        rockets = {topic.topic_id for topic in catalogue.by_id.values() if topic.storage == ROCKET}
+        return [topic_id for topic_id in range(1, catalogue.next_topic_id) if topic_id not in rockets]
+    topics = [context.broker.topic(name) for name in names]
+    for topic in topics:
+        if topic.storage == ROCKET:
+            text = (
+                f"cannot erase by key in {topic.name!r}: it is a rocket topic, held in memory only; delete the topic or "
+                "its records instead"
+            )
+            raise AyderError(ErrorCode.NOT_SUPPORTED, text, topic=topic.name)
+    return _with_downstream_topics(context, [topic.topic_id for topic in topics])
+
+
+def _with_downstream_topics(context: Context, topic_ids: list[int]) -> list[int]:
+    """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
+    state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
+    feeds = defaultdict[int, list[str]](list)
+    letters = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
+    for topic_id, name in (*letters, *output_topics(state)):
+        feeds[topic_id].append(name)
+    for topic_id in found:  # the list grows during the iteration
+        for name in feeds[topic_id]:
+            fed = state.catalogue.by_name.get(name)
+            if fed is not None and fed.topic_id not in seen:
+                seen.add(fed.topic_id)
+                found.append(fed.topic_id)
+    return found
+
+
+def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/erase/{id}``: report which members have completed the erasure."""
+
+    def read() -> Response:
+        number = int(parameters[0]) if parameters[0].isdigit() and len(parameters[0]) < 20 else 0
+        for erasure in context.broker.state.erasures.known:
+            if erasure.index == number:
+                return json_response(_erasure_status(context, erasure))
+        raise AyderError(
+            ErrorCode.ERASURE_NOT_FOUND, "there is no such erasure, or it completed long ago and is no longer tracked"
+        )
+
+    return linearizable(context, read)
+
+
+def _erasure_status(context: Context, erasure: Erasure) -> dict[str, object]:
+    catalogue, archive = context.broker.state.catalogue, context.node.archive
+    members = {name: index >= erasure.index for name, index in context.node.eraser.reached().items()}
+    topic_ids = dict.fromkeys(map(topic_of, erasure.ends))
+    return {
+        "ok": True,
+        "id": erasure.index,
+        "since_ms": context.broker.state.timestamps.timestamp_of(erasure.log_time_ms),
+        "topics": [topic.name for topic_id in topic_ids if (topic := catalogue.by_id.get(topic_id)) is not None],
+        "done": all(members.values()),
+        "members": members,
+        "archive_hours": None if archive is None else _ARCHIVE_HOURS,
+        "archive_done": None if archive is None else archive.has_erased(erasure.index),
+    }
+
+
+ROUTES = (
+    Route("POST", "/broker/erase", erase, Scope("admin"), summary="Erase records by key"),
+    Route("GET", "/broker/erase/{id}", progress, Scope("admin"), summary="Get the progress of an erasure"),
+)

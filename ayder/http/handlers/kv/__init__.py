@@ -1,0 +1,1 @@
+"""Endpoints of the KV store."""

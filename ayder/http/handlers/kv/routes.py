@@ -1,0 +1,356 @@
+"""KV store endpoints: put, get, delete, metadata and list.
+
+A put costs the same as a produce request: the response is sent when its block is applied, without a task. The key is the part
+of the path after the namespace, percent-decoded once, so ``a/b`` and ``a%2Fb`` are the same key. ``GET KEY/meta`` returns the
+metadata of ``KEY``; with ``raw_key=1`` it reads the key ``KEY/meta`` instead.
+
+A put or delete that is retried with its idempotency key gets the original response. A conditional write that is retried
+without one may get ``cas_mismatch`` even though the first attempt succeeded (guarantee I-7).
+
+See RFC 9110 sections 8.8.3 and 13.1.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import b2a_base64
+from functools import lru_cache, partial
+from typing import Final
+
+import attrs
+import msgspec
+
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.auth import Principal
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import Context, linearizable, reads_are_current, require_ready, wants_local
+from ayder.http.fan_out.keys import entity_text
+from ayder.http.handlers.kv.responses import KvWriteAck
+from ayder.http.handlers.kv.watch import watch
+from ayder.http.handlers.pagination import NamePage, name_page
+from ayder.http.handlers.produce.options import idempotency_key_of
+from ayder.http.handlers.write_acks import AckOptions, ack_options
+from ayder.http.messages import Answer, Headers, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, accepted, invalid
+from ayder.http.router import Body, Route, Scope
+from ayder.kv.api import MAX_TTL_MS, KvFound
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["ROUTES"]
+
+META: Final = b"/meta"
+"""The path suffix that selects the metadata of a key."""
+_WRITE_HEADERS: Final = frozenset((b"idempotency-key", b"if-match", b"if-none-match"))
+DEFAULT_LIMIT: Final = 100
+MAX_LIMIT: Final = 1000
+MAX_LIST_BYTES: Final = 1 << 20
+_NAMESPACES_AT_ONCE: Final = 4
+"""Namespaces fetched per lookup. Small, because finding one may require skipping a thousand expired keys."""
+_MAX_PARAMETER_BYTES: Final = 1024
+_CACHE_ENTRIES: Final = 1024
+_CACHED_QUERY_BYTES: Final = 64
+_CACHED_ACCEPT_BYTES: Final = 96
+_ETAG: Final = re.compile(rb'"([1-9][0-9]{0,18})"')
+_NO_CACHING: Final = ((b"vary", b"accept"), (b"cache-control", b"no-store"))
+"""Disables caching. JSON and raw responses share an ETag (the version), so a cache could confuse them."""
+MAX_VERSION: Final = (1 << 63) - 1
+
+
+# -- options of a write -------------------------------------------------------------------------------------------
+class _WriteOptions(msgspec.Struct, frozen=True, gc=False):
+    """The options of a put or delete."""
+
+    expected: int | None
+    """The version that the key must have; 0 if it must be absent."""
+    ttl_ms: int
+    ack: AckOptions
+    idempotency_key: bytes
+
+
+_cached_write_options: BoundedCache[bytes, _WriteOptions] = BoundedCache(_CACHE_ENTRIES)
+
+
+def _parse_write_query(context: Context, raw: bytes) -> _WriteOptions:
+    query = Query(raw)
+    query.require_value("cas", "omit it to write regardless of the key's version")
+    query.require_value("ttl_ms", "omit it for a key that never expires")
+    ack = ack_options(query)
+    options = _WriteOptions(
+        expected=query.integer("cas"),
+        ttl_ms=query.integer("ttl_ms", 0, most=MAX_TTL_MS) or 0,
+        ack=ack,
+        idempotency_key=query.raw("idempotency_key", max_bytes=context.config.topics.max_idempotency_key_bytes),
+    )
+    if len(raw) <= _CACHED_QUERY_BYTES and not options.idempotency_key:
+        _cached_write_options.add(raw, options)
+    return options
+
+
+def _write_options(context: Context, request: Request) -> _WriteOptions:
+    """Combine the options in the query with those in the headers. Raises ``AyderError`` (invalid_request)."""
+    options = _cached_write_options.get(request.query) or _parse_write_query(context, request.query)
+    if not (options.idempotency_key or request.has_any_header(_WRITE_HEADERS)):
+        return options
+    idempotency_key = idempotency_key_of(context, options.idempotency_key, request.headers)
+    return _WriteOptions(_expected(options, request.headers), options.ttl_ms, options.ack, idempotency_key)
+
+
+def _expected(options: _WriteOptions, headers: dict[bytes, bytes]) -> int | None:
+    """Return the required version, from ``cas``, ``If-Match: "N"`` or ``If-None-Match: *`` (0, meaning absent)."""
+    match, none_match = headers.get(b"if-match"), headers.get(b"if-none-match")
+    if match is None and none_match is None:
+        return options.expected
+    asked = {options.expected} - {None}
+    if match is not None:
+        asked.add(_version(match))
+    if none_match is not None:
+        if none_match != b"*":
+            raise invalid("If-None-Match", "must be * on a write, which makes the write succeed only if the key does not exist")
+        asked.add(0)
+    if len(asked) > 1:
+        raise invalid("cas", "cas, If-Match and If-None-Match specify different versions; send only one of them")
+    return asked.pop()
+
+
+def _version(etag: bytes) -> int:
+    found = _ETAG.fullmatch(etag)
+    if found is None or (version := int(found[1])) > MAX_VERSION:
+        raise invalid("If-Match", 'must be a single version in double quotes, such as "42", as in the ETag of a read')
+    return version
+
+
+def _namespace(parameters: tuple[bytes, ...]) -> str:
+    """Decode the namespace in the path. ``KvApi`` validates it and caches valid names."""
+    return parameters[0].decode("utf-8", "replace")
+
+
+# -- put and delete -----------------------------------------------------------------------------------------------
+def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /kv/{ns}/{key}``. The request body is the value."""
+    require_ready(context)
+    options = _write_options(context, request)
+    write_ack = KvWriteAck.start(context, options.ack, None, options.idempotency_key)
+    context.kv.put(
+        _namespace(parameters),
+        parameters[1],
+        request.body,
+        write_ack,
+        expected=options.expected,
+        ttl_ms=options.ttl_ms,
+        retry_key=options.idempotency_key,
+    )
+    return write_ack
+
+
+def post(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients."""
+    return put(context, request, parameters)
+
+
+def delete(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /kv/{ns}/{key}``."""
+    require_ready(context)
+    options = _write_options(context, request)
+    write_ack = KvWriteAck.start(context, options.ack, None, options.idempotency_key)
+    context.kv.delete(
+        _namespace(parameters), parameters[1], write_ack, expected=options.expected, retry_key=options.idempotency_key
+    )
+    return write_ack
+
+
+# -- get ----------------------------------------------------------------------------------------------------------
+@attrs.frozen(slots=True)
+class _ReadOptions:
+    """The query parameters of a get."""
+
+    local: bool
+    raw_key: bool
+    watch: bool
+
+
+_cached_read_options: BoundedCache[bytes, _ReadOptions] = BoundedCache(_CACHE_ENTRIES)
+
+
+def _read_options(raw: bytes) -> _ReadOptions:
+    found = _cached_read_options.get(raw)
+    if found is not None:
+        return found
+    query = Query(raw)
+    options = _ReadOptions(local=wants_local(query), raw_key=query.flag("raw_key"), watch=query.flag("watch"))
+    if len(raw) <= _CACHED_QUERY_BYTES:
+        _cached_read_options.add(raw, options)
+    return options
+
+
+def get(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /kv/{ns}/{key}``, which returns base64 in JSON or raw bytes depending on ``Accept``, and ``.../meta``."""
+    options = _read_options(request.query)
+    namespace, key = _namespace(parameters), parameters[1]
+    is_meta = key.endswith(META) and len(key) > len(META) and not options.raw_key
+    if options.watch:
+        if is_meta:
+            raise invalid(
+                "watch",
+                "metadata cannot be watched; watch the key itself, or add raw_key=1 if the key's name really ends in /meta",
+            )
+        return watch(context, request, Query(request.query), namespace, key, one_key=True)
+    if is_meta:
+        read = partial(_meta, context, options, namespace, key[: -len(META)])
+    elif options.local or reads_are_current(context):
+        return _value(context, options, request, namespace, key)
+    else:
+        read = partial(_value, context, options, request, namespace, key)
+    return read() if options.local else linearizable(context, read)
+
+
+def _value(context: Context, options: _ReadOptions, request: Request, namespace: str, key: bytes) -> Response | Work:
+    found = _found(context, options, namespace, key)
+    none_match, accept = request.header(b"if-none-match"), request.header(b"accept")
+    if none_match is not None and (none_match == b"*" or _etag(found) in _tags(none_match)):
+        return Response(304, headers=((b"etag", _etag(found)), *_NO_CACHING))
+    if accept is not None and _wants_raw(accept):
+        fields: Headers = ((b"etag", _etag(found)), *_NO_CACHING)
+        if options.local:
+            fields += ((b"ayder-as-of-index", b"%d" % context.broker.applied_index),)
+        return Response(200, found.value, b"application/octet-stream", fields)
+    extra = b',"as_of_index":%d' % context.broker.applied_index if options.local else b""
+    return Response(200, b'{"value":"%b","cas":%d%b}' % (b2a_base64(found.value, newline=False), found.version, extra))
+
+
+def _etag(found: KvFound) -> bytes:
+    return b'"%d"' % found.version
+
+
+def _tags(listed: bytes) -> list[bytes]:
+    """Return the ETags in an ``If-None-Match`` header, for weak comparison (RFC 9110 section 13.1.2)."""
+    return [one.strip().removeprefix(b"W/") for one in listed.split(b",")]
+
+
+def _meta(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> Response | Work:
+    found = _found(context, options, namespace, key)
+    extra = b',"as_of_index":%d' % context.broker.applied_index if options.local else b""
+    return Response(200, b'{"cas":%d,"ttl_ms":%d%b}' % (found.version, found.ttl_ms, extra))
+
+
+def _found(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> KvFound:
+    try:
+        return context.kv.get(namespace, key)
+    except AyderError as error:
+        if options.local and error.code is ErrorCode.KEY_NOT_FOUND:
+            error.details["as_of_index"] = context.broker.applied_index
+        raise
+
+
+def _wants_raw(accept: bytes) -> bool:
+    """Call ``_prefers_raw`` through a cache, because clients send few distinct ``Accept`` headers."""
+    return _cached_prefers_raw(accept) if len(accept) <= _CACHED_ACCEPT_BYTES else _prefers_raw(accept)
+
+
+def _prefers_raw(accept: bytes) -> bool:
+    """Return whether ``Accept`` prefers raw bytes to JSON. Raises ``AyderError`` (not_acceptable) if it allows neither."""
+    if not accept or accept == b"*/*":
+        return False
+    for kind in accepted(accept):
+        if kind == b"application/octet-stream":
+            return True
+        if kind in (b"application/*", b"*/*", b"application/json"):
+            return False
+    raise AyderError(ErrorCode.NOT_ACCEPTABLE, "the Accept header must allow application/json or application/octet-stream")
+
+
+_cached_prefers_raw = lru_cache(_CACHE_ENTRIES)(_prefers_raw)
+
+
+# -- list ---------------------------------------------------------------------------------------------------------
+@attrs.frozen(slots=True)
+class _ListOptions:
+    """The query parameters of a list."""
+
+    prefix: bytes
+    after: bytes
+    limit: int
+    values: bool
+    local: bool
+
+
+def list_keys(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /kv/{ns}``: list a page of the namespace's keys or, with ``watch=1``, watch them for changes."""
+    query, namespace = Query(request.query), _namespace(parameters)
+    prefix = query.raw("prefix", max_bytes=_MAX_PARAMETER_BYTES)
+    if query.flag("watch"):
+        return watch(context, request, query, namespace, prefix)
+    options = _ListOptions(
+        prefix=prefix,
+        after=_after(query),
+        limit=query.limit(DEFAULT_LIMIT, MAX_LIMIT),
+        values=query.flag("values"),
+        local=wants_local(query),
+    )
+    read = partial(_page, context, namespace, options)
+    return read() if options.local else linearizable(context, read)
+
+
+def list_namespaces(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /kv``: list the non-empty namespaces that the token may access."""
+    page = name_page(Query(request.query))
+    return linearizable(context, lambda: Work(partial(_namespaces, context, request.principal, page)))
+
+
+async def _namespaces(context: Context, principal: Principal, page: NamePage) -> Response:
+    """Collect one namespace more than fits the page, so that ``next_after`` never reveals an inaccessible one."""
+    seen: list[str] = []
+    after, limit, time_slice = page.after, page.limit, TimeSlice()
+    while len(seen) <= limit:
+        found = context.kv.namespaces(after, limit=_NAMESPACES_AT_ONCE)
+        seen += [name for name in found if principal.allows("kv", name)]
+        if len(found) < _NAMESPACES_AT_ONCE:
+            break
+        after = found[-1]
+        if time_slice.is_over:
+            await time_slice.next()
+    next_after = seen[limit - 1] if len(seen) > limit else None
+    return json_response({"ok": True, "namespaces": seen[:limit], "next_after": next_after})
+
+
+def _after(query: Query) -> bytes:
+    """Return the last key of the previous page, from ``after_b64`` (base64) or ``after``."""
+    encoded = query.raw("after_b64", max_bytes=_MAX_PARAMETER_BYTES)
+    if not encoded:
+        return query.raw("after", max_bytes=_MAX_PARAMETER_BYTES)
+    try:
+        return msgspec.json.decode(b'"%b"' % encoded.replace(b" ", b"+"), type=bytes)
+    except msgspec.MsgspecError:
+        raise invalid("after_b64", "must be base64") from None
+
+
+def _page(context: Context, namespace: str, options: _ListOptions) -> Response | Work:
+    kv = context.kv
+    listing = kv.list(namespace, options.prefix, options.after, limit=options.limit, max_bytes=MAX_LIST_BYTES)
+    now_ms = kv.store.log_time_ms + context.broker.state.timestamps.correction_ms
+    items = b",".join([_item(found, now_ms, values=options.values) for found in listing.entries])
+    after = b'"next_after":null' if listing.next_after is None else entity_text(b"next_after", listing.next_after)
+    fields = b'"count":%d,%b,"revision":%d,"log_time_ms":%d' % (len(listing.entries), after, listing.revision, now_ms)
+    if options.local:
+        fields += b',"as_of_index":%d' % context.broker.applied_index
+    return Response(200, b'{"ok":true,"items":[%b],%b}' % (items, fields))
+
+
+def _item(found: KvFound, now_ms: int, *, values: bool) -> bytes:
+    fields = b'%b,"cas":%d' % (entity_text(b"key", found.key), found.version)
+    if found.ttl_ms:
+        fields += b',"expires_at_ms":%d' % (now_ms + found.ttl_ms)
+    if values:
+        fields += b',"value":"%b"' % b2a_base64(found.value, newline=False)
+    return b"{%b}" % fields
+
+
+_KEY: Final = "/kv/{ns}/{key*}"
+_SCOPE: Final = Scope("kv", 0)
+ROUTES = (
+    Route("PUT", _KEY, put, _SCOPE, Body.KV, summary="Put a value"),
+    Route("POST", _KEY, post, _SCOPE, Body.KV, summary="Put a value"),
+    Route("GET", _KEY, get, _SCOPE, summary="Get a value, or its metadata with /meta"),
+    Route("DELETE", _KEY, delete, _SCOPE, summary="Delete a key"),
+    Route("GET", "/kv", list_namespaces, Scope("kv"), summary="List the namespaces that hold keys"),
+    Route("GET", "/kv/{ns}", list_keys, _SCOPE, summary="List the keys of a namespace, or watch them for changes"),
+)

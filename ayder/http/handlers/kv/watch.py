@@ -1,0 +1,161 @@
+"""Handler for KV watches, which deliver the changes to a namespace, prefix or key as server-sent events or by long poll.
+
+``http/fan_out/keys.py`` encodes changes and wakes watchers, and ``http/fan_out/feeds.py`` sends streams.
+
+Any node can serve a watch from its applied state, and all nodes assign the same revision to a change. A client can therefore
+resume on any node after the last revision that it saw; a lagging node waits until it has that revision. A stream survives a
+leader change. The leader rejects a revision newer than its latest with 400, because it must come from a different store.
+
+Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
+buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.http.context import Context
+from ayder.http.fan_out.feeds import Feed, Portion, event_stream
+from ayder.http.fan_out.keys import Hub, change_json
+from ayder.http.messages import Request, Response, Work
+from ayder.http.parsing.params import Query, invalid, wants_stream
+from ayder.kv.api import KvChanges
+
+__all__ = ["watch"]
+
+DEFAULT_LIMIT: Final = 100
+MAX_LIMIT: Final = 1000
+MAX_POLL_BYTES: Final = 1 << 20
+KEY_WAIT_MS: Final = 30_000
+"""Default ``wait_ms`` when watching a single key. Without it, clients that poll in a loop would flood the node."""
+_EVENT_ID: Final = re.compile(rb"[0-9]{1,18}")
+
+
+@attrs.frozen(slots=True)
+class _Watch:
+    """Selects the changes that a watcher receives."""
+
+    namespace: str
+    prefix: bytes
+    since: int
+    one_key: bool
+    """Whether ``prefix`` is a complete key, in which case longer keys do not match."""
+
+
+def watch(context: Context, request: Request, query: Query, namespace: str, prefix: bytes, *, one_key: bool = False) -> Work:
+    """Handle ``GET /kv/{ns}?watch=1`` or, with ``one_key``, ``GET /kv/{ns}/{key}?watch=1``.
+
+    Raise ``AyderError`` (invalid_request, overloaded) if the watch cannot be started.
+    """
+    resumed = request.headers.get(b"last-event-id", b"")
+    if resumed and not _EVENT_ID.fullmatch(resumed):
+        raise invalid("Last-Event-ID", "must be the id of an earlier event, which is a revision number")
+    since = int(resumed) if resumed else query.integer("since")
+    selection = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
+    if wants_stream(request.headers.get(b"accept", b"")):
+        return Work(lambda: _stream(context, selection))
+    limit = query.limit(DEFAULT_LIMIT, MAX_LIMIT)
+    wait_ms = min(query.integer("wait_ms", KEY_WAIT_MS if one_key else 0) or 0, context.config.http.max_long_poll_ms)
+    return Work(lambda: _poll(context, selection, limit, wait_ms / 1000))
+
+
+async def _check_known(context: Context, selection: _Watch) -> None:
+    """Raise ``AyderError`` if the start revision has been compacted, or is newer than the leader's latest revision.
+
+    A follower accepts a newer revision, because it may just be lagging.
+    """
+    store = context.kv.store
+    driver = context.broker.driver
+    if selection.since > store.revision and driver.ready:
+        if not driver.alone:
+            await context.broker.read_barrier()
+        if selection.since > store.revision:
+            raise invalid("since", f"must not be greater than the latest revision, which is {store.revision}")
+    if selection.since <= store.revision:
+        context.kv.changes(selection.namespace, selection.since, selection.prefix, limit=1, max_bytes=1)
+
+
+# -- long-poll ----------------------------------------------------------------------------------------------------
+async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) -> Response:
+    await _check_known(context, selection)
+    kv, deadline, position = context.kv, trio.current_time() + wait_s, selection.since
+    while True:
+        if position < kv.store.revision:
+            found = kv.changes(selection.namespace, position, selection.prefix, limit=limit, max_bytes=MAX_POLL_BYTES)
+            if selection.one_key:
+                found = found._replace(changes=[change for change in found.changes if change.key == selection.prefix])
+            position = found.reached
+            if found.changes:
+                context.watchers.changes_sent += len(found.changes)
+                return _page(context, found)
+            await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
+            continue
+        if trio.current_time() >= deadline or context.broker.shutting_down:
+            return _page(context, KvChanges([], position, kv.store.revision))
+        watch = kv.watch(selection.namespace, selection.prefix, one_key=selection.one_key)
+        try:
+            with trio.move_on_at(deadline):
+                await watch.changed.wait()
+        finally:
+            position = max(position, watch.quiet_until(kv.store.revision))
+            kv.unwatch(watch)
+
+
+def _page(context: Context, found: KvChanges) -> Response:
+    correction_ms = context.broker.state.timestamps.correction_ms
+    changes = b",".join([change_json(change, correction_ms) for change in found.changes])
+    fields = (changes, len(found.changes), found.reached, found.revision, b"true" if found.reached < found.revision else b"false")
+    return Response(200, b'{"ok":true,"changes":[%b],"count":%d,"next_since":%d,"revision":%d,"truncated":%b}' % fields)
+
+
+# -- stream -------------------------------------------------------------------------------------------------------
+async def _stream(context: Context, selection: _Watch) -> Response:
+    place = context.stream_limiter.acquire()
+    await _check_known(context, selection)
+    return event_stream(_Changes(context, selection), place)
+
+
+class _Changes(Feed[int]):
+    """A feed of the changes that match a watch. Its positions are revisions."""
+
+    pacer: Hub
+
+    def __init__(self, context: Context, selection: _Watch) -> None:
+        super().__init__(selection.since)
+        self._context = context
+        self._asked = selection
+
+    def join(self) -> None:
+        selection = self._asked
+        self.kind = self.pacer = self._context.watchers.join(selection.namespace, selection.prefix, one_key=selection.one_key)
+
+    def leave(self) -> None:
+        self._context.watchers.leave(self.pacer)
+
+    @property
+    def end_reason(self) -> str:
+        """The reason to end the stream, or an empty string. A leader change does not end a watch."""
+        return "shutting_down" if self._context.broker.shutting_down else ""
+
+    async def read(self) -> Portion[int] | None:
+        if self.position >= self.pacer.frontier:
+            return None
+        piece = self._context.watchers.batch(self.pacer, self.position)
+        if not piece.count:
+            await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
+        return Portion(piece.data, piece.reached, piece.count)
+
+    async def wait(self) -> None:
+        await self.pacer.wait()
+        self.position = self.pacer.skip_unchanged(self.position)
+
+    def heartbeat(self, position: int) -> bytes:
+        """Return a heartbeat with an event id, so that a resumed stream starts here instead of at the last change."""
+        return b": heartbeat\nid: %d\n\n" % position
+
+    def count(self, portion: Portion[int], streams: int) -> None:
+        self._context.watchers.changes_sent += portion.items * streams

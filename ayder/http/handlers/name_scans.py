@@ -1,0 +1,31 @@
+"""Selects a page of names from a large collection without blocking the event loop."""
+
+from __future__ import annotations
+
+from bisect import insort
+from collections.abc import Awaitable, Callable, Iterable
+
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.handlers.pagination import NamePage
+
+__all__ = ["scan_names"]
+
+
+async def scan_names(
+    page: NamePage, names: Iterable[str], is_listed: Callable[[str], bool | Awaitable[bool]]
+) -> tuple[list[str], str | None]:
+    """Select a page like ``NamePage.select``, keeping only the names that pass ``is_listed``, which may be async.
+
+    Other tasks run during the scan, so a returned name may already have been deleted.
+    """
+    found: list[str] = []
+    after, limit, time_slice = page.after, page.limit, TimeSlice()
+    for name in list(names):
+        if name > after and (len(found) <= limit or name < found[-1]):
+            listed = is_listed(name)
+            if listed if isinstance(listed, bool) else await listed:
+                insort(found, name)
+                del found[limit + 1 :]
+        if time_slice.is_over:
+            await time_slice.next()
+    return found[:limit], found[limit - 1] if len(found) > limit else None

@@ -1,0 +1,34 @@
+"""Pagination by name (``limit`` and ``after``) for the endpoints that list topics, groups, schemas and namespaces."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable
+from typing import Final
+
+import attrs
+
+from ayder.http.parsing.params import Query
+
+__all__ = ["NamePage", "name_page"]
+
+DEFAULT_LIMIT: Final = 100
+MAX_LIMIT: Final = 1000
+
+
+@attrs.frozen(slots=True)
+class NamePage:
+    """A requested page: at most ``limit`` names that sort after ``after``."""
+
+    limit: int
+    after: str
+
+    def select(self, names: Iterable[str]) -> tuple[list[str], str | None]:
+        """Return the sorted names on this page and ``next_after``, which is the last name if more follow, or else ``None``."""
+        found = heapq.nsmallest(self.limit + 1, (name for name in names if name > self.after))
+        return found[: self.limit], found[self.limit - 1] if len(found) > self.limit else None
+
+
+def name_page(query: Query) -> NamePage:
+    """Parse ``limit`` and ``after``. Raise ``AyderError`` (invalid_request) if either is invalid."""
+    return NamePage(query.limit(DEFAULT_LIMIT, MAX_LIMIT), query.text("after"))

@@ -1,0 +1,272 @@
+"""Parses NDJSON batches into the columns of a run, usually without copying each record.
+
+A line that consists of one JSON string is stored as the string's content. Other encodings and JSON layouts are handled in
+``file_bodies.py``.
+
+A typical body (LF between lines, and no line that is a JSON string) is stored unchanged, so the run's values are still
+separated by LF (``gap`` is 1). Such a body is split only to find the line ends.
+"""
+
+from __future__ import annotations
+
+import io
+import operator
+from array import array
+from codecs import BOM_UTF8
+from collections.abc import Iterable, Iterator
+from itertools import accumulate, islice
+from typing import NamedTuple
+
+import msgspec
+
+from ayder.formats.csv_numbers import Decimals
+from ayder.formats.csv_rows import csv_objects
+from ayder.formats.lenient_json import describe_json_error
+from ayder.http.handlers.produce.file_bodies import JSON, json_records, lines_start_with_objects, require_utf8, to_utf8
+from ayder.http.parsing.large_json import decode_in_steps
+from ayder.http.parsing.params import check_depth, refused_field
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import NO_PARTITION, Record
+from ayder.model.runs import encode_headers
+from ayder.model.work_meter import UNMETERED, WorkMeter
+
+__all__ = ["JsonKeyValue", "JsonRecord", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
+
+_SPLIT_UNCOUNTED_BYTES = 256 << 10
+"""Bodies up to this size are split without counting their lines first. That is faster, and they cannot have millions."""
+_BLOCK_BYTES = 16 << 10
+"""Size of the blocks in which irregular bodies are split into lines, so that no single call holds the GIL for long."""
+_RECORD_OVERHEAD_BYTES = 256
+"""Approximate size of the Python objects that make up a parsed record."""
+_decode_string = msgspec.json.Decoder(str).decode
+
+
+class Lines(NamedTuple):
+    """The values of a run in the columnar form that ``runs.encode_run`` takes."""
+
+    count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
+    ends: bytes
+    values: bytes
+    gap: int
+
+    def each(self) -> list[bytes]:
+        """Return the values as a list."""
+        found, start = [], 0
+        for end in array("I", self.ends):
+            found.append(self.values[start:end])
+            start = end + self.gap
+        return found
+
+
+def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter: WorkMeter = UNMETERED) -> Lines:
+    """Split ``body`` into records at LF or CRLF, skipping empty lines. JSON in another layout is split into its values.
+
+    Raise ``AyderError``: payload_too_large if there are more than ``max_records`` (a batch is never truncated), or
+    invalid_request if there are none or the JSON is invalid.
+    """
+    body = to_utf8(body, meter)
+    text = body[:-1] if body.endswith(b"\n") else body
+    meter.allocate(len(text))  # the values of the run
+    lines = text.split(b"\n") if len(text) <= _SPLIT_UNCOUNTED_BYTES else []
+    breaks = len(lines) - 1 if lines else text.count(b"\n")
+    are_objects = lines_start_with_objects(text, breaks)
+    values = json_records(text, max_records, content_type, meter, are_objects=are_objects)
+    require_utf8(text, is_json=values is not None)
+    if values is not None:
+        _check_count(len(values), max_records)
+        return _joined(map(_value, values))
+    if b"\r" not in text and (are_objects or _is_plain(text)):
+        _check_count(breaks + 1, max_records)
+        lines = lines or text.split(b"\n")
+        ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
+        return Lines(len(lines), ends.tobytes(), text, 1)
+    stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
+    found = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
+    _check_count(len(found), max_records)
+    meter.spend(len(found))
+    return _joined(_value(line.removeprefix(BOM_UTF8)) for line in found)
+
+
+def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
+    start = 0
+    while start < len(text):
+        end = text.find(b"\n", start + _BLOCK_BYTES) + 1 or len(text)
+        lines = text[start:end].split(b"\n")
+        meter.spend(len(lines) // 4)
+        yield from filter(None, lines)
+        start = end
+
+
+def csv_lines(
+    body: bytes, max_records: int, max_bytes: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED
+) -> Lines:
+    """Convert the rows of a CSV file to JSON objects.
+
+    Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
+    """
+    try:
+        lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter), max_bytes, meter))
+    except ValueError as error:
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
+    if not lines.count:
+        message = "the CSV body has no rows after the header; with curl, use --data-binary @FILE, because -d removes newlines"
+        raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="body")
+    _check_count(lines.count, max_records)
+    return lines
+
+
+def _within(rows: Iterable[bytes], max_bytes: int, meter: WorkMeter) -> Iterator[bytes]:
+    size = 0
+    for count, row in enumerate(rows, 1):
+        size += len(row) + 4  # 4 bytes for the row's end offset
+        if size > max_bytes:
+            raise AyderError(
+                ErrorCode.PAYLOAD_TOO_LARGE,
+                f"converted to JSON, where every row repeats the column names, this CSV file exceeds {max_bytes} bytes "
+                f"in row {count}. Send it in smaller parts, each with the header line, or use `ayder produce --csv`, "
+                "which splits it",
+                max_bytes=max_bytes,
+            )
+        meter.allocate(len(row))
+        yield row
+
+
+def _joined(values: Iterable[bytes]) -> Lines:
+    joined = io.BytesIO()  # unlike ``bytes.join``, it does not need all values and their copy in memory at once
+    ends = array("I", accumulate(joined.write(value) for value in values))
+    return Lines(len(ends), ends.tobytes(), joined.getvalue(), 0)
+
+
+def _is_plain(text: bytes) -> bool:
+    """Return whether a text without CR can be stored unchanged, because no line is empty or could be a JSON string."""
+    if text[:1] in (b"", b"\n", b'"', b" ", b"\t") or text.endswith(b"\n"):
+        return False
+    return not any(mark in text for mark in (b"\n\n", b'\n"', b"\n ", b"\n\t", b"\n" + BOM_UTF8))
+
+
+def _value(line: bytes) -> bytes:
+    stripped = line.strip(b" \t")
+    if not (stripped.startswith(b'"') and stripped.endswith(b'"')):
+        return line
+    try:
+        return _decode_string(stripped).encode()
+    except (msgspec.MsgspecError, UnicodeError):
+        return line
+
+
+def _check_count(count: int, max_records: int) -> None:
+    if count > max_records:
+        raise AyderError(
+            ErrorCode.PAYLOAD_TOO_LARGE,
+            f"a batch can contain at most {max_records} records; send this one in smaller parts, for example using split -l",
+            max_records=max_records,
+        )
+    if count == 0:
+        raise AyderError(ErrorCode.INVALID_REQUEST, "the body contains no records", parameter="body")
+
+
+class JsonKeyValue(msgspec.Struct, forbid_unknown_fields=True):
+    """A value and an optional key in JSON form. Exactly one value field is required, and at most one key field is allowed."""
+
+    value: str | None = None
+    value_b64: bytes | None = None
+    json: msgspec.Raw | msgspec.UnsetType = msgspec.UNSET
+    key: str | None = None
+    key_b64: bytes | None = None
+
+    def value_bytes(self) -> bytes:
+        """Return the value. Raise ``AyderError`` unless exactly one is given, or ``UnicodeError`` if ``json`` is not UTF-8."""
+        json = None if isinstance(self.json, msgspec.UnsetType) else bytes(self.json)
+        if [self.value, self.value_b64, json].count(None) != 2:
+            raise AyderError(ErrorCode.INVALID_REQUEST, "exactly one of value, value_b64 and json is required")
+        if json is not None:
+            json.decode()  # msgspec does not validate UTF-8 inside ``Raw``
+            return json
+        return self.value.encode() if self.value is not None else self.value_b64 or b""
+
+    def key_bytes(self) -> bytes:
+        """Return the key, which is empty if none is given. Raise ``AyderError`` if both key fields are given."""
+        if self.key is not None and self.key_b64 is not None:
+            raise AyderError(ErrorCode.INVALID_REQUEST, "key cannot be combined with key_b64")
+        return self.key.encode() if self.key is not None else self.key_b64 or b""
+
+
+class JsonRecord(JsonKeyValue):
+    """A record in JSON form."""
+
+    headers: dict[str, str] = {}
+    partition: int | None = None
+    timestamp_ms: int | None = None
+
+
+_decode_line = msgspec.json.Decoder(JsonRecord).decode
+
+
+class TypedRecord(NamedTuple):
+    """One line of ``application/vnd.ayder.records+ndjson``."""
+
+    record: Record
+    partition: int | None
+
+
+def parse_records(
+    body: bytes, *, max_records: int, max_key_bytes: int, max_headers: int, meter: WorkMeter = UNMETERED
+) -> list[TypedRecord]:
+    """Parse a batch of typed records. Raise ``AyderError`` with the line number (from 1) of the first invalid record."""
+    body = to_utf8(body, meter)
+    found = json_records(body, max_records, JSON, meter, are_objects=lines_start_with_objects(body, body.count(b"\n")))
+    if found is None:
+        meter.allocate(len(body))
+        stripped = (line.lstrip(b" \t\r") for line in _non_empty_lines(body, meter))
+        found = list(islice(filter(None, stripped), max_records + 1))
+    _check_count(len(found), max_records)
+    records = []
+    for number, line in enumerate(found, 1):
+        meter.spend(5 + len(line) // 20)
+        meter.allocate(_RECORD_OVERHEAD_BYTES)
+        try:
+            check_depth(line)
+            records.append(typed_record(decode_in_steps(_decode_line, line, meter), max_key_bytes, max_headers))
+        except AyderError as error:
+            raise AyderError(error.code, f"line {number}: {error.message}", **{**error.details, "line": number}) from None
+        except msgspec.ValidationError as error:
+            reason = refused_field(str(error), JsonRecord).message
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"line {number}: {reason}", line=number) from None
+        except (msgspec.MsgspecError, UnicodeError, RecursionError) as error:
+            message = f"line {number}: {describe_json_error(line, error)}"
+            raise AyderError(ErrorCode.INVALID_REQUEST, message, line=number) from None
+    return records
+
+
+def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> TypedRecord:
+    """Validate a decoded line and convert it to a record. Raise ``AyderError`` or ``UnicodeError`` if it is invalid."""
+    value, key = line.value_bytes(), line.key_bytes()
+    if len(key) > max_key_bytes:
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the key is {len(key)} bytes long; the maximum is {max_key_bytes}")
+    if line.timestamp_ms is not None and not 0 <= line.timestamp_ms < 1 << 53:
+        raise AyderError(ErrorCode.INVALID_REQUEST, "timestamp_ms must be milliseconds since 1970, below 2^53")
+    headers = _encoded_headers(line.headers, max_headers) if line.headers else ()
+    partition = None if line.partition == NO_PARTITION else line.partition
+    return TypedRecord(Record(value, key, headers, line.timestamp_ms), partition)
+
+
+def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
+    """Encode headers for a run, in one pass because there may be many. Raise ``AyderError`` as ``checked_headers`` does."""
+    values = [text.encode() for text in headers.values()]
+    if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
+        return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))
+    return encode_headers(zip(headers, values, strict=True))
+
+
+def checked_headers(headers: object, max_headers: int) -> tuple[tuple[str, bytes], ...]:
+    """Return the headers as a tuple. Raise ``AyderError`` if there are too many, or a name or value has an invalid length."""
+    checked: tuple[tuple[str, bytes], ...] = tuple(headers)  # type: ignore[arg-type]
+    if len(checked) > max_headers:
+        raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {len(checked)} headers; the maximum is {max_headers}")
+    for name, value in checked:
+        if not 1 <= len(name.encode()) <= 255 or len(value) > 0xFFFF:
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"header {name[:32]!r}: the name must be 1 to 255 bytes long, and the value at most 65535 bytes",
+            )
+    return checked

@@ -1,0 +1,272 @@
+"""Parses produce requests for sealed and rocket topics: query parameters, record headers, trace context, idempotency key."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Callable, Sequence
+
+import msgspec
+from msgspec.structs import replace
+
+from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, MAX_DELAY_MS
+from ayder.formats.rfc3339 import parse_time
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import Context
+from ayder.http.handlers.produce.ndjson import TypedRecord, checked_headers
+from ayder.http.handlers.write_acks import AckOptions, ack_options
+from ayder.http.messages import HeadMemo, Request
+from ayder.http.parsing.params import Query, decode_value, invalid, parse_query
+from ayder.model.records import NO_PARTITION, Record
+from ayder.model.runs import DIGEST_BYTES, encode_headers
+
+__all__ = [
+    "ProduceHead",
+    "ProduceOptions",
+    "by_partition",
+    "idempotency_key_of",
+    "is_unset",
+    "most_extreme_partition",
+    "produce_head",
+    "produce_options",
+    "producer_section",
+    "record_head",
+    "record_headers",
+]
+
+_UNSET = frozenset({b'""', b"undefined", b"null", b"None"})
+"""Strings that clients send for an unset variable. As idempotency keys, they would make distinct requests look like retries."""
+_HEADER_PREFIX = b"ayder-header-"
+_TRACEPARENT = re.compile(rb"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-[\x21-\x7e]*)?")
+"""Version, trace ID, parent ID and flags, 55 bytes in total. Only versions later than 00 may append further fields."""
+_TRACEPARENT_BYTES = 55
+_TRACEPARENT_PREFIX = encode_headers((("traceparent", bytes(_TRACEPARENT_BYTES)),))[:-_TRACEPARENT_BYTES]
+"""The encoded name and value length of the ``traceparent`` record header."""
+_AMPERSAND, _PERCENT = b"&%"
+_MAX_TRACESTATE_BYTES = 512
+"""The length of ``tracestate`` that W3C Trace Context expects every system to propagate."""
+_CACHE_ENTRIES = 1024
+_CACHED_QUERY_BYTES = 64
+
+
+class ProduceOptions(msgspec.Struct, frozen=True, gc=False):
+    """The query parameters of a produce request."""
+
+    partition: int | None
+    key: bytes
+    idempotency_key: bytes
+    ack: AckOptions
+    epoch: str
+    """For a rocket topic, the epoch that must be current for the write to succeed. Empty accepts any epoch."""
+    delivery: tuple[tuple[str, bytes], ...]
+    """The record header that delays delivery by queues, or an empty tuple if no delay was requested."""
+
+
+_cached_options: BoundedCache[bytes, ProduceOptions] = BoundedCache(_CACHE_ENTRIES)
+"""Parsed options by raw query string. Only short queries without a record key or idempotency key are cached."""
+
+
+def produce_options(context: Context, raw: bytes) -> ProduceOptions:
+    """Parse a raw query string. Raises ``AyderError`` (invalid_request)."""
+    found = _cached_options.get(raw)
+    if found is not None:
+        return found
+    # Usually only the record key differs between requests, so look up the query without it.
+    before, has_key, rest = raw.partition(b"key=")
+    if has_key and (not before or (before[-1] == _AMPERSAND and _PERCENT not in before)):
+        key, _, after = rest.partition(b"&")
+        found = _cached_options.get(before + after)
+        if found is None:
+            found = _parse_options(context, raw)
+            _cache_options(before + after, replace(found, key=b""))
+            return found
+        key = decode_value(key, b"key")
+        if len(key) <= context.config.topics.max_key_bytes:
+            return replace(found, key=key)
+    found = _parse_options(context, raw)
+    _cache_options(raw, found)
+    return found
+
+
+def _cache_options(raw: bytes, options: ProduceOptions) -> None:
+    """Cache the options of a short query that has no key parameter in any spelling."""
+    if len(raw) < _CACHED_QUERY_BYTES and not parse_query(raw).keys() & {b"key", b"idempotency_key"}:
+        _cached_options.add(raw, options)
+
+
+def _parse_options(context: Context, raw: bytes) -> ProduceOptions:
+    query, topics = Query(raw), context.config.topics
+    ack = ack_options(query)
+    partition = query.integer("partition", NO_PARTITION, least=NO_PARTITION, most=(1 << 31) - 1)
+    return ProduceOptions(
+        partition=None if partition == NO_PARTITION else partition,
+        key=query.raw("key", max_bytes=topics.max_key_bytes),
+        idempotency_key=query.raw("idempotency_key", max_bytes=topics.max_idempotency_key_bytes),
+        ack=ack,
+        epoch=query.text("epoch"),
+        delivery=_delivery(query),
+    )
+
+
+def _delivery(query: Query) -> tuple[tuple[str, bytes], ...]:
+    after_ms, at = query.integer("deliver_after_ms", None, most=MAX_DELAY_MS), query.text("deliver_at")
+    if after_ms is not None and at:
+        raise invalid("deliver_at", "cannot be given together with deliver_after_ms")
+    if after_ms is not None:
+        return ((DELIVER_AFTER_MS, b"%d" % after_ms),)
+    if not at:
+        return ()
+    try:
+        parse_time(at)
+    except ValueError:
+        plus = "; in a URL, write + as %2B" if " " in at else ""
+        raise invalid(
+            "deliver_at", f"{at!r} is not an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z{plus}"
+        ) from None
+    return ((DELIVER_AT, at.encode()),)
+
+
+class ProduceHead(msgspec.Struct, frozen=True, gc=False):
+    """The parsed and validated path, query and headers of a produce request."""
+
+    topic: str
+    """The topic name. It is validated later, when the topic is looked up or created."""
+    options: ProduceOptions
+    idempotency_key: bytes
+    headers: bytes
+    """The encoded record headers of a single-record request."""
+
+
+class _RecordHeaders(msgspec.Struct, frozen=True):
+    """The capture groups of the request headers that affect a record; 0 for a header that is absent."""
+
+    idempotency_key: int
+    traceparent: int
+    """Non-zero only if ``traceparent`` is the only request header that can become a record header."""
+    others: dict[bytes, int]
+
+
+def _locate_record_headers(context: Context, memo: HeadMemo) -> _RecordHeaders:
+    groups = memo.groups
+    found = {
+        name: at for name, at in groups.items() if name.startswith(_HEADER_PREFIX) or name in (b"traceparent", b"tracestate")
+    }
+    if list(found) == [b"traceparent"] and context.config.topics.max_headers_per_record > 0:
+        return _RecordHeaders(groups.get(b"idempotency-key", 0), groups[b"traceparent"], {})
+    return _RecordHeaders(groups.get(b"idempotency-key", 0), 0, found)
+
+
+def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
+    """Parse the head of a request with one record. Raises ``AyderError``."""
+    options = _cached_options.get(request.query) or produce_options(context, request.query)
+    idempotency_key, headers, memo = options.idempotency_key, b"", request.memo
+    if memo is None:
+        idempotency_key = idempotency_key_of(context, idempotency_key, request.headers)
+        headers = encode_headers(record_headers(context, request.headers))
+    else:
+        groups: _RecordHeaders | None = memo.record_headers
+        if groups is None:
+            groups = memo.record_headers = _locate_record_headers(context, memo)
+        if idempotency_key or groups.idempotency_key:
+            idempotency_key = idempotency_key_of(context, idempotency_key or request.captures[groups.idempotency_key], {})
+        if groups.traceparent:
+            parent = request.captures[groups.traceparent]
+            if _TRACEPARENT.fullmatch(parent):
+                is_short = len(parent) == _TRACEPARENT_BYTES
+                headers = _TRACEPARENT_PREFIX + parent if is_short else encode_headers((("traceparent", parent),))
+        elif groups.others:
+            headers = encode_headers(record_headers(context, _captured(request, groups.others)))
+    if options.delivery:
+        headers += encode_headers(options.delivery)
+    return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, headers)
+
+
+def _captured(request: Request, groups: dict[bytes, int]) -> dict[bytes, bytes]:
+    return {name: request.captures[group] for name, group in groups.items()}
+
+
+def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
+    """Parse the head of a batch, whose request headers do not become record headers. Raises ``AyderError``."""
+    options = produce_options(context, request.query)
+    idempotency_key = idempotency_key_of(context, options.idempotency_key or request.header(b"idempotency-key") or b"", {})
+    if options.delivery:
+        name, value = options.delivery[0]
+        raise invalid(
+            "deliver_at" if name == DELIVER_AT else "deliver_after_ms",
+            "applies to single records only; in a batch of typed records, give each record the header "
+            f'"{name}":"{value.decode()}"',
+        )
+    return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, b"")
+
+
+def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple[str, bytes], ...]:
+    """Return the record headers given by the request's ``Ayder-Header-NAME`` and trace context headers.
+
+    Raises ``AyderError`` (invalid_request) if they exceed the limits.
+    """
+    found = [
+        (name[len(_HEADER_PREFIX) :].decode("latin-1"), value)
+        for name, value in headers.items()
+        if name.startswith(_HEADER_PREFIX)
+    ]
+    own = checked_headers(found, context.config.topics.max_headers_per_record) if found else ()
+    return own if b"traceparent" not in headers else _traced(context, headers, own)
+
+
+def _traced(context: Context, headers: dict[bytes, bytes], own: tuple[tuple[str, bytes], ...]) -> tuple[tuple[str, bytes], ...]:
+    """Append the trace context to ``own``, unless it is invalid, already present, or would exceed the header limit.
+
+    See https://www.w3.org/TR/trace-context/, sections 3.2 and 3.3.
+    """
+    max_headers = context.config.topics.max_headers_per_record
+    parent, state = headers[b"traceparent"], headers.get(b"tracestate", b"")
+    if len(own) >= max_headers or _TRACEPARENT.fullmatch(parent) is None or any(name == "traceparent" for name, _ in own):
+        return own
+    traced = (*own, ("traceparent", parent))
+    fits = 0 < len(state) <= _MAX_TRACESTATE_BYTES and len(traced) < max_headers
+    return (*traced, ("tracestate", state)) if fits and all(name != "tracestate" for name, _ in own) else traced
+
+
+def is_unset(idempotency_key: bytes) -> bool:
+    """Return whether the key is a placeholder for an unset variable, such as ``undefined`` or ``None``."""
+    return idempotency_key in _UNSET
+
+
+def idempotency_key_of(context: Context, asked: bytes, headers: dict[bytes, bytes]) -> bytes:
+    """Return the idempotency key from the query (``asked``) or else from the header, or ``b""`` if there is none.
+
+    Raises ``AyderError`` (invalid_request) if the key is too long or looks like an unset variable.
+    """
+    key = asked or headers.get(b"idempotency-key", b"")
+    if key in _UNSET:
+        raise invalid(
+            "Idempotency-Key",
+            f"{key.decode()} looks like an unset variable, so all requests would share this key; send a unique key or omit it",
+        )
+    if len(key) > context.config.topics.max_idempotency_key_bytes:
+        raise invalid(
+            "Idempotency-Key", f"must be at most {context.config.topics.max_idempotency_key_bytes} bytes, got {len(key)}"
+        )
+    return key
+
+
+def producer_section(idempotency_key: bytes, body: bytes) -> bytes:
+    """Return a run's producer section, which identifies retries: a digest of the body followed by the idempotency key."""
+    return hashlib.blake2b(body, digest_size=DIGEST_BYTES).digest() + idempotency_key if idempotency_key else b""
+
+
+def most_extreme_partition(asked: list[int | None]) -> int | None:
+    """Return the lowest partition number if it is negative, otherwise the highest, or ``None`` if none was requested."""
+    named = [number for number in asked if number is not None]
+    return min(named) if named and min(named) < 0 else max(named, default=None)
+
+
+def by_partition(
+    records: Sequence[TypedRecord], default: int | None, place: Callable[[int | None, bytes], int]
+) -> dict[int, list[Record]]:
+    """Group records by partition. ``place`` maps a record's requested partition (or ``None``) and key to its partition."""
+    groups: dict[int, list[Record]] = {}
+    for record, asked in records:
+        number = place(default if asked is None else asked, record.key)
+        groups.setdefault(number, []).append(record)
+    return groups

@@ -1,0 +1,105 @@
+"""JSON acknowledgements of produce requests: for one record, a single-run batch, and a multi-run batch."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ayder.http.errors import error_response
+from ayder.http.handlers.write_acks import WriteAck
+from ayder.model.errors import AyderError
+
+__all__ = ["LinesAck", "RecordAck", "RunResult", "TypedBatchAck", "TypedRunWaiter"]
+
+
+_RECORD = b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
+_LINES = b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
+
+
+class RecordAck(WriteAck):
+    """Acknowledges a single-record request. ``detail`` is the partition. Implements ``AppendWaiter``."""
+
+    def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        """Respond now that the record is committed and applied."""
+        body = _RECORD % (base_offset, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
+        self.committed(body, log_index)
+
+    def written(self, base_offset: int, count: int, log_index: int) -> None:
+        """Respond now that the record is on the leader's disk."""
+        self.respond_written(_RECORD % (base_offset, self.detail, log_index, self.context.claims.written, b"false"), log_index)
+
+
+class LinesAck(WriteAck):
+    """Acknowledges a batch whose records form one run. ``detail`` is the partition. Implements ``AppendWaiter``."""
+
+    def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        """Respond now that the run is committed and applied."""
+        fields = (base_offset, count, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
+        self.committed(_LINES % fields, log_index)
+
+    def written(self, base_offset: int, count: int, log_index: int) -> None:
+        """Respond now that the run is on the leader's disk."""
+        fields = (base_offset, count, self.detail, log_index, self.context.claims.written, b"false")
+        self.respond_written(_LINES % fields, log_index)
+
+
+class RunResult(msgspec.Struct):
+    """The outcome of one run of a typed batch, as listed in the response's ``results``."""
+
+    partition: int
+    first_offset: int
+    count: int
+    duplicate: bool
+
+
+class TypedBatchAck(WriteAck):
+    """Acknowledges a batch that has one run per partition. ``detail`` is the number of runs.
+
+    The runs share one block, so the first failure fails the whole batch. A typed batch is never acknowledged before it is
+    committed.
+    """
+
+    results: list[RunResult] = msgspec.field(default_factory=list)
+
+    def run_appended(self, result: RunResult, log_index: int) -> None:
+        """Record that a run was applied, and respond if it was the last one."""
+        self.results.append(result)
+        if len(self.results) < self.detail or self.response is not None:
+            return
+        results, first = self.results, self.results[0]
+        body = b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b,"results":%b}' % (
+            first.first_offset,
+            sum(each.count for each in results),
+            first.partition,
+            log_index,
+            self.context.claims.committed,
+            b"true" if all(each.duplicate for each in results) else b"false",
+            msgspec.json.encode(results),
+        )
+        self.committed(body, log_index)
+
+    def failed(self, error: AyderError) -> None:
+        """Respond with the error of the first run that fails."""
+        if self.response is None:
+            self.resolve(error_response(error))
+
+
+class TypedRunWaiter:
+    """Waits for one run of a typed batch. Implements ``AppendWaiter``."""
+
+    __slots__ = ("_batch", "_partition", "deadline_ns", "done", "early")
+
+    def __init__(self, batch: TypedBatchAck, partition: int) -> None:
+        self.deadline_ns = batch.deadline_ns
+        self.done = False
+        self.early = False
+        self._batch = batch
+        self._partition = partition
+
+    def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        self._batch.run_appended(RunResult(self._partition, base_offset, count, duplicate), log_index)
+
+    def written(self, base_offset: int, count: int, log_index: int) -> None:
+        """Never called, because ``early`` is false."""
+
+    def failed(self, error: AyderError) -> None:
+        self._batch.failed(error)

@@ -1,0 +1,170 @@
+"""Produces to rocket topics, whose records are stored in memory instead of the log (guarantees RK-1 to RK-3).
+
+The records are stored by the time the handler returns. The response is sent together with others in the next event-loop
+iteration (``RocketTopics.hold``). It claims no durability: ``sealed`` and ``durable`` are false, ``batch_id`` is 0, and the
+offset is valid only within the reported epoch.
+
+These requests are counted under separate route templates, so that they do not distort the latency histograms of durable
+writes.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+import msgspec
+
+from ayder.broker.rocket import AppendResult, RocketTopic
+from ayder.broker.state.topics import Topic, partition_for_key, partitions_at_first_use
+from ayder.http.context import Context
+from ayder.http.errors import error_response
+from ayder.http.handlers.produce.ndjson import Lines, TypedRecord
+from ayder.http.handlers.produce.options import ProduceHead, ProduceOptions, by_partition, producer_section
+from ayder.http.handlers.produce.responses import RunResult
+from ayder.http.messages import Deferred, Request, Response
+from ayder.http.router import Match, Route
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.runs import encode_one, encode_records, encode_run
+
+__all__ = ["store_lines", "store_one", "store_records"]
+
+_ONE: Final = Match(Route("", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
+_BATCH: Final = Match(Route("", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
+
+
+def store_one(context: Context, request: Request, topic: Topic, head: ProduceHead) -> Deferred:
+    """Store the request body as one record. If this raises ``AyderError``, nothing was stored."""
+    options = head.options
+    live = _live(context, request, topic, options, _ONE)
+    if options.partition is None and not (options.key or head.idempotency_key):
+        number = live.next_partition()
+    else:
+        choices = _choices(context, live, topic, head.idempotency_key, options.partition, options.key)
+        number = _place(live, topic, choices, head.idempotency_key, options.partition, options.key)
+    try:
+        if options.ack.plain and not (options.key or head.headers or head.idempotency_key):
+            offset = context.rocket.append_value(topic, live, number, request.body)
+            body = b'{"ok":true,"offset":%d,"partition":%d,%b,"duplicate":false}' % (offset, number, live.claims)
+        else:
+            body = _store_record(context, request, topic, head, live, number)
+    except AyderError as error:
+        if error.code is not ErrorCode.MEMORY_FULL:
+            raise
+        refused = Deferred()
+        context.rocket.hold(refused.resolve, error_response(error, retry_after_s=context.config.http.retry_after_s))
+        return refused
+    return _held(context, body)
+
+
+def _held(context: Context, body: bytes) -> Deferred:
+    """Return a 200 response that is sent in the next iteration of the event loop."""
+    deferred = Deferred()
+    context.rocket.hold(deferred.succeed, body)
+    return deferred
+
+
+def _store_record(context: Context, request: Request, topic: Topic, head: ProduceHead, live: RocketTopic, number: int) -> bytes:
+    """Store a record that has a key, headers or an idempotency key, or whose response needs optional fields."""
+    started_ns = time.monotonic_ns()
+    run = encode_one(topic.topic_id, number, request.body, head.options.key, head.headers)
+    taken = context.rocket.append_runs(topic, live, ((number, run),), producer_section(head.idempotency_key, request.body))
+    fields = (taken.parts[0][1], number, live.claims, _flag(taken.duplicate), _optional_fields(head.options, started_ns))
+    return b'{"ok":true,"offset":%d,"partition":%d,%b,"duplicate":%b%b}' % fields
+
+
+def store_lines(context: Context, request: Request, topic: Topic, head: ProduceHead, lines: Lines) -> Deferred:
+    """Store a batch of lines at consecutive offsets. If this raises ``AyderError``, nothing was stored."""
+    started_ns = time.monotonic_ns()
+    live = _live(context, request, topic, head.options, _BATCH)
+    choices = _choices(context, live, topic, head.idempotency_key, head.options.partition, b"")
+    number = _place(live, topic, choices, head.idempotency_key, head.options.partition, b"")
+    run = encode_run(topic.topic_id, number, lines.count, lines.ends, lines.values, gap=lines.gap)
+    producer = producer_section(head.idempotency_key, request.body)
+    taken = context.rocket.append_runs(topic, live, ((number, run),), producer)
+    return _held(context, _batch_response(live, taken, _optional_fields(head.options, started_ns)))
+
+
+def store_records(
+    context: Context, request: Request, topic: Topic, head: ProduceHead, records: Sequence[TypedRecord]
+) -> Deferred:
+    """Store a batch of typed records in one or more partitions. If this raises ``AyderError``, nothing was stored."""
+    started_ns = time.monotonic_ns()
+    live = _live(context, request, topic, head.options, _BATCH)
+    first, asked = records[0]
+    asked = head.options.partition if asked is None else asked
+    choices = _choices(context, live, topic, head.idempotency_key, asked, first.key)
+    groups = by_partition(records, head.options.partition, partial(_place, live, topic, choices, head.idempotency_key))
+    runs = [(number, encode_records(topic.topic_id, number, group)) for number, group in groups.items()]
+    taken = context.rocket.append_runs(topic, live, runs, producer_section(head.idempotency_key, request.body))
+    results = [RunResult(number, base, count, taken.duplicate) for number, base, count in taken.parts]
+    rest = b',"results":' + msgspec.json.encode(results) + _optional_fields(head.options, started_ns)
+    return _held(context, _batch_response(live, taken, rest))
+
+
+def _live(context: Context, request: Request, topic: Topic, options: ProduceOptions, counted_as: Match) -> RocketTopic:
+    """Return the topic's in-memory state. Raises ``AyderError`` if the request specifies ``ack`` or a different epoch."""
+    request.route = counted_as
+    if options.ack.level:
+        raise AyderError(
+            ErrorCode.NOT_SUPPORTED,
+            f"ack={options.ack.level} requires a write to disk, but {topic.name!r} is a rocket topic, which is kept in "
+            "the memory of one node only; omit ack or use a sealed topic",
+            parameter="ack",
+            storage=topic.storage,
+        )
+    live = context.rocket.topic(topic)
+    if options.epoch and options.epoch != live.epoch:
+        raise AyderError(
+            ErrorCode.EPOCH_CHANGED,
+            f"epoch {options.epoch} is not the topic's current epoch, which is {live.epoch}; nothing was stored",
+            epoch=live.epoch,
+        )
+    return live
+
+
+def _choices(context: Context, live: RocketTopic, topic: Topic, idempotency_key: bytes, asked: int | None, key: bytes) -> int:
+    """Return the number of partitions to choose from, given the first record. A retry uses the number of its first attempt."""
+    if not (topic.growths and idempotency_key):
+        return len(live.partitions)
+    return partitions_at_first_use(topic, live.partitions, asked, key, idempotency_key, context.broker.now_ms())
+
+
+def _place(live: RocketTopic, topic: Topic, choices: int, idempotency_key: bytes, asked: int | None, key: bytes) -> int:
+    """Choose a partition: the requested one, else by record key, else by idempotency key, else by sticky round-robin."""
+    count = len(live.partitions)
+    if asked is None:
+        key = key or idempotency_key
+        return partition_for_key(key, choices) if key else live.next_partition()
+    if not 0 <= asked < count:
+        raise AyderError(
+            ErrorCode.PARTITION_NOT_FOUND,
+            f"topic {topic.name!r} has partitions 0 to {count - 1}, not {asked}",
+            topic=topic.name,
+            partition=asked,
+        )
+    return asked
+
+
+def _batch_response(live: RocketTopic, taken: AppendResult, rest: bytes) -> bytes:
+    number, base, _ = taken.parts[0]
+    count = sum(part[2] for part in taken.parts)
+    fields = (base, count, number, live.claims, _flag(taken.duplicate), rest)
+    return b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,%b,"duplicate":%b%b}' % fields
+
+
+def _flag(value: bool) -> bytes:
+    return b"true" if value else b"false"
+
+
+def _optional_fields(options: ProduceOptions, started_ns: int) -> bytes:
+    """Return the JSON fields that ``timing=1`` and ``receipt=1`` add, each preceded by a comma."""
+    fields = b""
+    if options.ack.receipt:
+        fields += b',"ack":{"level":"memory","durable":false,"copies":1}'
+    if options.ack.timing:
+        us = (time.monotonic_ns() - started_ns) // 1000
+        fields += b',"queue_us":0,"recv_parse_us":0,"server_us":%d,"produce_us":%d,"sync_wait_us":0' % (us, us)
+    return fields

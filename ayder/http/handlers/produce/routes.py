@@ -1,0 +1,271 @@
+"""Produce endpoints: one record, a batch of lines, or a batch of typed records. They respond once the write is durable.
+
+The hot path is one record per request, for which no task is started or woken. The handler passes the broker a ``WriteAck`` as
+the waiter. When the block is applied, that object is resolved and the connection sends the response directly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import cast
+
+import trio
+
+from ayder.broker.pending_block import AppendWaiter
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.topics import Topic
+from ayder.formats.csv_numbers import DECIMALS, Decimals
+from ayder.formats.csv_rows import delimiter_of
+from ayder.http.awaiting import response_of
+from ayder.http.context import Context, require_ready
+from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, parse_records, split_lines
+from ayder.http.handlers.produce.options import (
+    ProduceHead,
+    by_partition,
+    most_extreme_partition,
+    produce_head,
+    producer_section,
+    record_head,
+)
+from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatchAck, TypedRunWaiter
+from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
+from ayder.http.handlers.produce.submission import Submission, choose_partition, require_no_epoch
+from ayder.http.messages import Answer, Deferred, Request, Response, Work
+from ayder.http.parsing.params import Query
+from ayder.http.router import Body, Route, Scope
+from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.runs import encode_one, encode_records, encode_run
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["ROUTES"]
+
+_TYPED_RECORDS = b"application/vnd.ayder.records+ndjson"
+_COMPRESSED_MAGIC = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
+"""Magic numbers of gzip and zstd files. Without this check, such a body would be split at every byte that happens to be LF."""
+_LARGE_TYPED_BYTES = 256 << 10
+_LARGE_LINES_BYTES = 1 << 20
+"""Larger bodies are always parsed in a thread; smaller ones only if they turn out to be slow to parse."""
+
+
+# -- one record ---------------------------------------------------------------------------------------------------
+def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/topics/{topic}/produce``. The request body is the record's value."""
+    broker = context.broker
+    if not broker.proposals.driver.ready:  # checked first, because the catalogue of a follower may be stale
+        raise broker.not_ready()
+    head = record_head(context, request, parameters[0])
+    topic = broker.state.catalogue.by_name.get(head.topic)
+    if topic is not None and topic.schema is None and not (head.idempotency_key and broker.growing):
+        return _submit_record(context, request, head, topic)
+    record = _RecordSubmission(context, request, head)
+    if topic is None:
+        return record.create_topic(head.options.partition)
+    if topic.schema is not None and not record.must_wait and context.schema_check.is_quick(topic.schema, request.body):
+        if not record.is_retry(topic):
+            context.schema_check.check(topic.schema, request.body)
+        return record.submit(topic)
+    return Work(record.check_and_submit)
+
+
+def _submit_record(context: Context, request: Request, head: ProduceHead, topic: Topic) -> Deferred:
+    options, broker, value = head.options, context.broker, request.body
+    if topic.storage == ROCKET:
+        return store_one(context, request, topic, head)
+    if options.epoch:
+        require_no_epoch(head)
+    if options.partition is None and not head.idempotency_key:
+        number = broker.choose_partition(topic, options.key)
+    else:
+        number = choose_partition(broker, topic, options.partition, options.key, head.idempotency_key)
+    write_ack = RecordAck.start(context, options.ack, topic.write_mode, number)
+    if head.idempotency_key:
+        run = encode_one(topic.topic_id, number, value, options.key, head.headers, producer_section(head.idempotency_key, value))
+        broker.produce_run(topic.partitions[number].uid, run, write_ack)
+    else:
+        broker.produce_value(topic, number, value, write_ack, options.key, head.headers)
+    return write_ack
+
+
+class _RecordSubmission(Submission):
+    """Submits a single record."""
+
+    __slots__ = ()
+
+    def submit(self, topic: Topic) -> Deferred:
+        return _submit_record(self._context, self._request, self._head, topic)
+
+    def first(self) -> tuple[int | None, bytes]:
+        return self._head.options.partition, self._head.options.key
+
+    def values(self) -> Sequence[bytes]:
+        return (self._request.body,)
+
+
+# -- batches ------------------------------------------------------------------------------------------------------
+def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/topics/{topic}/produce-ndjson``. Each line is a record; the batch is stored atomically."""
+    require_ready(context)
+    content_type = (request.header(b"content-type") or b"").split(b";")[0].strip().lower()
+    head = produce_head(context, request, parameters[0])
+    topics = context.config.topics
+    if request.body.startswith(_COMPRESSED_MAGIC):
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            "the body is a compressed file, not lines of text; decompress it, or send a gzip file with Content-Encoding: gzip",
+            parameter="body",
+        )
+    if b"format=" in request.query and (query := Query(request.query)).text("format").lower() == "csv":
+        decimals = cast("Decimals | None", query.text("decimal", choices=DECIMALS) or None)
+        return Work(partial(_produce_csv, context, request, head, decimals))
+    if content_type != _TYPED_RECORDS:
+        split = partial(split_lines, request.body, topics.max_batch_records, content_type)
+        lines = parse_if_quick(split) if len(request.body) <= _LARGE_LINES_BYTES else None
+        if lines is None:
+            return Work(partial(_produce_many_lines, context, request, head, split))
+        return _LinesSubmission(context, request, head, lines).respond(head.options.partition)
+
+    def parse(meter: WorkMeter) -> list[TypedRecord]:
+        return parse_records(
+            request.body,
+            max_records=topics.max_batch_records,
+            max_key_bytes=topics.max_key_bytes,
+            max_headers=topics.max_headers_per_record,
+            meter=meter,
+        )
+
+    records = parse_if_quick(parse) if len(request.body) <= _LARGE_TYPED_BYTES else None
+    if records is None:
+        return Work(partial(_produce_large, context, request, head, parse))
+    return _TypedSubmission(context, request, head, records).respond_typed()
+
+
+async def _produce_large(
+    context: Context, request: Request, head: ProduceHead, parse: Callable[[WorkMeter], list[TypedRecord]]
+) -> Response:
+    """Produce a typed batch that is parsed and encoded in a thread."""
+    records = await parse_in_thread(parse, request.reservation)
+    require_ready(context)
+    submission = _TypedSubmission(context, request, head, records)
+    topic = context.broker.state.catalogue.by_name.get(head.topic)
+    if topic is not None and topic.storage != ROCKET:
+        choices = submission.choices(topic)
+        await parse_in_thread(lambda _meter: submission.encode(topic, choices), None)
+        require_ready(context)
+    return await response_of(submission.respond_typed())
+
+
+async def _produce_many_lines(
+    context: Context,
+    request: Request,
+    head: ProduceHead,
+    split: Callable[[WorkMeter], Lines],
+    threads: trio.CapacityLimiter = Threads.PARSING,
+) -> Response:
+    """Split the body into lines in a worker thread, then produce them."""
+    lines = await parse_in_thread(split, request.reservation, threads)
+    require_ready(context)
+    return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
+
+
+async def _produce_csv(context: Context, request: Request, head: ProduceHead, decimals: Decimals | None) -> Response:
+    """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
+    config = context.config
+    convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    return await _produce_many_lines(context, request, head, convert, Threads.CSV)
+
+
+class _LinesSubmission(Submission):
+    """Submits a batch with one value per line as a single run."""
+
+    __slots__ = ("_lines",)
+
+    def __init__(self, context: Context, request: Request, head: ProduceHead, lines: Lines) -> None:
+        super().__init__(context, request, head)
+        self._lines = lines
+
+    def submit(self, topic: Topic) -> Deferred:
+        context, head, lines = self._context, self._head, self._lines
+        if topic.storage == ROCKET:
+            return store_lines(context, self._request, topic, head, lines)
+        require_no_epoch(head)
+        number = self.first_partition(topic)
+        write_ack = LinesAck.start(context, head.options.ack, topic.write_mode, number)
+        producer = producer_section(head.idempotency_key, self._request.body)
+        run = encode_run(topic.topic_id, number, lines.count, lines.ends, lines.values, gap=lines.gap, producer=producer)
+        context.broker.produce_run(topic.partitions[number].uid, run, write_ack)
+        return write_ack
+
+    def first(self) -> tuple[int | None, bytes]:
+        """Return the requested partition and an empty key, because lines have no record keys."""
+        return self._head.options.partition, b""
+
+    def values(self) -> Sequence[bytes]:
+        return self._lines.each()
+
+    async def check_and_submit(self) -> Response:
+        """Validate and submit the lines. If they fail the schema and look like CSV, suggest ``format=csv`` in the error."""
+        try:
+            return await super().check_and_submit()
+        except AyderError as error:
+            if error.code is not ErrorCode.SCHEMA_MISMATCH or delimiter_of(self.values()[:3]) is None:
+                raise
+            raise AyderError(error.code, f"{error.message}. If this is a CSV file, add format=csv", **error.details) from None
+
+
+class _TypedSubmission(Submission):
+    """Submits a batch of typed records as one run per partition."""
+
+    __slots__ = ("_encoded", "_records")
+
+    def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
+        super().__init__(context, request, head)
+        self._records = records
+        self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
+
+    def respond_typed(self) -> Answer:
+        """Call ``respond`` with the requested partition that is least likely to exist."""
+        default = self._head.options.partition
+        return self.respond(most_extreme_partition([default if number is None else number for _, number in self._records]))
+
+    def encode(self, topic: Topic, choices: int) -> dict[int, bytes]:
+        """Encode one run per partition of a sealed topic. Safe to call from any thread. Raises ``AyderError``.
+
+        The result is cached for as long as ``topic`` and ``choices`` (see ``Submission.choices``) stay the same.
+        """
+        if self._encoded is None or self._encoded[0] is not topic or self._encoded[1] != choices:
+            broker, idempotency_key = self._context.broker, self._head.idempotency_key
+            groups = by_partition(
+                self._records,
+                self._head.options.partition,
+                lambda asked, key: choose_partition(broker, topic, asked, key, idempotency_key, choices),
+            )
+            runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
+            self._encoded = topic, choices, runs
+        return self._encoded[2]
+
+    def submit(self, topic: Topic) -> Deferred:
+        context, head = self._context, self._head
+        if topic.storage == ROCKET:
+            return store_records(context, self._request, topic, head, self._records)
+        require_no_epoch(head)
+        encoded = self.encode(topic, self.choices(topic))
+        write_ack = TypedBatchAck.start(context, head.options.ack, topic.write_mode, len(encoded))
+        waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number) for number in encoded]
+        runs = [(topic.partitions[number].uid, run) for number, run in encoded.items()]
+        context.broker.produce_batch(runs, waiters, producer=producer_section(head.idempotency_key, self._request.body))
+        return write_ack
+
+    def values(self) -> Sequence[bytes]:
+        return [record.value for record, _ in self._records]
+
+    def first(self) -> tuple[int | None, bytes]:
+        record, asked = self._records[0]
+        return self._head.options.partition if asked is None else asked, record.key
+
+
+ROUTES = (
+    Route("POST", "/broker/topics/{topic}/produce", produce, Scope("produce", 0), Body.PRODUCE, "Append one record"),
+    Route("POST", "/broker/topics/{topic}/produce-ndjson", produce_ndjson, Scope("produce", 0), Body.PRODUCE, "Append a batch"),
+)

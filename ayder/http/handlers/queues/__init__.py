@@ -1,0 +1,1 @@
+"""Endpoints of work queues."""

@@ -1,0 +1,109 @@
+"""Encodes queue messages, which are records with their receipts, as JSON.
+
+Each record is delivered to one worker, so its JSON is not cached for other readers. Most topics hold text without keys or
+headers, and such records take a fast path: their values are encoded together as one string, and the JSON between them is
+shared. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+
+from ayder.broker.record_reader import Page, Slice
+from ayder.broker.run_cache import CachedRun
+from ayder.http.encoding.pages import open_messages
+from ayder.model.queue_ops import LEASE_BITS
+from ayder.model.records import partition_of
+
+__all__ = ["next_message", "with_receipts"]
+
+_AHEAD_RECORDS: Final = 100
+_AHEAD_BYTES: Final = 1024
+"""Maximum average record size at which records are encoded in advance."""
+_THOUSAND: Final = [b"%03d" % number for number in range(1000)]
+_HEX: Final = [b"%03x" % number for number in range(4096)]
+"""Precomputed last three digits of offsets, in decimal and hexadecimal. Consecutive offsets rarely differ in others."""
+_encode = msgspec.json.Encoder().encode
+
+
+def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64: bool) -> bytes:
+    """Return the page's messages as comma-separated JSON objects.
+
+    ``attempts`` has each record's delivery attempt number, or is ``None`` if all records are on their first attempt.
+    """
+    held_by = b"%016x" % (partition_of(page.uid) << LEASE_BITS | lease)
+    found, done = list[bytes](), 0
+    for piece in page.slices:
+        count = piece.last - piece.first
+        first = piece.cached.base_offset + piece.first
+        parts = _plain_parts(piece, first, held_by) if attempts is None and not b64 else None
+        if parts is None:
+            numbers = [1] * count if attempts is None else attempts[done : done + count]
+            messages = open_messages([piece], b64=b64)
+            parts = [
+                b'%b,"receipt":"%016x%b","attempt":%d}' % (message, offset, held_by, attempt)
+                for offset, (message, attempt) in enumerate(zip(messages, numbers, strict=True), first)
+            ]
+            found.append(b",".join(parts))
+        else:
+            found.append(b'{"offset":%b"attempt":1}' % b"".join(parts))
+        done += count
+    return b",".join(found)
+
+
+def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None:
+    """Return the JSON fragments from the first offset up to the last ``attempt`` field, or ``None`` unless all is plain text."""
+    cached, count = piece.cached, piece.last - piece.first
+    run = cached.run
+    if run.flags:
+        return None
+    if run.gap:
+        text = bytes(run.value_columns(piece.first, piece.last)[1])
+    else:
+        text = b"\n".join(run.values(piece.first, piece.last))
+    if b"\\" in text or text.count(b"\n") != count - 1:
+        return None
+    try:
+        values = _encode(text.decode())[1:-1].split(b"\\n")  # safe, because no value contains a backslash
+    except UnicodeDecodeError:
+        return None
+    offsets, receipts = first % 1000, first % 4096
+    if first < 1000 or offsets + count > 1000:
+        before, decimals = b"", [b"%d" % offset for offset in range(first, first + count)]
+    else:
+        before, decimals = b"%d" % (first // 1000), _THOUSAND[offsets : offsets + count]
+    if receipts + count > 4096:
+        begin, digits = b"", [b"%016x" % offset for offset in range(first, first + count)]
+    else:
+        begin, digits = b"%013x" % (first // 4096), _HEX[receipts : receipts + count]
+    parts = [b'%b","attempt":1},{"offset":%b' % (held_by, before)] * (6 * count)
+    parts[0::6] = decimals
+    parts[1::6] = [b',"partition":%d,"key":"","timestamp_ms":%d,"value":"' % (partition_of(run.uid), cached.timestamp_ms)] * count
+    parts[2::6] = values
+    parts[3::6] = [b'","receipt":"%b' % begin] * count
+    parts[4::6] = digits
+    parts[-1] = held_by + b'",'
+    parts[0] = before + parts[0]
+    return parts
+
+
+def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> bytes:
+    """Return the JSON of one record without its closing brace, for workers that receive one record at a time.
+
+    The following records are encoded at the same time, and cached on the run until the last of them has been requested.
+    """
+    ahead, reader = cached.ahead, (queue_id, b64)
+    if ahead is None:
+        ahead = cached.ahead = {}
+    found = ahead.get(reader)
+    if found is None or not 0 <= at - found[0] < len(found[1]):
+        run = cached.run
+        count = min(_AHEAD_RECORDS, cached.count - at) if run.record_bytes <= _AHEAD_BYTES * run.count else 1
+        found = ahead[reader] = at, open_messages([Slice(cached, at, at + count)], b64=b64)
+    first, messages = found
+    if at - first == len(messages) - 1:
+        del ahead[reader]
+    return messages[at - first]

@@ -1,0 +1,212 @@
+"""Responses of the queue endpoints: leased records with their receipts, and the outcome of acks, nacks and extensions.
+
+Each response is sent when its block is applied, without a task unless its records are large.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final
+
+import msgspec
+import trio
+
+from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange
+from ayder.broker.queues.op_batcher import Outcome
+from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.awaiting import response_of
+from ayder.http.context import Context
+from ayder.http.encoding.large_pages import is_slow, join_messages
+from ayder.http.errors import error_response
+from ayder.http.handlers.queues.encoding import with_receipts
+from ayder.http.messages import Deferred, Response, Work
+from ayder.http.parsing.params import invalid
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced, read_receipts, write_receipts
+from ayder.model.records import partition_of
+
+__all__ = [
+    "InlineAck",
+    "Ranges",
+    "ReceiveResponse",
+    "SettleResponse",
+    "encoded_page",
+    "lease_lost_error",
+    "page_of",
+    "ranges_of",
+    "received",
+    "refusal",
+]
+
+Ranges = Sequence[tuple[int, int, int, int]]
+"""Decoded receipts. Each range holds consecutive records of one lease as (partition, first offset, count, lease)."""
+_MAX_UNSORTED_RANGES: Final = 1000
+
+
+# -- receive
+class InlineAck:
+    """Waits for the acknowledgements that are included in a receive request.
+
+    Their operations precede the lease operations in the log, so this waiter is notified first.
+    """
+
+    __slots__ = ("_ranges", "error", "extra", "ops", "settled")
+
+    def __init__(self, ranges: Ranges) -> None:
+        self._ranges = ranges
+        self.ops = [QueueOp(QueueOpKind.ACK, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
+        self.error: AyderError | None = None
+        self.extra = b""
+        """Encoded JSON fields to append to the response."""
+        self.settled: trio.Event | None = None
+
+    def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
+        refused = _refused(self._ranges, outcomes)
+        acked = sum(count for _, _, count, _ in self._ranges) - len(refused)
+        self.extra = b',"acked":%d,"refused":%b' % (acked, msgspec.json.encode(refused) if refused else b"[]")
+        if self.settled is not None:
+            self.settled.set()
+
+    def failed(self, error: AyderError) -> None:
+        self.error = error
+        if self.settled is not None:
+            self.settled.set()
+
+
+class ReceiveResponse(Deferred):
+    """The response to a receive request, sent once its leases are applied."""
+
+    context: Context
+    topic: Topic
+    batch: LeasedBatch
+    acked: InlineAck | None
+    b64: bool
+
+    def applied(self, error: AyderError | None) -> None:
+        """Respond now that the leases are applied or have failed."""
+        acked = self.acked
+        if acked is not None:
+            error = acked.error  # a successful ack is reported even if the leases failed
+        if error is not None:
+            self.resolve(error_response(error))
+        else:
+            extra = b"" if acked is None else acked.extra
+            self.resolve(page_of(self.context, self.topic, self.batch, extra, b64=self.b64))
+
+
+def received(context: Context, topic: Topic, batch: LeasedBatch, acked: InlineAck | None, *, b64: bool) -> Deferred | Work:
+    """Return the pending response for records whose leases were just proposed. Large records are encoded in a thread."""
+    if not is_slow(batch.slices, b64=b64):
+        answer = ReceiveResponse(context, topic, batch, acked, b64)
+        batch.on_done = answer.applied
+        return answer
+    applied = Deferred()
+    batch.on_done = lambda error: applied.resolve(_outcome(error if acked is None else acked.error))
+
+    async def encode() -> Response:
+        outcome = await response_of(applied)
+        if outcome.error is not None:
+            raise outcome.error
+        return await encoded_page(context, topic, batch, b"" if acked is None else acked.extra, b64=b64)
+
+    return Work(encode)
+
+
+def _outcome(error: AyderError | None) -> Response:
+    return Response(200) if error is None else error_response(error)
+
+
+async def encoded_page(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
+    """Return what ``page_of`` does, without blocking the event loop if the records are large."""
+    slices = [piece for leased in batch.leased for piece in leased.page.slices]
+    if not is_slow(slices, b64=b64):
+        return page_of(context, topic, batch, extra, b64=b64)
+    endings = []
+    for leased in batch.leased:
+        page = leased.page
+        receipts = write_receipts(partition_of(page.uid), page.start_offset, page.count, leased.lease)
+        attempts = _attempts(leased) or [1] * page.count
+        endings += [b',"receipt":"%b","attempt":%d},' % pair for pair in zip(receipts, attempts, strict=True)]
+    endings[-1] = b'%b],"count":%d%b}' % (endings[-1][:-1], len(endings), extra)
+    body = await join_messages(slices, b'{"messages":[', endings, b64=b64)
+    context.metrics.records_out(topic.topic_id, len(endings), len(body))
+    return Response(200, body)
+
+
+def _attempts(leased: LeasedRange) -> list[int] | None:
+    """Return each record's attempt number, or ``None`` for first attempts or if retention has removed some of the records."""
+    attempts = leased.attempts
+    return attempts if attempts is not None and len(attempts) == leased.page.count else None
+
+
+def page_of(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
+    """Encode leased records with their receipts and attempt numbers. ``extra`` holds additional encoded JSON fields."""
+    messages, total = list[bytes](), 0
+    for leased in batch.leased:
+        messages.append(with_receipts(leased.page, leased.lease, _attempts(leased), b64=b64))
+        total += leased.page.count
+    response = Response(200, b'{"messages":[%b],"count":%d%b}' % (b",".join(messages), total, extra))
+    context.metrics.records_out(topic.topic_id, total, len(response.body))
+    return response
+
+
+# -- ack, nack and extend
+class SettleResponse(Deferred):
+    """The response to an ack, nack or extend request, sent once its operations are applied."""
+
+    count_field: bytes
+    """The name of the response's count field: ``acked``, ``nacked`` or ``extended``."""
+    ranges: Ranges
+    count: int
+
+    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+        if not any(outcomes):
+            self.succeed(b'{"ok":true,"%b":%d,"refused":[],"batch_id":%d}' % (self.count_field, self.count, log_index))
+            return
+        refused = _refused(self.ranges, outcomes)
+        if len(refused) == self.count:
+            self.resolve(error_response(lease_lost_error(refused)))
+            return
+        fields = (self.count_field, self.count - len(refused), msgspec.json.encode(refused), log_index)
+        self.resolve(Response(200, b'{"ok":true,"%b":%d,"refused":%b,"batch_id":%d}' % fields))
+
+    def failed(self, error: AyderError) -> None:
+        self.resolve(error_response(error))
+
+
+def _refused(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
+    """Return the receipts that were rejected, each with the reason."""
+    if not any(outcomes):
+        return []
+    return [
+        refusal(partition, lease, *one)
+        for (partition, _, _, lease), outcome in zip(ranges, outcomes, strict=True)
+        for one in outcome or ()  # type: ignore[union-attr]
+    ]
+
+
+def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
+    """Decode receipts into ranges. Raises ``AyderError`` (invalid_request) for a malformed receipt.
+
+    Each range becomes one log operation, so a long list is sorted and merged unless ``queue`` depends on the order.
+    """
+    try:
+        ranges = read_receipts(receipts)
+    except ValueError as foreign:
+        raise invalid(
+            "receipts", f"{str(foreign)!r} is not a valid receipt; send receipts exactly as receive returned them"
+        ) from None
+    if len(ranges) > _MAX_UNSORTED_RANGES and queue is not None and queue.settings.order != BY_PARTITION:
+        return coalesced(ranges)
+    return ranges
+
+
+def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, str]:
+    return {"receipt": write_receipts(partition, offset, 1, lease)[0].decode(), "reason": reason}
+
+
+def lease_lost_error(refused: list[dict[str, str]]) -> AyderError:
+    return AyderError(
+        ErrorCode.LEASE_LOST, 'none of these receipts has an active lease; "refused" gives the reason for each', refused=refused
+    )

@@ -1,0 +1,311 @@
+"""Queue endpoints, through which workers receive, acknowledge and nack records and extend leases (guarantees Q-1 to Q-6).
+
+``broker/queues/`` selects the records, and the state machine validates receipts. Acknowledgements, and receives that find
+their records in memory, get their response when their block is applied, without a task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Annotated, Final
+
+import attrs
+import msgspec
+import trio
+
+from ayder.broker.queues.leased_batch import ReceiveOptions, empty_batch
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.context import Context, require_ready
+from ayder.http.handlers.action_bodies import with_large_bodies
+from ayder.http.handlers.queues.responses import (
+    InlineAck,
+    Ranges,
+    SettleResponse,
+    encoded_page,
+    lease_lost_error,
+    ranges_of,
+    received,
+    refusal,
+)
+from ayder.http.handlers.queues.single_records import SingleAck, receive_one
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.middleware.revocation import until_revoked
+from ayder.http.parsing.params import Query, decode_json
+from ayder.http.router import Body, Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
+from ayder.model.records import check_name
+
+__all__ = [
+    "MAX_DURATION_MS", "MAX_REASON_LENGTH", "ROUTES", "AckBody", "ExtendBody", "Milliseconds", "NackBody",
+    "ReceiveBody", "existing", "target",
+]  # fmt: skip
+
+MAX_RECORDS: Final = 10_000
+MAX_DURATION_MS: Final = 366 * 86_400_000
+_DEFAULT_LIMIT: Final = 10
+_DEFAULT_LEASE_MS: Final = 30_000
+_DEFAULT_BYTES: Final = 1 << 20
+_MAX_BYTES: Final = 16 << 20
+MAX_REASON_LENGTH: Final = 1024
+_CACHE_ENTRIES: Final = 1024
+
+Receipts = Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_RECORDS)]
+Milliseconds = Annotated[int, msgspec.Meta(ge=0, le=MAX_DURATION_MS)]
+
+
+class ReceiveBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a receive request. `ack` acknowledges earlier records in the same request."""
+
+    ack: Annotated[list[str], msgspec.Meta(max_length=MAX_RECORDS)] = []
+
+
+class AckBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of an ack request."""
+
+    receipts: Receipts
+
+
+class NackBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a nack request. Without `delay_ms`, redelivery is delayed by the queue's `backoff_ms`."""
+
+    receipts: Receipts
+    delay_ms: Milliseconds | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
+
+
+class ExtendBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of an extend request. The leases will expire `lease_ms` milliseconds from now."""
+
+    receipts: Receipts
+    lease_ms: Annotated[int, msgspec.Meta(ge=1, le=MAX_DURATION_MS)] = _DEFAULT_LEASE_MS
+
+
+_decode_receive = msgspec.json.Decoder(ReceiveBody).decode
+_decode_ack = msgspec.json.Decoder(AckBody).decode
+_decode_nack = msgspec.json.Decoder(NackBody).decode
+_decode_extend = msgspec.json.Decoder(ExtendBody).decode
+
+
+_cached_names: BoundedCache[tuple[bytes, ...], tuple[str, str]] = BoundedCache(_CACHE_ENTRIES)
+"""Validated topic and group names, by raw path parameters."""
+
+
+def target(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, str]:
+    """Return the topic and group named in the path. Raises ``AyderError`` for a bad name or a missing or rocket topic."""
+    names = _cached_names.get(parameters)
+    if names is None:
+        name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+        names = name, check_name("group", parameters[1].decode("utf-8", "replace"))
+        _cached_names.add(parameters, names)
+    name, group = names
+    topic = context.broker.state.catalogue.by_name.get(name) or context.broker.topic(name)
+    if topic.storage == ROCKET:
+        raise AyderError(
+            ErrorCode.NOT_SUPPORTED,
+            "rocket topics do not support queues, because their records are not durable; use a sealed topic",
+            topic=topic.name,
+        )
+    return topic, group
+
+
+# -- receive ------------------------------------------------------------------------------------------------------
+@attrs.frozen(slots=True)
+class _Options:
+    """The query parameters of a receive request."""
+
+    wanted: ReceiveOptions
+    wait_ms: int
+    b64: bool
+
+
+_cached_options: BoundedCache[bytes, _Options] = BoundedCache(_CACHE_ENTRIES)
+"""Parsed options by raw query string."""
+
+
+def _options(raw: bytes) -> _Options:
+    found = _cached_options.get(raw)
+    if found is not None:
+        return found
+    query = Query(raw)
+    query.refuse_partition("is not supported, because a queue delivers records from all partitions")
+    worker = query.text("worker")
+    wanted = ReceiveOptions(
+        limit=query.limit(_DEFAULT_LIMIT, MAX_RECORDS),
+        max_bytes=query.integer("max_bytes", _DEFAULT_BYTES, least=1, most=_MAX_BYTES) or _DEFAULT_BYTES,
+        lease_ms=query.integer("lease_ms", _DEFAULT_LEASE_MS, least=1, most=MAX_DURATION_MS) or _DEFAULT_LEASE_MS,
+        worker=check_name("worker", worker) if worker else "",
+    )
+    options = _Options(wanted, query.integer("wait_ms", 0) or 0, query.text("encoding") == "b64")
+    _cached_options.add(raw, options)
+    return options
+
+
+def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/receive``."""
+    require_ready(context)
+    topic, group = target(context, parameters)
+    options = _options(request.query)
+    if context.config.topics.group_idle_ms:
+        context.node.group_reads(group)
+    if request.body:
+        body: ReceiveBody = decode_json(_decode_receive, request.body)
+        if body.ack:
+            return _acknowledge_and_receive(context, request, topic, group, options, body.ack)
+    queue = context.queues.find(topic, group)
+    if queue is not None:
+        _require_worker(queue, options)
+        if single := _receive_single(context, queue, topic, options, ()):
+            return single
+        batch = context.queues.receive_nowait(queue, topic, options.wanted)
+        if batch is not None:
+            return received(context, topic, batch, None, b64=options.b64)
+    return Work(partial(_wait, context, request, topic, group, options, None))
+
+
+def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Options, acked: Ranges) -> Answer | None:
+    """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible."""
+    if options.wanted.limit != 1 or queue.settings.order == BY_PARTITION:
+        return None
+    return receive_one(context, queue, topic, acked, options.wanted.lease_ms, b64=options.b64)
+
+
+def _require_worker(queue: Queue, options: _Options) -> None:
+    """Raise ``AyderError`` (missing_fields) if the queue is ordered by partition and the request names no worker."""
+    if queue.settings.order == BY_PARTITION and not options.wanted.worker:
+        text = "worker: is required because this queue assigns each partition to one worker; add worker=NAME"
+        raise AyderError(ErrorCode.MISSING_FIELDS, text, parameter="worker")
+
+
+def _acknowledge_and_receive(
+    context: Context, request: Request, topic: Topic, group: str, options: _Options, receipts: Sequence[str]
+) -> Answer:
+    """Acknowledge and receive, in one command if records are available. The ack takes effect even if the receive fails."""
+    queue = existing(context, topic, group)
+    _require_worker(queue, options)
+    ranges = ranges_of(receipts, queue)
+    if single := _receive_single(context, queue, topic, options, ranges):
+        return single
+    acked = InlineAck(ranges)
+    try:
+        batch = context.queues.receive_nowait(queue, topic, options.wanted, acked)
+    except AyderError:
+        batch = None
+    if batch is not None:
+        return received(context, topic, batch, acked, b64=options.b64)
+    context.queues.settle(queue, topic, acked.ops, acked)
+    acked.settled = trio.Event()
+    return Work(partial(_wait, context, request, topic, group, options, acked))
+
+
+async def _wait(
+    context: Context, request: Request, topic: Topic, group: str, options: _Options, acked: InlineAck | None
+) -> Response:
+    """Wait for records. After a successful ack, an error becomes an empty page, because it would imply that nothing happened."""
+    if acked is not None and acked.settled is not None:
+        await acked.settled.wait()
+        if acked.error is not None:
+            raise acked.error
+    queue = context.queues.find(topic, group) or await context.queues.open(topic, group)
+    wait_ms = min(options.wait_ms, context.config.http.max_long_poll_ms)
+    try:
+        with until_revoked(request.principal.rights):
+            batch = await context.queues.receive(queue, topic, options.wanted, wait_ms)
+    except AyderError:
+        if acked is None:
+            raise
+        batch = empty_batch()
+    return await encoded_page(context, topic, batch, b"" if acked is None else acked.extra, b64=options.b64)
+
+
+# -- ack, nack and extend
+def _settle(
+    context: Context, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: bytes, receipts: Sequence[str], ms: int
+) -> Answer:
+    topic, group = target(context, parameters)
+    queue = context.queues.find(topic, group)
+    ranges = ranges_of(receipts, queue)
+    queue = queue or existing(context, topic, group)
+    if kind is QueueOpKind.ACK and len(ranges) == 1 and ranges[0][2] == 1:
+        partition, offset, _, lease = ranges[0]
+        single = SingleAck(count_field, ranges, 1)
+        context.queues.dispatcher(queue, topic).batcher.acknowledge_one(partition, offset, lease, single)
+        return single
+    answer = SettleResponse(count_field, ranges, sum(count for _, _, count, _ in ranges))
+    steps = [QueueOp(kind, partition, first, count, lease, ms) for partition, first, count, lease in ranges]
+    context.queues.settle(queue, topic, steps, answer)
+    return answer
+
+
+def existing(context: Context, topic: Topic, group: str) -> Queue:
+    """Return the group's queue on the topic. Raises ``AyderError`` (group_not_found) if there is none."""
+    queue = context.queues.find(topic, group)
+    if queue is None:
+        raise AyderError(ErrorCode.GROUP_NOT_FOUND, f"group {group!r} has no queue on topic {topic.name!r}", group=group)
+    return queue
+
+
+def ack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/ack``."""
+    require_ready(context)
+    body: AckBody = decode_json(_decode_ack, request.body)
+    return _settle(context, parameters, QueueOpKind.ACK, b"acked", body.receipts, 0)
+
+
+def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/nack``."""
+    require_ready(context)
+    body: NackBody = decode_json(_decode_nack, request.body)
+    delay_ms = BACKOFF_MS if body.delay_ms is None else body.delay_ms
+    topic, group = target(context, parameters)
+    queue = context.queues.find(topic, group)
+    if queue is not None and queue.settings.max_attempts:
+        ranges = ranges_of(body.receipts, queue)
+        if context.queues.has_last_attempt(queue, ranges):
+            return Work(partial(_nack_last, context, topic, queue, ranges, delay_ms, body.reason))
+    return _settle(context, parameters, QueueOpKind.NACK, b"nacked", body.receipts, delay_ms)
+
+
+async def _nack_last(
+    context: Context, topic: Topic, queue: Queue, ranges: Sequence[tuple[int, int, int, int]], delay_ms: int, reason: str
+) -> Response:
+    """Nack records of which some are on their last attempt and must be dead-lettered."""
+    found = await context.queues.nack(queue, topic, ranges, delay_ms, reason)
+    refused = [refusal(partition, lease, *one) for partition, lease, one in found.refused]
+    if not found.waiting and not found.dead:
+        raise lease_lost_error(refused)
+    return json_response({"ok": True, "nacked": found.waiting + found.dead, "dead": found.dead, "refused": refused})
+
+
+def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/extend``."""
+    require_ready(context)
+    body: ExtendBody = decode_json(_decode_extend, request.body)
+    return _settle(context, parameters, QueueOpKind.EXTEND, b"extended", body.receipts, body.lease_ms)
+
+
+_CONSUME: Final = Scope("consume", 0)
+_QUEUE: Final = "/broker/queue/{topic}/{group}"
+ROUTES = (
+    Route(
+        "POST",
+        f"{_QUEUE}/receive",
+        with_large_bodies(receive, _decode_receive),
+        _CONSUME,
+        Body.ACTIONS,
+        summary="Receive records from a queue and lease them",
+        long_poll=True,
+    ),
+    *(
+        Route("POST", f"{_QUEUE}/{action}", with_large_bodies(handler, decode), _CONSUME, Body.ACTIONS, summary=summary)
+        for action, handler, decode, summary in (
+            ("ack", ack, _decode_ack, "Acknowledge records"),
+            ("nack", nack, _decode_nack, "Release records for redelivery"),
+            ("extend", extend, _decode_extend, "Extend the leases of records"),
+        )
+    ),
+)

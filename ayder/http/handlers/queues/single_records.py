@@ -1,0 +1,114 @@
+"""Responses to workers that receive or acknowledge one record, whose log operations are merged with those of other workers."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.record_reader import Slice
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.context import Context
+from ayder.http.encoding.large_pages import is_slow
+from ayder.http.errors import error_response
+from ayder.http.handlers.queues.encoding import next_message
+from ayder.http.handlers.queues.responses import Ranges, SettleResponse, refusal
+from ayder.http.messages import Deferred
+from ayder.model.errors import AyderError
+from ayder.model.queue_ops import LEASE_BITS
+
+__all__ = ["SingleAck", "receive_one"]
+
+
+class SingleAck(SettleResponse):
+    """Waits for the acknowledgement of one record."""
+
+    def acknowledged(self, refused: str, log_index: int) -> None:
+        self.applied((((self.ranges[0][1], refused),),) if refused else (), log_index)
+
+    def leased(self, lease: int) -> None:
+        """Never called, because no lease was requested."""
+
+
+def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, lease_ms: int, *, b64: bool) -> Deferred | None:
+    """Acknowledge at most one record (``ranges``) and lease the next one, if that is small, cached and a first delivery.
+
+    Returns ``None`` otherwise. In that case, and if it raises ``AyderError``, nothing was changed.
+    """
+    if ranges and (len(ranges) > 1 or ranges[0][2] > 1):
+        return None
+    line = context.queues.dispatcher(queue, topic)
+    found = line.next_unread(context.broker.driver.clock_ms())
+    if found is None:
+        return None
+    number, offset, cached = found
+    at = offset - cached.base_offset
+    if is_slow([Slice(cached, at, at + 1)], b64=b64):
+        return None
+    message = next_message(cached, at, queue.queue_id, b64=b64)
+    receipt = ranges[0] if ranges else None
+    answer = _SingleReceive(context, line, topic, message, number, offset, receipt, receipt is None)
+    if receipt is not None:
+        partition, first, _, lease = receipt
+        line.batcher.acknowledge_one(partition, first, lease, answer)
+    try:
+        line.lease_unread(lease_ms, answer)
+    except AyderError:
+        if receipt is None:
+            raise
+        answer.is_alone = True  # the acknowledgement is already proposed and must be reported
+    return answer
+
+
+class _SingleReceive(Deferred):
+    """Waits for the acknowledgement of the previous record, if there is one, and then for the lease of the next record."""
+
+    context: Context
+    line: Dispatcher
+    topic: Topic
+    message: bytes
+    partition: int
+    offset: int
+    receipt: tuple[int, int, int, int] | None
+    """The acknowledged record as (partition, offset, 1, lease)."""
+    is_acknowledged: bool
+    """Whether the outcome of the acknowledgement is known, or there is none."""
+    extra: bytes = b""
+    error: AyderError | None = None
+    is_alone: bool = False
+    """Whether no lease follows the acknowledgement."""
+
+    def acknowledged(self, refused: str, _log_index: int) -> None:
+        self.is_acknowledged = True
+        self.extra = b',"acked":1,"refused":[]'
+        if refused and self.receipt is not None:
+            partition, offset, _, lease = self.receipt
+            self.extra = b',"acked":0,"refused":%b' % msgspec.json.encode([refusal(partition, lease, offset, refused)])
+        if self.is_alone:
+            self._respond(0)
+
+    def leased(self, lease: int) -> None:
+        self.line.lease_resolved(granted=lease > 0)
+        self._respond(lease)
+
+    def failed(self, error: AyderError) -> None:
+        """Handle a failed operation. A successful acknowledgement is reported even if the lease fails."""
+        if not self.is_acknowledged or self.receipt is None:
+            self.error = error
+        if self.is_acknowledged:
+            self.line.lease_resolved(granted=False)
+        if self.is_acknowledged or self.is_alone:
+            self._respond(0)
+        self.is_acknowledged = True
+
+    def _respond(self, lease: int) -> None:
+        if self.error is not None:
+            self.resolve(error_response(self.error))
+            return
+        if lease:
+            fields = (self.message, self.offset, self.partition << LEASE_BITS | lease, self.extra)
+            body = b'{"messages":[%b,"receipt":"%016x%016x","attempt":1}],"count":1%b}' % fields
+        else:
+            body = b'{"messages":[],"count":0%b}' % self.extra
+        self.context.metrics.records_out(self.topic.topic_id, int(lease > 0), len(body))
+        self.succeed(body)

@@ -1,0 +1,169 @@
+"""Handlers for the schema registry (ADR 0025): register, list, get, check and delete.
+
+An invalid schema gets 422 ``invalid_schema`` with the path of the error. A schema that violates its subject's compatibility
+rule gets 409 ``schema_incompatible`` with the reasons. Registering an existing schema returns its version, so it is safe to
+retry after ``commit_timeout``. Reads are linearizable unless ``consistency=local`` is given.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Annotated, Any, Final, Literal
+
+import msgspec
+
+from ayder.http.context import Context, linearizable, require_ready, wants_local
+from ayder.http.handlers.pagination import name_page
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Body, Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name
+from ayder.schemas.compatibility import Compatibility
+from ayder.schemas.subjects import Registered, Subject
+
+__all__ = ["ROUTES", "SchemaBody"]
+
+MAX_ID: Final = (1 << 32) - 1
+
+
+class SchemaBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``PUT /schemas/{name}`` and ``POST /schemas/{name}/check``."""
+
+    type: Literal["avro", "proto"]
+    schema: Annotated[str, msgspec.Meta(max_length=65536)]
+    message: Annotated[str, msgspec.Meta(max_length=512)] | None = None
+    compatibility: Compatibility | None = None
+
+
+_decode_schema = msgspec.json.Decoder(SchemaBody).decode
+
+
+def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /schemas/{name}``."""
+    name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
+    require_ready(context)
+
+    async def run() -> Response:
+        content = await context.schemas.content_of(body.type, body.schema, body.message)
+        done = await context.schemas.register(name, content, body.compatibility)
+        found = done.registered
+        return json_response({"ok": True, "name": name, "version": found.version, "id": found.id, "created": done.created})
+
+    return Work(run)
+
+
+def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /schemas/{name}/check``: report whether the schema could be registered, without registering it."""
+    name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
+
+    async def run() -> Response:
+        content = await context.schemas.content_of(body.type, body.schema, body.message)
+        verdict = await context.schemas.check_compatibility(name, content, body.compatibility)
+        fields = {"compatibility": verdict.compatibility, "latest_version": verdict.latest_version, "version": verdict.version}
+        return json_response({"ok": True, "name": name, "compatible": not verdict.reasons, "reasons": verdict.reasons, **fields})
+
+    return linearizable(context, lambda: Work(run))
+
+
+def list_schemas(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schemas``."""
+    page = name_page(Query(request.query))
+
+    def read() -> dict[str, Any]:
+        subjects = context.schemas.directory().subjects
+        names, next_after = page.select(subjects)
+        return {"ok": True, "schemas": [_summary(name, subjects[name]) for name in names], "next_after": next_after}
+
+    return _read(context, request, read)
+
+
+def _summary(name: str, subject: Subject) -> dict[str, Any]:
+    latest = subject.latest
+    fields = {"version": latest.version, "id": latest.id, "versions": len(subject.versions)}
+    return {"name": name, **fields, "compatibility": subject.compatibility}
+
+
+def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schemas/{name}``: return the latest version."""
+    name = _name(parameters[0])
+    return _read(context, request, lambda: _schema(context, context.schemas.find(name), f"there is no schema {name!r}"))
+
+
+def schema_version(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schemas/{name}/versions/{version}``."""
+    name, number = _name(parameters[0]), _number("version", parameters[1])
+    missing = f"there is no schema {name!r} with version {number}"
+    return _read(context, request, lambda: _schema(context, context.schemas.find(name, number), missing))
+
+
+def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schemas/ids/{id}``."""
+    number = _number("id", parameters[0])
+    return _read(context, request, lambda: _schema(context, context.schemas.with_id(number), f"no schema has the id {number}"))
+
+
+def _schema(context: Context, found: Registered | None, missing: str) -> dict[str, Any]:
+    if found is None:
+        raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, missing)
+    content, rule = found.content, context.schemas.directory().subjects[found.name].compatibility
+    fields = {"name": found.name, "version": found.version, "id": found.id, "type": content.type, "schema": content.text}
+    return {"ok": True, **fields, "message": content.message, "compatibility": rule}
+
+
+def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schemas/{name}/versions``."""
+    name = _name(parameters[0])
+
+    def read() -> dict[str, Any]:
+        subject = context.schemas.directory().subjects.get(name)
+        if subject is None:
+            raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {name!r}", schema=name)
+        listed = [{"version": one.version, "id": one.id} for one in subject.versions]
+        return {"ok": True, "name": name, "compatibility": subject.compatibility, "versions": listed}
+
+    return _read(context, request, read)
+
+
+def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /schemas/{name}``: delete all versions, unless a topic or a continuous query uses the schema."""
+    name = _name(parameters[0])
+    Query(request.query).refuse("version", "a single version cannot be deleted; this endpoint deletes all versions of the schema")
+
+    async def run() -> Response:
+        return json_response({"ok": True, "name": name, "deleted": True, "versions": await context.schemas.delete(name)})
+
+    return Work(run)
+
+
+# -- shared -------------------------------------------------------------------------------------------------------
+def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]) -> Answer:
+    """Return a JSON response with the result of ``read``, which is linearizable unless ``consistency=local`` is given."""
+    if wants_local(Query(request.query)):
+        return json_response({**read(), "as_of_index": context.broker.applied_index})
+    return linearizable(context, lambda: json_response(read()))
+
+
+def _name(raw: bytes) -> str:
+    return check_name("name", raw.decode("utf-8", "replace"))
+
+
+def _number(what: str, raw: bytes) -> int:
+    """Parse a version or an id. Raise ``AyderError`` (invalid_request) unless it is from 1 to 2^32 - 1."""
+    if raw.isdigit() and len(raw) <= 10 and 1 <= int(raw) <= MAX_ID:
+        return int(raw)
+    raise invalid(what, f"must be a number from 1 to {MAX_ID}")
+
+
+_READ: Final = Scope("schemas", resource="read")
+_WRITE: Final = Scope("schemas", resource="write")
+ROUTES = (
+    Route("PUT", "/schemas/{name}", register_schema, _WRITE, Body.KV, summary="Register a schema"),
+    Route("GET", "/schemas", list_schemas, _READ, summary="List schemas"),
+    Route("GET", "/schemas/{name}", latest_schema, _READ, summary="Get the latest version of a schema"),
+    Route("GET", "/schemas/{name}/versions", schema_versions, _READ, summary="List the versions of a schema"),
+    Route("GET", "/schemas/{name}/versions/{version}", schema_version, _READ, summary="Get one version of a schema"),
+    Route("GET", "/schemas/ids/{id}", schema_with_id, _READ, summary="Get a schema by id"),
+    Route("POST", "/schemas/{name}/check", check_schema, _READ, Body.KV, summary="Check a schema without registering it"),
+    Route("DELETE", "/schemas/{name}", delete_schema, _WRITE, summary="Delete a schema"),
+)

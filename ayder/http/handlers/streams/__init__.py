@@ -1,0 +1,1 @@
+"""Endpoints for queries, joins and continuous queries."""

@@ -1,0 +1,360 @@
+"""Handlers that create, list, describe, pause, resume, delete and dry-run continuous queries.
+
+A definition is validated as far as possible before it is written to the log: its topics, partitions, schemas (including
+whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
+``streams/continuous/supervisor.py`` runs the queries.
+"""
+
+from __future__ import annotations
+
+import secrets
+from decimal import Decimal
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from ayder.broker.state.streams import Stream, StreamChanged
+from ayder.http.context import Context, read_with_consistency, require_ready
+from ayder.http.handlers.streams.spec_body import decode_body, read_spec, require_schema_access, spec_errors
+from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.parsing.params import Query, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.commands import DeleteStream, PutStream, SetStreamState
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.fence import PAUSED, RUNNING
+from ayder.model.records import check_name
+from ayder.schemas.errors import SpecRefused
+from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of
+from ayder.streams.continuous.runner import SKIP_LOST, STEP_RECORDS, STEP_S, read_round
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
+from ayder.streams.continuous.steps import StepTooLarge
+from ayder.streams.continuous.supervisor import progress_of
+from ayder.streams.feature_gates import gated_features
+from ayder.streams.query_warnings import stream_warnings
+from ayder.streams.rules import FIRST, NEWEST
+from ayder.streams.scheduler import node_scheduler
+
+__all__ = ["ROUTES"]
+
+MAX_STREAMS: Final = 64
+DRY_RECORDS: Final = 10_000
+DRY_ROWS: Final = 1_000
+DRY_BYTES: Final = 1 << 20
+_canonical = msgspec.json.Encoder(decimal_format="number", order="sorted").encode
+_encode = msgspec.json.Encoder(decimal_format="number").encode
+_decode = msgspec.json.Decoder(float_hook=Decimal).decode
+_VERSION_WITH_RULES: Final = 3
+"""The first peer protocol version that supports the ``rules`` field. Release 0.1.0 uses an older version."""
+
+
+# -- authorization ------------------------------------------------------------------------------------------------
+def _name(parameters: tuple[bytes, ...]) -> str:
+    return check_name("stream", parameters[0].decode("utf-8", "replace"))
+
+
+def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
+    """Raise ``AyderError`` (forbidden) unless the token may read all inputs of the query and write all its outputs."""
+    principal = request.principal
+    for source in sources_of(spec):
+        principal.require("consume", source.topic)
+    if spec.into.topic is not None:
+        principal.require("produce", spec.into.topic)
+    if (table := table_of(spec)) is not None:
+        principal.require("kv", table.namespace)
+
+
+def _authorize_stored(request: Request, stream: Stream) -> None:
+    """Authorize access to a stored query. One that this release cannot parse might access anything, so it requires ``*``."""
+    if request.principal.everything:
+        return
+    try:
+        spec = decode_spec(stream.spec)
+    except (AyderError, SpecRefused):
+        raise request.principal.refusal("*") from None
+    _authorize(request, spec)
+
+
+def _is_authorized(request: Request, stream: Stream) -> bool:
+    try:
+        _authorize_stored(request, stream)
+    except AyderError:
+        return False
+    return True
+
+
+def _existing(context: Context, request: Request, name: str) -> Stream:
+    stream = context.broker.state.streams.by_name.get(name)
+    if stream is None:
+        raise AyderError(ErrorCode.STREAM_NOT_FOUND, f"there is no continuous query {name!r}", stream=name)
+    try:
+        _authorize_stored(request, stream)
+    except AyderError as refusal:
+        if refusal.code is ErrorCode.FORBIDDEN:
+            refusal.details["stream"] = name
+        raise
+    return stream
+
+
+# -- put ----------------------------------------------------------------------------------------------------------
+def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /streams/{name}``: create a query or, with ``dry_run=1``, return the output that it would produce."""
+    name, query = _name(parameters), Query(request.query)
+    spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
+    _authorize(request, spec)
+    require_schema_access(request, *(source.decode for source in sources_of(spec)))
+    require_ready(context)
+    query.require_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
+    if query.flag("dry_run"):
+        return Work(lambda: _dry_run(context, spec))
+    return Work(lambda: _create(context, name, spec, decode_body(request)))
+
+
+def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
+    """Write the sources' implicit settings into the definition.
+
+    The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
+    made explicit, because members on release 0.1.0 require that.
+    """
+    names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
+    for name, source in zip(names, sources_of(spec), strict=True):
+        if source.partitions == "all":
+            body[name]["partitions"] = "all"
+        if source.decode.schema is not None:
+            found = context.schemas.find(source.decode.schema, source.decode.version)
+            if found is None:  # the schema was deleted while its codec was being built
+                raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {source.decode.schema!r}")
+            body[name]["decode"]["version"] = found.version
+
+
+def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
+    """Write the rules version into the definition: an existing query's version, so that the two match, or else the newest.
+
+    Members on release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first
+    version, and features that it does not support are rejected.
+    """
+    older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
+    if older and (features := sorted(set(gated_features(body)))):
+        raise AyderError(
+            ErrorCode.NOT_SUPPORTED,
+            f"upgrade {', '.join(older)} to this release before using {', '.join(features)} in a continuous query",
+            nodes=older,
+        )
+    rules, existing = body.pop("rules", None), context.broker.state.streams.by_name.get(name)
+    if rules is None and existing is not None:
+        rules = _decode(existing.spec).get("rules", FIRST)
+    elif rules is None:
+        rules = FIRST if older else NEWEST
+    if rules != FIRST:
+        body["rules"] = rules
+
+
+async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> Response:
+    broker = context.broker
+    with spec_errors():
+        await build_machine(spec, context.schemas)
+    _pin_sources(context, spec, body)
+    _pin_rules(context, name, body)
+    inputs_of(broker, spec)
+    text, existing = _canonical(body), broker.state.streams.by_name.get(name)
+    if existing is None or existing.spec != text:
+        await context.streams.row_check.check_specification(spec)
+    _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
+    if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
+        await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
+        _require_creatable(context, name, text)
+    output_of(broker, spec)
+    result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
+    assert isinstance(result, StreamChanged)
+    context.streams.poke()
+    return Response(200, _encode({"ok": True, "stream": name, "created": result.changed}))
+
+
+def _require_creatable(context: Context, name: str, text: bytes) -> None:
+    queries = context.broker.state.streams.by_name
+    if name not in queries and len(queries) >= MAX_STREAMS:
+        raise invalid("stream", f"the limit of {MAX_STREAMS} continuous queries is reached; delete one first")
+    if name in queries and queries[name].spec != text:
+        message = f"the continuous query {name!r} already exists with a different definition; delete it first"
+        raise AyderError(ErrorCode.STREAM_EXISTS, message, stream=name)
+
+
+async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
+    """Run the query on stored records until a limit is reached. Nothing is written."""
+    with spec_errors():
+        machine = await build_machine(spec, context.schemas)
+    inputs = inputs_of(context.broker, spec)
+    await context.streams.row_check.check_specification(spec)
+    deadline = trio.current_time() + spec.max_ms / 1000
+    left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
+    rows: list[bytes] = []
+    values: list[bytes] = []
+    table: dict[bytes, bytes] = {}
+    done = False
+    max_rows, max_bytes = _bounds(spec)
+    async with node_scheduler().admitted(deadline):
+        while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
+            before = machine.counters.records_in
+            max_records = min(left, STEP_RECORDS)
+            try:
+                ended = await read_round(
+                    machine, context.fetcher, inputs, context.streams.now_ms, records=max_records, seconds=STEP_S
+                )
+                effects = machine.take()
+            except StepTooLarge as error:
+                raise AyderError(ErrorCode.INVALID_REQUEST, str(error)) from None
+            left -= machine.counters.records_in - before
+            rows += [_encode_row(row.key, row.value) for row in effects.rows]
+            values += [row.value for row in effects.rows]
+            table = {key: row for key, row in (table | effects.table).items() if row is not None}
+            done = ended and not machine.has_effects
+    if spec.into.topic is not None:
+        await context.streams.row_check.check_rows(spec.into.topic, values)
+    counters = machine.counters
+    head = _encode(
+        {
+            "ok": True,
+            "dry_run": True,
+            "truncated": not done or max(len(rows), len(table)) > max_rows,
+            "records_in": counters.records_in,
+            "undecodable": counters.undecodable,
+            "late": counters.late,
+            "watermark_ms": machine.watermark_ms,
+        }
+        | ({"warnings": found} if (found := stream_warnings(spec, machine)) else {})
+    )
+    shown = b",".join(rows[:max_rows])
+    keys = b",".join([_encode_row(key, row) for key, row in list(table.items())[:max_rows]])
+    return Response(200, head[:-1] + b',"rows":[%b],"table":[%b]}' % (shown, keys))
+
+
+def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
+    """Return a dry run's maximum rows and bytes. The byte limit can be exceeded, because a step is never cut short."""
+    rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
+    return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
+
+
+def _below_limits(rows: list[bytes], table: dict[bytes, bytes], max_rows: int, max_bytes: int) -> bool:
+    return max(len(rows), len(table)) < max_rows and sum(map(len, rows)) + sum(map(len, table.values())) < max_bytes
+
+
+def _encode_row(key: bytes, value: bytes) -> bytes:
+    return b'{"key":%b,"value":%b}' % (_encode(key.decode("utf-8", "replace")), value)
+
+
+# -- read ---------------------------------------------------------------------------------------------------------
+def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /streams``: list the queries whose inputs the token may read and whose outputs it may write."""
+
+    async def read() -> Response:
+        shown = []
+        for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
+            if _is_authorized(request, one):
+                shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
+            await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
+        return Response(200, _encode({"ok": True, "streams": shown}))
+
+    return read_with_consistency(context, Query(request.query), lambda: Work(read))
+
+
+def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /streams/{name}``."""
+    name = _name(parameters)
+    return read_with_consistency(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
+
+
+def _status(context: Context, stream: Stream) -> Response:
+    progress = progress_of(stream)
+    counters = progress.counters
+    definition = _decode(stream.spec)
+    rules = definition.pop("rules", FIRST)
+    return Response(
+        200,
+        _encode(
+            {
+                "ok": True,
+                "stream": stream.name,
+                "state": stream.state,
+                "reason": stream.reason or None,
+                "waits_for": context.streams.trouble(stream) or None,
+                "steps": stream.seq,
+                "stepped_at_ms": context.broker.state.timestamps.timestamp_of(stream.stepped_at_ms),
+                "inputs": _inputs(context, stream),
+                "lag": _lag(context, stream),
+                "watermark_ms": progress.watermark_ms,
+                "records_in": counters.records_in,
+                "rows_out": counters.rows_out,
+                "undecodable": counters.undecodable,
+                "late": counters.late,
+                "without_time": counters.without_time,
+                "without_key": counters.without_key,
+                "rules": rules,
+                "definition": definition,
+            }
+        ),
+    )
+
+
+def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
+    """Return the query's input partitions with their lag, or an empty list if an input topic no longer exists."""
+    try:
+        spec = decode_spec(stream.spec)
+        inputs = inputs_of(context.broker, spec)
+    except (AyderError, SpecRefused):
+        return []
+    topics = [source.topic for source in sources_of(spec)]
+    found = []
+    for one in inputs:
+        at = stream.next_offsets.get(one.place, one.next_offset)
+        lag = max(0, one.partition.next_offset - at)
+        found.append({"topic": topics[one.source], "partition": one.number, "next_offset": at, "lag": lag})
+    return found
+
+
+def _lag(context: Context, stream: Stream) -> int:
+    return sum(one["lag"] for one in _inputs(context, stream))
+
+
+# -- change -------------------------------------------------------------------------------------------------------
+def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /streams/{name}/pause``. No step of the query takes effect after the response."""
+    return _change(context, request, SetStreamState(_name(parameters), 0, PAUSED))
+
+
+def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /streams/{name}/resume``: continue after a pause or a failure."""
+    reason = SKIP_LOST if Query(request.query).flag("skip_lost") else ""
+    return _change(context, request, SetStreamState(_name(parameters), 0, RUNNING, reason))
+
+
+def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /streams/{name}``. The query's output is kept."""
+    return _change(context, request, DeleteStream(_name(parameters)))
+
+
+def _change(context: Context, request: Request, command: SetStreamState | DeleteStream) -> Answer:
+    require_ready(context)
+    _existing(context, request, command.name)
+    return Work(partial(_execute, context, command))
+
+
+async def _execute(context: Context, command: SetStreamState | DeleteStream) -> Response:
+    result, _ = await context.broker.execute(command)
+    assert isinstance(result, StreamChanged)
+    context.streams.poke()
+    body: dict[str, Any] = {"ok": True, "stream": command.name}
+    body |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
+    return Response(200, _encode(body))
+
+
+_SCOPE: Final = Scope("consume")
+_ONE: Final = "/streams/{name}"
+ROUTES = (
+    Route("PUT", _ONE, put_stream, _SCOPE, summary="Create or dry-run a continuous query"),
+    Route("GET", "/streams", list_streams, _SCOPE, summary="List continuous queries"),
+    Route("GET", _ONE, stream_status, _SCOPE, summary="Get the status of a continuous query"),
+    Route("POST", _ONE + "/pause", pause_stream, _SCOPE, summary="Pause a continuous query"),
+    Route("POST", _ONE + "/resume", resume_stream, _SCOPE, summary="Resume a continuous query"),
+    Route("DELETE", _ONE, delete_stream, _SCOPE, summary="Delete a continuous query"),
+)

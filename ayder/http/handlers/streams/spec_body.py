@@ -1,0 +1,71 @@
+"""Parses request bodies that contain a query definition, and reports all validation errors in one response.
+
+The query language itself is defined in ``streams/spec.py``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from decimal import Decimal
+from typing import Any, Final
+
+import attrs
+import msgspec
+
+from ayder.http.messages import Request
+from ayder.http.parsing.field_errors import describe_field_error
+from ayder.http.parsing.params import decode_json
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.decoding import Decode
+from ayder.schemas.errors import Mistake, SpecRefused
+
+__all__ = ["decode_body", "read_spec", "require_schema_access", "spec_errors"]
+
+_decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
+
+
+def decode_body(request: Request) -> Any:
+    """Decode the body as JSON, with fractions as exact decimals. Raise ``AyderError`` (invalid_json) if it is invalid."""
+    try:
+        return decode_json(_decode_body, request.body)
+    except ArithmeticError:
+        raise AyderError(ErrorCode.INVALID_JSON, "the body is not valid JSON: a number is out of range") from None
+
+
+def read_spec(request: Request, read: Callable[[Any], Any]) -> Any:
+    """Decode the body and parse it with ``read``.
+
+    Raise ``AyderError``: invalid_json, or else invalid_request or missing_fields with the problems listed in ``mistakes``.
+    """
+    body = decode_body(request)
+    with spec_errors():
+        return read(body)
+
+
+@contextmanager
+def spec_errors() -> Iterator[None]:
+    """Convert a ``SpecRefused`` into an ``AyderError`` that lists each validation error in ``mistakes``."""
+    try:
+        yield
+    except SpecRefused as faults:
+        refused = SpecRefused([_in_json_terms(one) for one in faults.mistakes])
+        code = ErrorCode.MISSING_FIELDS if all(one.missing for one in refused.mistakes) else ErrorCode.INVALID_REQUEST
+        mistakes = [{"path": one.path, "message": one.message} for one in refused.mistakes]
+        raise AyderError(code, str(refused), mistakes=mistakes) from None
+
+
+def _in_json_terms(mistake: Mistake) -> Mistake:
+    if not mistake.message.startswith("Expected "):
+        return mistake
+    return attrs.evolve(mistake, message=describe_field_error(mistake.message, None, mistake.path))
+
+
+def require_schema_access(request: Request, *decodes: Decode) -> None:
+    """Raise ``AyderError`` (forbidden) if the query names a registered schema and the token may not read schemas.
+
+    A query's rows and errors reveal the schema's fields. Schema ids embedded in values need no extra permission, because a
+    client that may read a value may also decode it.
+    """
+    if any(decode.schema is not None for decode in decodes):
+        request.principal.require("schemas", "read")

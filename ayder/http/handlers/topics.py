@@ -1,0 +1,381 @@
+"""Handlers that create, list, describe, expand and delete topics, set their schema and retention, and delete old records.
+
+The command that creates a topic carries this node's idempotency settings, so that all nodes use the same values. Creating a
+topic that exists returns 200 with its partition count, or 409 if the request specifies a different count. Its retention is
+unchanged; a ``schema`` in the request replaces the topic's schema, and ``null`` removes it. Exceeding the topic limit returns
+400, because a retry cannot succeed.
+
+Invariants: an unknown partition returns 404 and never means "all partitions". Deleting beyond the end of a partition returns
+409 and changes nothing. The counts in a delete-before response are those of the command that was applied.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal
+
+import msgspec
+
+from ayder.broker.rocket import RocketPartition
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.machine import TopicChanged, Trimmed
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+from ayder.broker.topic_growth import more_partitions
+from ayder.http.auth import Principal
+from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.handlers.name_scans import scan_names
+from ayder.http.handlers.pagination import NamePage, name_page
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.commands import (
+    CreateCheckedTopic,
+    CreateTopic,
+    DeleteTopic,
+    Retention,
+    SetRetention,
+    SetTopicSchema,
+    TopicSchema,
+    TrimPartition,
+    TrimPartitions,
+)
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name, partition_of
+
+__all__ = ["ROUTES", "ChangeTopicBody", "CreateTopicBody", "DeleteBeforeBody", "RetentionBody", "TopicSchemaBody"]
+
+INT64_MAX: Final = (1 << 63) - 1
+_KEY_ORDER_WARNING: Final = (
+    "records with a key may now go to a different partition; per-key order holds among records sent from now on, but "
+    "not between them and earlier records"
+)
+Count = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
+"""A non-negative 64-bit integer."""
+
+
+class Limits(msgspec.Struct, forbid_unknown_fields=True):
+    """Retention limits. 0 means no limit, and an omitted field leaves that limit unchanged."""
+
+    ttl_ms: Count | None = None
+    max_bytes: Count | None = None
+
+
+class TopicSchemaBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The schema for a topic's values. Without ``version``, the latest version is always used."""
+
+    name: str
+    version: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] | None = None
+    encoding: Literal["json", "binary"] = "json"
+    framing: Literal["none", "confluent"] = "none"
+
+    def checked(self) -> TopicSchema:
+        """Validate the name and return a ``TopicSchema``. Raise ``AyderError`` (invalid_request) if the name is invalid."""
+        return TopicSchema(check_name("schema", self.name), self.version or 0, self.encoding, self.framing)
+
+
+class CreateTopicBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /broker/topics``."""
+
+    name: str
+    partitions: Annotated[int, msgspec.Meta(ge=1, le=1024)] | None = None
+    storage: Literal["sealed", "rocket"] | None = None
+    retention: Limits | None = None
+    write_mode: Literal["async", "sync-majority", "sync-all"] | None = None
+    schema: TopicSchemaBody | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class ChangeTopicBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``PUT /broker/topics/{topic}``: the topic's new partition count."""
+
+    partitions: Annotated[int, msgspec.Meta(ge=1, le=1024)]
+
+
+class LogTargets(msgspec.Struct, forbid_unknown_fields=True):
+    """Requests one garbage collection, with targets for the size of the log (legacy API)."""
+
+    max_age_ms: Count | None = None
+    max_bytes: Count | None = None
+
+
+class RetentionBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /broker/retention``. If ``topic`` is omitted or ``*``, it sets the default for all topics."""
+
+    topic: str = "*"  # null is rejected, so that a client's unset variable cannot mean all topics or all partitions
+    partition: Count | msgspec.UnsetType = msgspec.UNSET
+    ttl_ms: Count | None = None
+    max_bytes: Count | None = None
+    sealed: LogTargets | None = None
+
+
+class DeleteBeforeBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /broker/delete-before``, which deletes the records before ``before_offset``."""
+
+    topic: str
+    partition: Count
+    before_offset: Count
+
+
+_decode_create = msgspec.json.Decoder(CreateTopicBody).decode
+_decode_change = msgspec.json.Decoder(ChangeTopicBody).decode
+_decode_schema = msgspec.json.Decoder(TopicSchemaBody).decode
+_decode_retention = msgspec.json.Decoder(RetentionBody).decode
+_decode_delete_before = msgspec.json.Decoder(DeleteBeforeBody).decode
+
+
+# -- topics -------------------------------------------------------------------------------------------------------
+def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/topics``."""
+    require_ready(context)
+    command = _creation(context, decode_json(_decode_create, request.body))
+
+    async def run() -> Response:
+        result, _ = await context.broker.execute(command)
+        assert isinstance(result, TopicChanged) and result.topic is not None, result
+        partitions = len(result.topic.partitions)
+        return json_response({"ok": True, "topic": command.name, "partitions": partitions, "created": result.changed})
+
+    return Work(run)
+
+
+def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
+    settings, catalogue = context.config.topics, context.broker.state.catalogue
+    name = check_name("topic", body.name)
+    existing = catalogue.by_name.get(name)
+    storage = body.storage or (settings.default_storage if existing is None else existing.storage)
+    if storage == ROCKET and body.write_mode is not None:
+        raise invalid("write_mode", "does not apply to a rocket topic, which is held in memory only")
+    default = settings.default_partitions if existing is None else len(existing.partitions)
+    partitions = body.partitions or default
+    if partitions > settings.max_partitions and existing is None:
+        raise invalid("partitions", f"must be from 1 to {settings.max_partitions}")
+    limits = body.retention or Limits()
+    command = context.broker.creation_of(
+        name, partitions, storage=storage, retention=Retention(limits.ttl_ms, limits.max_bytes), write_mode=body.write_mode
+    )
+    if body.schema is msgspec.UNSET or (body.schema is None and existing is None):
+        return command
+    schema = body.schema.checked() if isinstance(body.schema, TopicSchemaBody) else None
+    if schema is not None:
+        context.schema_check.require_registered(schema)
+    return CreateCheckedTopic(**msgspec.structs.asdict(command), schema=schema)
+
+
+def list_topics(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics``: list, by name, the topics that the token may read or write."""
+    query = Query(request.query)
+    page, sized = name_page(query), query.flag("sizes")
+    return linearizable(context, lambda: Work(lambda: _topic_list(context, request.principal, page, sized=sized)))
+
+
+async def _topic_list(context: Context, principal: Principal, page: NamePage, *, sized: bool) -> Response:
+    by_name = context.broker.state.catalogue.by_name
+    names, next_after = await scan_names(page, by_name, lambda name: principal.allows("describe", name))
+    topics, time_slice = [], TimeSlice()
+    for name in names:
+        if (topic := by_name.get(name)) is not None:
+            topics.append(_summary(topic) | (_sizes(context, topic) if sized else {}))
+        if time_slice.is_over:
+            await time_slice.next()
+    return json_response({"ok": True, "topics": topics, "next_after": next_after})
+
+
+def _sizes(context: Context, topic: Topic) -> dict[str, object]:
+    """Return a topic's total retained records and bytes, and the retention limits in effect for its first partition."""
+    partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
+    applied = context.broker.state.catalogue.effective_retention(topic, 0)
+    return {
+        "records": sum(partition.next_offset - partition.log_start_offset for partition in partitions),
+        "bytes": sum(partition.retained_bytes for partition in partitions),
+        "retention_applied": {"ttl_ms": applied.ttl_ms or 0, "max_bytes": applied.max_bytes or 0},
+    }
+
+
+def _summary(topic: Topic) -> dict[str, object]:
+    return {
+        "topic": topic.name,
+        "partitions": len(topic.partitions),
+        "storage": topic.storage,
+        "write_mode": topic.write_mode,
+        "retention": _retention_fields(topic.retention),
+        **({} if topic.schema is None else {"schema": _schema_fields(topic.schema)}),
+    }
+
+
+def _schema_fields(schema: TopicSchema) -> dict[str, object]:
+    return {
+        "name": schema.name, "version": schema.version or None, "encoding": schema.encoding, "framing": schema.framing,
+    }  # fmt: skip
+
+
+def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /broker/topics/{topic}/schema``."""
+    require_ready(context)
+    schema = decode_json(_decode_schema, request.body).checked()
+    context.schema_check.require_registered(schema)
+    return _schema_change(context, _topic_name(parameters[0]), schema)
+
+
+def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /broker/topics/{topic}/schema``."""
+    return _schema_change(context, _topic_name(parameters[0]), None)
+
+
+def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> Work:
+    async def run() -> Response:
+        result, _ = await context.broker.execute(SetTopicSchema(name, schema))
+        assert isinstance(result, TopicChanged), result
+        fields = None if schema is None else _schema_fields(schema)
+        return json_response({"ok": True, "topic": name, "schema": fields, "changed": result.changed})
+
+    return Work(run)
+
+
+def describe_topic(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics/{topic}``."""
+    name = _topic_name(parameters[0])
+    return linearizable(context, lambda: _topic(context, name))
+
+
+def _topic(context: Context, name: str) -> Response:
+    topic = context.broker.topic(name)
+    live = context.rocket.topic(topic) if topic.storage == ROCKET else None
+    partitions = [_partition_status(context, topic, partition) for partition in (topic if live is None else live).partitions]
+    identity = {"topic_id": topic.identity(context.broker.store.cluster_id)} | ({} if live is None else {"epoch": live.epoch})
+    return json_response(
+        {"ok": True, **_summary(topic), **identity, "partition_count": len(partitions), "partitions": partitions}
+    )
+
+
+def _partition_status(context: Context, topic: Topic, partition: Partition) -> dict[str, object]:
+    number = partition_of(partition.uid)
+    retention = context.broker.state.catalogue.effective_retention(topic, number)
+    return {
+        "partition": number,
+        "log_start_offset": partition.log_start_offset,
+        "high_watermark": partition.next_offset,
+        "bytes": partition.retained_bytes,
+        "retention": {"ttl_ms": retention.ttl_ms or 0, "max_bytes": retention.max_bytes or 0},
+    }
+
+
+def _retention_fields(retention: Retention) -> dict[str, int | None]:
+    return {"ttl_ms": retention.ttl_ms, "max_bytes": retention.max_bytes}
+
+
+def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
+    require_ready(context)
+    partitions = decode_json(_decode_change, request.body).partitions
+    topic, max_partitions = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
+    if len(topic.partitions) < partitions > max_partitions:
+        raise invalid("partitions", f"must be from 1 to {max_partitions}")
+
+    async def run() -> Response:
+        changed = (await more_partitions(context.broker, context.node.levels, topic, partitions)).changed
+        fields = {"ok": True, "topic": topic.name, "partitions": partitions, "changed": changed}
+        return json_response(fields | ({"warning": _KEY_ORDER_WARNING} if changed else {}))
+
+    return Work(run)
+
+
+def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /broker/topics/{topic}``: delete the topic with its records and committed offsets."""
+    name = _topic_name(parameters[0])
+    Query(request.query).refuse(
+        "partition", "a single partition cannot be deleted; use POST /broker/delete-before to delete its records"
+    )
+
+    async def run() -> Response:
+        await context.broker.execute(DeleteTopic(name))
+        return json_response({"ok": True, "topic": name, "deleted": True})
+
+    return Work(run)
+
+
+# -- retention ----------------------------------------------------------------------------------------------------
+def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/retention``."""
+    require_ready(context)
+    body: RetentionBody = decode_json(_decode_retention, request.body)
+    Query(request.query).refuse(
+        "topic", "must be in the body, not in the query string; a body without it sets the limits for all topics"
+    )
+    topic = body.topic if body.topic == "*" else check_name("topic", body.topic)
+    partition = None if body.partition is msgspec.UNSET else body.partition
+    if topic == "*" and partition is not None:
+        raise invalid("partition", "requires a topic")
+    if topic != "*" and partition is not None:
+        context.broker.partition(context.broker.topic(topic), partition)
+    command = SetRetention(topic, partition, Retention(body.ttl_ms, body.max_bytes))
+
+    async def run() -> Response:
+        has_limits = body.ttl_ms is not None or body.max_bytes is not None
+        if has_limits:
+            await context.broker.execute(command)
+            context.broker.retention_due.set()
+        elif topic != "*":
+            context.broker.topic(topic)
+        if body.sealed is not None:
+            await context.cleaner.reclaim()
+        size = sum(segment.size_bytes for segment in context.broker.store.segments())
+        ttl, limit = body.ttl_ms is not None, body.max_bytes is not None
+        return json_response({"ok": True, "ttl_applied": ttl, "size_applied": limit, "sealed_bytes_after": size})
+
+    return Work(run)
+
+
+def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/delete-before``."""
+    require_ready(context)
+    body: DeleteBeforeBody = decode_json(_decode_delete_before, request.body)
+    topic = context.broker.topic(check_name("topic", body.topic))
+    partition = context.broker.partition(topic, body.partition)
+    if topic.storage == ROCKET:
+        partition = context.rocket.partition(topic, body.partition)
+    if body.before_offset > partition.next_offset:
+        raise AyderError(
+            ErrorCode.OFFSET_BEYOND_END, f"before_offset {body.before_offset} is beyond the end of the partition",
+            offset=body.before_offset, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
+        )  # fmt: skip
+    if isinstance(partition, RocketPartition):
+        return _deleted(partition, *partition.delete_before(body.before_offset))
+
+    async def run() -> Response:
+        deleted, freed = await _trim(context, partition, body.before_offset)
+        return _deleted(partition, deleted, freed)
+
+    return Work(run)
+
+
+def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
+    fields = {"deleted_count": records, "freed_bytes": record_bytes, "log_start_offset": partition.log_start_offset}
+    return json_response({"ok": True, **fields})
+
+
+async def _trim(context: Context, partition: Partition, before_offset: int) -> tuple[int, int]:
+    """Advance the log start offset. Return the number of records that this command deleted, and their size in bytes."""
+    bytes_before = await context.cleaner.retention.bytes_before(partition, before_offset)
+    if before_offset <= partition.log_start_offset:
+        return 0, 0
+    result, _ = await context.broker.execute(TrimPartitions((TrimPartition(partition.uid, before_offset, bytes_before),)))
+    assert isinstance(result, Trimmed), result
+    return result.records[0], result.record_bytes[0]
+
+
+# -- shared -------------------------------------------------------------------------------------------------------
+def _topic_name(raw: bytes) -> str:
+    return check_name("topic", raw.decode("utf-8", "replace"))
+
+
+ROUTES = (
+    Route("POST", "/broker/topics", create_topic, Scope("admin"), summary="Create a topic"),
+    Route("GET", "/broker/topics", list_topics, Scope("describe"), summary="List topics"),
+    Route("GET", "/broker/topics/{topic}", describe_topic, Scope("describe", 0), summary="Describe a topic"),
+    Route("PUT", "/broker/topics/{topic}", change_topic, Scope("admin"), summary="Add partitions to a topic"),
+    Route("DELETE", "/broker/topics/{topic}", delete_topic, Scope("admin"), summary="Delete a topic"),
+    Route("PUT", "/broker/topics/{topic}/schema", set_schema, Scope("admin"), summary="Set the schema for a topic's values"),
+    Route("DELETE", "/broker/topics/{topic}/schema", clear_schema, Scope("admin"), summary="Remove a topic's schema"),
+    Route("POST", "/broker/retention", set_retention, Scope("admin"), summary="Set retention limits"),
+    Route("POST", "/broker/delete-before", delete_before, Scope("admin"), summary="Delete records before an offset"),
+)

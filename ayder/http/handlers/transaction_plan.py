@@ -1,0 +1,329 @@
+"""Defines the body of a transaction request, and validates and authorizes its operations one at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Sequence
+from typing import Annotated
+
+import attrs
+import msgspec
+
+from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, KeyChange, Operation, Settle
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.topics import Topic
+from ayder.http.auth import Principal
+from ayder.http.context import Context, topic_cursors
+from ayder.http.handlers.consume.commit import INT64_MAX, CommitBody, cursor_commits, last_processed, max_expanded, position_of
+from ayder.http.handlers.produce.ndjson import JsonKeyValue, JsonRecord, typed_record
+from ayder.http.handlers.produce.options import idempotency_key_of
+from ayder.http.handlers.produce.submission import choose_partition
+from ayder.http.handlers.queues.responses import ranges_of
+from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, AckBody, Milliseconds, existing
+from ayder.http.messages import Request
+from ayder.http.parsing.large_json import too_many_operations
+from ayder.http.parsing.params import invalid
+from ayder.kv.api import MAX_TTL_MS
+from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import BACKOFF_MS, QueueOpKind
+from ayder.model.records import Record, check_name
+from ayder.model.runs import encode_records
+
+__all__ = ["OperationBody", "Plan", "TransactionBody", "begin"]
+
+_Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
+_OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
+
+
+class ProduceOperation(JsonRecord, kw_only=True, gc=False):
+    """Append a record. If ``expected_offset`` is given, the record must be assigned that offset."""
+
+    topic: str
+    expected_offset: _Offset | None = None
+
+
+class PutOperation(JsonKeyValue, kw_only=True, gc=False):
+    """Set a KV key. If ``cas`` is given, the key must have that version; 0 means that it must not exist."""
+
+    namespace: str
+    cas: _Offset | None = None
+    ttl_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_TTL_MS)] = 0
+
+
+class DeleteOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """Delete a KV key. If ``cas`` is given, the key must have that version."""
+
+    namespace: str
+    key: str | None = None
+    key_b64: bytes | None = None
+    cas: _Offset | None = None
+
+
+class CommitOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """Commit an offset. If ``expected_offset`` is given, it must be the current committed offset; null or -1 means none.
+
+    With a topic ``cursor``, commit everything before the cursor in all partitions. If ``expected_cursor`` is given, it must
+    be the group's current position.
+    """
+
+    topic: str
+    group: str
+    partition: _Offset | None = None
+    offset: _Offset | None = None
+    next_offset: Annotated[int, msgspec.Meta(ge=1, le=INT64_MAX)] | None = None
+    expected_offset: _OffsetOrNone | msgspec.UnsetType | None = msgspec.UNSET
+    cursor: str | None = None
+    expected_cursor: str | None = None
+
+
+class AckOperation(AckBody, kw_only=True):
+    """Acknowledge queue records. Every receipt must still be valid."""
+
+    topic: str
+    group: str
+
+
+class NackOperation(AckOperation, kw_only=True):
+    """Release queue records for redelivery. Without ``delay_ms``, the queue's ``backoff_ms`` determines the delay."""
+
+    delay_ms: Milliseconds | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
+
+
+class OperationBody(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """One operation. Exactly one of the fields must be given."""
+
+    produce: ProduceOperation | None = None
+    put: PutOperation | None = None
+    delete: DeleteOperation | None = None
+    commit: CommitOperation | None = None
+    ack: AckOperation | None = None
+    nack: NackOperation | None = None
+
+
+class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
+    """A transaction. Its operations are evaluated, and their results returned, in the order given."""
+
+    operations: list[OperationBody]
+    idempotency_key: str = ""
+
+
+@attrs.define(slots=True, eq=False)
+class Plan:
+    """Accumulates the validated operations of a transaction request."""
+
+    context: Context
+    principal: Principal
+    idempotency_key: bytes
+    operations: list[Operation] = attrs.field(factory=list)
+    records: dict[int, list[Record]] = attrs.field(factory=dict)
+    """The records to append, by partition uid."""
+    values: dict[str, tuple[Topic, list[int], list[bytes]]] = attrs.field(factory=dict)
+    """For each topic name: the topic, the indexes of its produce operations, and their values for schema validation."""
+    ttls_ms: list[int] = attrs.field(factory=list)
+    """The time to live of each changed KV key, in operation order."""
+    scope: str = ""
+    """The topic or namespace of the first operation, which is the scope of the idempotency key."""
+    reasons: dict[int, str] = attrs.field(factory=dict)
+    """The reason given by each nack that includes a record on its last attempt, by operation index."""
+    key_bytes: int = 0
+    """Number of bytes that the puts add to the KV store."""
+    _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
+    """The encoded run of ``records``, by partition uid."""
+    _expanded: int = attrs.field(default=0, init=False)
+    """The number of operations so far, where a cursor counts once for each partition."""
+    _receipts: int = attrs.field(default=0, init=False)
+    _receipt_ranges: int = attrs.field(default=0, init=False)
+
+    @property
+    def commits(self) -> tuple[CommitOffset, ...]:
+        """The offset commits in the transaction."""
+        return tuple(command for one in self.operations if isinstance(one, Commit | CommitAll) for command in one.commands)
+
+    def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
+        """Validate and encode the operations in steps (see ``long_work.run_steps``). Raise ``AyderError`` if one is invalid.
+
+        The state may change between steps. That is safe because conditions are evaluated later, when the block is formed.
+        """
+        for number, body in enumerate(bodies):
+            before = self._expanded + self._receipts
+            self._add_numbered(number, body)
+            self._check_limits()
+            headers = len(body.produce.headers) if body.produce is not None else 0
+            yield 5 + 3 * (self._expanded + self._receipts - before) + headers // 2
+        changed = set[Hashable]()
+        for number, operation in enumerate(self.operations):
+            reads, changes = operation.reads, operation.changes
+            if not changed.isdisjoint(reads):  # conditions are evaluated against the state before the transaction
+                text = f"operation {number}: depends on state that an earlier operation in this transaction changes"
+                raise AyderError(ErrorCode.INVALID_REQUEST, text, operation=number)
+            changed.update(changes)
+            yield 1 + (len(reads) + len(changes)) // 4
+        for uid, records in self.records.items():
+            yield 8 + len(records) + len(self._run(uid)) // 512
+
+    def _run(self, uid: int) -> bytes:
+        if uid not in self._encoded:
+            self._encoded[uid] = encode_records(uid >> 16, uid & 0xFFFF, self.records[uid])
+        return self._encoded[uid]
+
+    def runs(self) -> list[tuple[int, int, bytes]]:
+        """Return the partition uid, record count and encoded run for each partition that receives records."""
+        return [(uid, len(self.records[uid]), self._run(uid)) for uid in sorted(self.records)]
+
+    def _check_limits(self) -> None:
+        """Raise ``AyderError`` if the transaction expands to too much work to evaluate and apply in one step."""
+        limit = max_expanded(self.context)
+        if self._expanded > limit:
+            raise too_many_operations(limit, "; a cursor counts as one for each partition of its topic")
+        if self._receipts > 2 * limit or self._receipt_ranges > limit:
+            message = (
+                f"a transaction can contain at most {2 * limit} receipts, in at most {limit} consecutive ranges; split this one"
+            )
+            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_receipts=2 * limit)
+
+    def _add_numbered(self, number: int, body: OperationBody) -> None:
+        """Add an operation. If it is invalid, raise an ``AyderError`` that includes its index, ``number``."""
+        self._expanded += 1
+        try:
+            self._add(body)
+        except AyderError as error:
+            message = f"operation {number}: {error.message}"
+            raise AyderError(error.code, message, **{**error.details, "operation": number}) from None
+        except UnicodeError:
+            raise AyderError(ErrorCode.INVALID_JSON, f"operation {number}: json is not UTF-8", operation=number) from None
+
+    def _add(self, body: OperationBody) -> None:
+        given = [one for one in msgspec.structs.astuple(body) if one is not None]
+        match given:
+            case [ProduceOperation() as produce]:
+                self._produce(produce)
+            case [PutOperation() as put]:
+                self._put(put)
+            case [DeleteOperation() as delete]:
+                self._delete(delete)
+            case [CommitOperation() as commit]:
+                self._commit(commit)
+            case [NackOperation() as nack]:
+                self._settle(nack, QueueOpKind.NACK, BACKOFF_MS if nack.delay_ms is None else nack.delay_ms, nack.reason)
+            case [AckOperation() as ack]:
+                self._settle(ack, QueueOpKind.ACK, 0)
+            case _:
+                text = f"exactly one of {', '.join(OperationBody.__struct_fields__)} is required"
+                raise AyderError(ErrorCode.INVALID_REQUEST, text)
+
+    def _topic(self, action: str, name: str) -> Topic:
+        self.principal.require(action, check_name("topic", name))
+        self.scope = self.scope or f"_topic.{name}"
+        topic = self.context.broker.topic(name)
+        if topic.storage == ROCKET:
+            raise AyderError(
+                ErrorCode.NOT_SUPPORTED,
+                "a rocket topic does not support transactions, because its records are not written to the log",
+                topic=name,
+            )
+        return topic
+
+    def _produce(self, body: ProduceOperation) -> None:
+        topic, topics = self._topic("produce", body.topic), self.context.config.topics
+        record, requested = typed_record(body, topics.max_key_bytes, topics.max_headers_per_record)
+        number = choose_partition(self.context.broker, topic, requested, record.key, self.idempotency_key)
+        uid = topic.partitions[number].uid
+        records = self.records.setdefault(uid, [])
+        self.operations.append(Append(uid, len(records), body.expected_offset))
+        records.append(record)
+        _, numbers, values = self.values.setdefault(topic.name, (topic, [], []))
+        numbers.append(len(self.operations) - 1)
+        values.append(record.value)
+
+    def _namespace(self, name: str) -> str:
+        self.principal.require("kv", check_name("namespace", name))
+        self.scope = self.scope or f"_keys.{name}"
+        return name
+
+    def _put(self, body: PutOperation) -> None:
+        namespace, key, kv = self._namespace(body.namespace), body.key_bytes(), self.context.kv
+        command = kv.put_body(namespace, key, body.value_bytes(), ttl_ms=body.ttl_ms)
+        self.operations.append(KeyChange(kv.stored_key(namespace, key), KV_PUT, command, body.cas))
+        self.ttls_ms.append(body.ttl_ms)
+        self.key_bytes += len(command)
+
+    def _delete(self, body: DeleteOperation) -> None:
+        namespace, key = self._namespace(body.namespace), JsonKeyValue(key=body.key, key_b64=body.key_b64).key_bytes()
+        command = self.context.kv.delete_body(namespace, key)
+        self.operations.append(KeyChange(self.context.kv.stored_key(namespace, key), KV_DELETE, command, body.cas))
+        self.ttls_ms.append(0)
+
+    def _commit(self, body: CommitOperation) -> None:
+        topic = self._topic("consume", body.topic)
+        if body.cursor is not None or body.expected_cursor is not None:
+            self.operations.append(self._commit_all(body, topic))
+            return
+        if body.partition is None:
+            raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
+        self.context.broker.partition(topic, body.partition)  # raises if the partition does not exist
+        commit = CommitBody(topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset)
+        command = CommitOffset(topic.topic_id, body.partition, body.group, last_processed(commit))
+        expected = body.expected_offset
+        if isinstance(expected, msgspec.UnsetType):
+            expected = ANY
+        self.operations.append(Commit(command, NOTHING if expected is None else expected))
+
+    def _commit_all(self, body: CommitOperation, topic: Topic) -> CommitAll:
+        if body.cursor is None:
+            raise AyderError(ErrorCode.MISSING_FIELDS, "cursor: is required when expected_cursor is given", parameter="cursor")
+        if not isinstance(body.expected_offset, msgspec.UnsetType):
+            raise invalid("expected_offset", "applies to a single partition; with a cursor, use expected_cursor instead")
+        commit = CommitBody(
+            topic.name, check_name("group", body.group), body.partition, body.offset, body.next_offset, cursor=body.cursor
+        )
+        commands = cursor_commits(self.context, commit, topic, body.cursor)
+        self._expanded += len(commands) - 1
+        expected = (
+            position_of(topic_cursors(self.context, topic), body.expected_cursor, "expected_cursor")
+            if body.expected_cursor is not None
+            else ()
+        )
+        return CommitAll(tuple([Commit(one.command, ANY) for one in commands]), body.cursor, expected)
+
+    def _settle(self, body: AckOperation, kind: QueueOpKind, delay_ms: int, reason: str = "") -> None:
+        topic = self._topic("consume", body.topic)
+        queue = existing(self.context, topic, check_name("group", body.group))
+        self._receipts += len(body.receipts)
+        ranges = ranges_of(list(dict.fromkeys(body.receipts)), queue)
+        self._receipt_ranges += len(ranges)
+        if kind is QueueOpKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
+            self.reasons[len(self.operations)] = reason
+        self.operations.append(Settle(queue, kind, tuple(ranges), delay_ms))
+
+    @property
+    def has_last_attempt(self) -> bool:
+        """Whether a nacked record is on its last attempt. If so, call ``write_dead_letters`` before submitting."""
+        return bool(self.reasons)
+
+    async def write_dead_letters(self) -> None:
+        """Add a dead letter to ``records`` for each nacked record that is on its last attempt. May raise ``AyderError``."""
+        context, remaining_bytes = self.context, self.context.config.http.max_produce_body_bytes
+        for number, reason in self.reasons.items():
+            nack = self.operations[number]
+            assert isinstance(nack, Settle), nack
+            topic = context.broker.state.catalogue.by_id.get(nack.queue.topic_id)
+            if topic is None:
+                continue  # the operation will be rejected when the transaction is evaluated
+            found = await context.queues.plan_nack(nack.queue, topic, nack.ranges, reason, remaining_bytes)
+            into = tuple({uid: None for uid, _ in found.records})
+            self.operations[number] = attrs.evolve(nack, ranges=found.redeliver, buried=found.exhausted, into=into)
+            for uid, record in found.records:
+                self.records.setdefault(uid, []).append(record)
+                self._encoded.pop(uid, None)
+                remaining_bytes -= len(record.value) + len(record.key)
+
+
+def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
+    """Return an empty plan for a request. Raise ``AyderError`` if the request has no operations or too many."""
+    limit = context.config.topics.max_batch_records
+    if not body.operations:
+        raise AyderError(ErrorCode.MISSING_FIELDS, "operations: must contain at least one operation", parameter="operations")
+    if len(body.operations) > limit:
+        raise too_many_operations(limit)
+    return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))

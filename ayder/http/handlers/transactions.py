@@ -1,0 +1,204 @@
+"""Handler for transactions, which apply operations on topics, groups, queues and KV keys atomically (ADR 0033).
+
+Each operation takes the same fields, and requires the same scope, as the corresponding endpoint. This module makes the checks
+that do not depend on the latest log entries; ``broker/transactions.py`` evaluates the conditions and writes the transaction
+to the log.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle
+from ayder.broker.state.machine import Result
+from ayder.broker.transactions import Transaction, decode_outcome
+from ayder.http.awaiting import response_of
+from ayder.http.context import Context, require_ready
+from ayder.http.errors import error_response
+from ayder.http.handlers.action_bodies import MAX_INLINE_BYTES, decode_in_thread
+from ayder.http.handlers.consume.commit import group_evictions
+from ayder.http.handlers.transaction_plan import Plan, TransactionBody, begin
+from ayder.http.handlers.write_acks import WriteAck, ack_options
+from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.parsing.params import Query, decode_json
+from ayder.http.router import Body, Route, Scope
+from ayder.http.threads import run_first_steps, run_steps
+from ayder.kv.backend import KvDamaged
+from ayder.kv.commands import KvDecided, namespace_prefix
+from ayder.kv.idempotency import DIGEST_BYTES, Use
+from ayder.kv.transactions import NO_USE, first_outcome
+from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, TopicSchema
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOpKind
+
+__all__ = ["ROUTES", "TransactionBody"]
+
+_OPERATION_BYTES: Final = 64
+"""Approximate number of bytes that one operation's headers and columns take in the log."""
+_decode = msgspec.json.Decoder(TransactionBody).decode
+_encode = msgspec.json.Encoder().encode
+
+
+# -- response -----------------------------------------------------------------------------------------------------
+class _Summary(NamedTuple):
+    """The parts of a plan that the response needs. The plan itself is not kept, because it holds the records."""
+
+    has_idempotency_key: bool
+    operations: Sequence[Operation]
+    ttls_ms: Sequence[int]
+
+
+class _Acknowledgement(WriteAck):
+    """The deferred response to a transaction. It implements ``ResultWaiter``, and its ``detail`` is a ``_Summary``."""
+
+    def applied(self, result: Result, log_index: int) -> None:
+        assert isinstance(result, KvDecided), result
+        outcome = decode_outcome(result.outcome)
+        error = outcome.error
+        if error is not None:
+            if self.detail.has_idempotency_key:
+                error.details["duplicate"] = result.duplicate
+            self.resolve(error_response(error))
+            return
+        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
+        results = _encode(self._results(result, outcome.offsets))
+        fields = (results, self.context.claims.committed, log_index, tail)
+        self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % fields, log_index)
+
+    def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
+        """Return the result of each operation, in request order."""
+        found = list[dict[str, object]]()
+        placed, changed = iter(offsets), iter(zip(result.versions, self.detail.ttls_ms, strict=True))
+        now_ms = result.log_time_ms + self.context.broker.state.timestamps.correction_ms
+        for operation in self.detail.operations:
+            if isinstance(operation, Append):
+                partition, offset = next(placed)
+                found.append({"partition": partition, "offset": offset})
+            elif isinstance(operation, KeyChange):
+                version, ttl_ms = next(changed)
+                if operation.tag == KV_PUT:
+                    found.append({"cas": version, **({"expires_at_ms": now_ms + ttl_ms} if ttl_ms else {})})
+                else:
+                    found.append({"deleted": version > 0, **({"revision": version} if version else {})})
+            elif isinstance(operation, Settle):
+                word = "acked" if operation.kind is QueueOpKind.ACK else "nacked"
+                found.append({word: sum(count for _, _, count, _ in operation.held)})
+            elif isinstance(operation, CommitAll):
+                found.append({"committed_cursor": operation.cursor})
+            else:
+                assert isinstance(operation, Commit), operation
+                found.append({"committed_offset": operation.command.offset})
+        return found
+
+
+# -- request ------------------------------------------------------------------------------------------------------
+def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/transaction``."""
+    require_ready(context)
+    if len(request.body) > MAX_INLINE_BYTES:
+        return Work(partial(_decode_large, context, request))
+    body: TransactionBody = decode_json(_decode, request.body)
+    plan = begin(context, request, body)
+    steps = plan.read(body.operations)
+    if run_first_steps(steps):
+        return _respond(context, request, plan)
+    return Work(partial(_read_rest, context, request, plan, steps))
+
+
+async def _decode_large(context: Context, request: Request) -> Response:
+    body: TransactionBody = await decode_in_thread(_decode, request, context.config.topics.max_batch_records)
+    require_ready(context)
+    plan = begin(context, request, body)
+    return await _read_rest(context, request, plan, plan.read(body.operations))
+
+
+async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iterator[int]) -> Response:
+    await run_steps(steps)
+    require_ready(context)
+    return await response_of(_respond(context, request, plan))
+
+
+def _respond(context: Context, request: Request, plan: Plan) -> Answer:
+    use = _use(context, request, plan)
+    evictions = group_evictions(context, plan.commits)
+    has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
+    if has_schema or evictions or plan.has_last_attempt or context.broker.state.level < TRANSACTIONS_LEVEL:
+        return Work(partial(_prepare, context, request, plan, use, evictions))
+    return _submit(context, request, plan, use)
+
+
+def _use(context: Context, request: Request, plan: Plan) -> Use:
+    """Return the request's idempotency key and digest. The key is scoped to the first operation's topic or namespace."""
+    if not plan.idempotency_key:
+        return NO_USE
+    digest = hashlib.blake2b(request.body, digest_size=DIGEST_BYTES).digest()
+    prefix = namespace_prefix(plan.scope)
+    identity = prefix + plan.idempotency_key
+    window = context.kv.idempotency_window(prefix, context.kv.is_new_idempotency_key(identity))
+    return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
+
+
+async def _prepare(context: Context, request: Request, plan: Plan, use: Use, evictions: tuple[CommitOffset, ...]) -> Response:
+    """Do the preparation that requires waiting, then submit the transaction.
+
+    As needed, this raises the feature level, removes obsolete groups, validates values against schemas and builds dead
+    letters.
+    """
+    broker = context.broker
+    for command in context.node.levels.require(TRANSACTIONS_LEVEL):
+        await broker.execute(command)
+    if evictions:
+        await broker.execute(CommitOffsets(evictions))
+    if not _is_retry(context, use):
+        await _check_values(context, plan)
+        await plan.write_dead_letters()
+    require_ready(context)
+    return await response_of(_submit(context, request, plan, use))
+
+
+async def _check_values(context: Context, plan: Plan) -> None:
+    """Validate values against their topics' schemas, again if a schema changes meanwhile. Raise ``AyderError`` on a mismatch."""
+    checked_by: dict[str, TopicSchema] = {}
+    while unchecked := [one for one in plan.values.values() if one[0].schema not in (None, checked_by.get(one[0].name))]:
+        for topic, numbers, values in unchecked:
+            if topic.schema is None:
+                continue  # the schema was removed while an earlier topic was being checked
+            checked_by[topic.name] = topic.schema
+            try:
+                await context.schema_check.check_all(topic.schema, values)
+            except AyderError as error:
+                if error.code is ErrorCode.SCHEMA_MISMATCH:
+                    error.details["operation"] = numbers[error.details["record"]]
+                raise
+
+
+def _is_retry(context: Context, use: Use) -> bool:
+    """Return whether the request is a retry. A retry gets the original result, even if a topic's schema has since changed."""
+    try:
+        return first_outcome(context.kv.store, use, context.broker.now_ms()) is not None
+    except KvDamaged:
+        return False
+
+
+def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
+    if (plan.key_bytes or use.identity) and not _is_retry(context, use):
+        context.kv.check_capacity(plan.key_bytes)
+    runs = plan.runs()
+    size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
+    summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
+    acknowledgement = _Acknowledgement.start(context, ack_options(Query(request.query)), None, summary)
+    context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size))
+    return acknowledgement
+
+
+ROUTES = (
+    Route(
+        "POST", "/broker/transaction", transaction, Scope("transact"), Body.ACTIONS,
+        "Append records, change KV keys and commit offsets atomically",
+    ),
+)  # fmt: skip

@@ -1,0 +1,145 @@
+"""Write acknowledgements: when a write gets its response, and the fields that ``ack``, ``receipt`` and ``timing`` add.
+
+Invariant (guarantee D-1): a response never claims durability that was not reached. Replica counts come from Raft.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from time import monotonic_ns
+from typing import Any, Final, Self
+
+import attrs
+import msgspec
+
+from ayder.http.context import Context
+from ayder.http.errors import error_response
+from ayder.http.messages import Deferred, Response
+from ayder.http.parsing.params import Query
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["LEVELS", "AckOptions", "WriteAck", "ack_options"]
+
+LEVELS: Final = {"async": "leader", "sync-majority": "majority", "sync-all": "all"}
+"""The ack level of each write mode, for requests without ``ack``."""
+_MAX_TIMEOUT_MS: Final = 3_600_000
+
+
+@attrs.frozen(slots=True)
+class AckOptions:
+    """The query parameters of a write that concern its acknowledgement."""
+
+    level: str
+    """``leader``, ``majority`` or ``all``. Empty selects the configured level."""
+    timeout_ns: int
+    """Timeout in nanoseconds. 0 selects the configured timeout."""
+    timing: bool
+    """Whether to add a latency breakdown to the response."""
+    receipt: bool
+    """Whether to add the ack level and replica count to the response."""
+    plain: bool
+    """True if none of ``ack``, ``timing`` and ``receipt`` was given, so the response has no optional fields."""
+
+
+def ack_options(query: Query) -> AckOptions:
+    """Read ``timeout_ms``, ``timing``, ``receipt`` and ``ack``. Raises ``AyderError`` (invalid_request)."""
+    timeout_ms = query.integer("timeout_ms", 0, most=_MAX_TIMEOUT_MS) or 0
+    timing, receipt = query.flag("timing"), query.flag("receipt")
+    level = query.text("ack", "", choices=("leader", "majority", "all"))
+    return AckOptions(level, timeout_ms * 1_000_000, timing, receipt, plain=not (timing or receipt or level))
+
+
+class WriteAck(Deferred):
+    """The deferred response to a write, sent when the write has reached its ack level."""
+
+    context: Context
+    ack: AckOptions
+    level: str
+    started_ns: int
+    deadline_ns: int
+    early: bool
+    """Whether the response is due once the write is on the leader's disk. Only runs of records support that."""
+    detail: Any
+    """Subclass-specific data for the response body."""
+    done: bool = False
+
+    @classmethod
+    def start(cls, context: Context, ack: AckOptions, write_mode: str | None, detail: object) -> Self:
+        """Create the acknowledgement of a write submitted now. ``write_mode`` is the topic's, or ``None`` for the default."""
+        now_ns, level = monotonic_ns(), ack.level or LEVELS[write_mode or context.config.cluster.write_mode]
+        deadline_ns = now_ns + (ack.timeout_ns or context.config.http.default_produce_timeout_ms * 1_000_000)
+        return cls(context, ack, level, now_ns, deadline_ns, level == "leader", detail)
+
+    def failed(self, error: AyderError) -> None:
+        self.resolve(error_response(error))
+
+    def committed(self, body: bytes, log_index: int) -> None:
+        """Respond with ``body`` to a committed and applied write. With ``ack=all``, first wait until every voter has it."""
+        if self.level == "majority" and self.ack.plain:
+            self.succeed(body)
+            return
+        broker = self.context.broker
+        if self.level == "all" and broker.driver.consensus.everywhere_index < log_index:
+            broker.proposals.ack_all.add(log_index, self.deadline_ns, partial(self._copies_known, body, log_index))
+        else:
+            self._copies_known(body, log_index, True)
+
+    def _copies_known(self, body: bytes, log_index: int, everywhere: bool) -> None:
+        """Send the response. If ``ack=all`` timed out, send an error that says the write is nevertheless committed."""
+        all_copies = self.level == "all"
+        if all_copies and not everywhere:
+            self.resolve(error_response(self._copies_missing(log_index)))
+            return
+        reached: dict[str, object] = {"level": "all" if all_copies else "majority"}
+        shown = self.ack.receipt or self.ack.level or self.level != "majority"
+        self._respond(body, log_index, reached if shown else None)
+
+    def respond_written(self, body: bytes, log_index: int) -> None:
+        """Respond with ``body`` to a write that is on the leader's disk but not yet committed."""
+        durable = "leader" if self.context.broker.store.survives_restart else False
+        self._respond(body, log_index, {"level": "leader", "durable": durable, "committed": False, "offset_provisional": True})
+
+    def _respond(self, body: bytes, log_index: int, reached: dict[str, object] | None) -> None:
+        """Add the requested fields to the JSON object ``body`` and respond. ``reached`` describes the ack level reached."""
+        fields = b""
+        if reached is not None:
+            consensus = self.context.broker.driver.consensus
+            copies = {"copies": consensus.copies(log_index), "voters": len(consensus.voters)}
+            position = {"term": self._term_of(log_index), "index": log_index}
+            fields += b',"ack":' + msgspec.json.encode(reached | copies | position)
+        if self.ack.timing:
+            fields += b"," + msgspec.json.encode(self._timing())[1:-1]
+        self.resolve(Response(200, body[:-1] + fields + b"}"))
+
+    def _timing(self) -> dict[str, int]:
+        total_us = (monotonic_ns() - self.started_ns) // 1000
+        sync_us = min(total_us, int(self.context.broker.driver.last_append_s * 1e6))
+        return {
+            "queue_us": total_us - sync_us,
+            "recv_parse_us": 0,
+            "server_us": total_us,
+            "produce_us": total_us,
+            "sync_wait_us": sync_us,
+        }
+
+    def _copies_missing(self, log_index: int) -> AyderError:
+        consensus = self.context.broker.driver.consensus
+        copies, voters = consensus.copies(log_index), len(consensus.voters)
+        return AyderError(
+            ErrorCode.COMMIT_TIMEOUT,
+            f"ack=all timed out: the write is committed, but only {copies} of {voters} voters have confirmed it",
+            committed=True,
+            replicas=f"{copies}/{voters}",
+            batch_id=log_index,
+        )
+
+    def _term_of(self, log_index: int) -> int | None:
+        """Return the term of an applied entry, or ``None`` if it was compacted. A duplicate's entry may have an older term."""
+        broker = self.context.broker
+        consensus = broker.driver.consensus
+        if log_index >= consensus.term_start_index:
+            return consensus.current_term
+        try:
+            return broker.store.term_at(log_index)
+        except LookupError:
+            return None

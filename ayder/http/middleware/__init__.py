@@ -1,0 +1,1 @@
+"""Steps that ``http/app.py`` applies around every handler, such as rate limits, decompression and forwarding."""

@@ -1,0 +1,96 @@
+"""Decompresses request bodies before the handler runs, and rejects multipart forms.
+
+A compressed request is routed to a wrapper that decompresses the body and then calls the real handler. This covers every
+server and endpoint, and costs nothing for requests without ``Content-Encoding``. Small bodies are decompressed inline and
+larger ones in a thread (8 MiB takes about 50 ms).
+
+Invariant: the endpoint's size limit and the memory budget (``http/body_budget.py``) apply to both the compressed and the
+decompressed body.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import attrs
+
+from ayder.http.awaiting import response_of
+from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.parsing.content_codings import coding_of, decompress, decompress_small
+from ayder.http.router import Body, Match, Route
+from ayder.http.threads import Threads, parse_in_thread
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["BodyFormats", "needs_inspection"]
+
+_CODING: Final = b"content-encoding"
+_FORM: Final = b"multipart/form-data"
+
+
+def needs_inspection(headers: dict[bytes, bytes]) -> bool:
+    """Return whether the body may be compressed or a form, so that ``BodyFormats.checked`` has to be called."""
+    return _CODING in headers or headers.get(b"content-type", b"-")[:1] in b"mM"
+
+
+class BodyFormats:
+    """Checks the ``Content-Encoding`` and ``Content-Type`` of requests. ``limits`` maps each body kind to its maximum size."""
+
+    def __init__(self, limits: dict[Body, int]) -> None:
+        self._limits = limits
+
+    def checked(self, request: Request, match: Match) -> Match:
+        """Return the match to use for a request; for a compressed body, one whose handler decompresses it first.
+
+        Raises ``AyderError`` (unsupported_media_type) before the body is read.
+        """
+        if request.method not in ("POST", "PUT"):
+            return match
+        headers, route = request.headers, match.route
+        if route.body is not Body.CONTROL and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
+            raise AyderError(
+                ErrorCode.UNSUPPORTED_MEDIA_TYPE,
+                "multipart/form-data is not supported, because the form's framing would be stored with the data; send "
+                "the raw bytes, for example with curl --data-binary @FILE instead of -F",
+                parameter="Content-Type",
+            )
+        coding = coding_of(headers[_CODING]) if _CODING in headers else ""
+        if not coding:
+            return match
+        return Match(attrs.evolve(route, handler=partial(self._handle_compressed, route, coding)), match.parameters)
+
+    def _handle_compressed(
+        self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
+    ) -> Answer:
+        """Decompress the body, then call the handler of ``route``."""
+        compressed = request.body
+        if compressed or route.body is not Body.CONTROL:  # some clients send the header even without a body
+            content = decompress_small(coding, compressed)
+            if content is None or len(content) > self._limits[route.body]:
+                return Work(partial(self._handle_large, route, coding, context, request, parameters))
+            _replace_body(request, content, Match(route, parameters))
+        return route.handler(context, request, parameters)
+
+    async def _handle_large(
+        self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
+    ) -> Response:
+        # No variable keeps either body alive: it would stay in memory, uncounted, after the request has replaced it.
+        limit, match = self._limits[route.body], Match(route, parameters)
+        _replace_body(request, await _decompressed(request, coding, limit), match)
+        return await response_of(route.handler(context, request, parameters))
+
+
+async def _decompressed(request: Request, coding: str, limit: int) -> bytes:
+    if request.reservation is not None:
+        request.reservation.grow(0)  # do not queue for a thread while the budget is exceeded
+    return await parse_in_thread(partial(decompress, coding, request.body, limit), request.reservation, Threads.DECOMPRESSION)
+
+
+def _replace_body(request: Request, content: bytes, match: Match) -> None:
+    """Replace the body and drop ``Content-Encoding``, because a follower forwards the headers together with the body.
+
+    A request that waited for a leader is handled again, and must not be decompressed a second time.
+    """
+    request.route = match
+    request.body = content
+    request.headers = {name: value for name, value in request.headers.items() if name != _CODING}

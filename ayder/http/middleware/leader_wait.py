@@ -1,0 +1,105 @@
+"""Holds requests during an election, so that a leader change delays clients instead of failing their requests.
+
+A "no leader" error guarantees that the request was not applied, so it can be retried as soon as this node becomes the leader
+or learns which node is. Waiting requests resume one at a time in arrival order, which keeps each client's writes in order.
+
+Invariants: at most ``MAX_REQUESTS`` requests wait, their bodies total at most ``http.max_bodies_in_flight_bytes``, and no
+request waits beyond its time limit.
+"""
+
+from __future__ import annotations
+
+import time
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.config.settings import HttpConfig
+from ayder.http.messages import Request
+from ayder.http.middleware.forwarding import time_limit_s
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["MAX_REQUESTS", "LeaderWait"]
+
+MAX_REQUESTS: Final = 1_000
+
+
+class LeaderWait:
+    """The queue of requests that are waiting for a leader."""
+
+    def __init__(self, broker: Broker, config: HttpConfig) -> None:
+        self._broker = broker
+        self._config = config
+        self._waiters = trio.lowlevel.ParkingLot()
+        self._scopes: set[trio.CancelScope] = set()
+        self._latest = float("inf")
+        self._held_bytes = 0
+        self.moves = 0
+        """The number of times that the leader has changed or this node has become ready to lead."""
+
+    def __len__(self) -> int:
+        return len(self._scopes)
+
+    def concerns(self, error: AyderError) -> bool:
+        """Return whether an error means that no leader is available, so that a retry may soon succeed."""
+        if self._broker.driver.alone:
+            return False
+        return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.details.get("leader_url"))
+
+    def moved(self) -> None:
+        """Record that the term, role or leader has changed, or that this node has become ready to lead."""
+        self.moves += 1
+        self._next()
+
+    def end_by(self, latest: float) -> None:
+        """End all current and future waits by ``latest``, a Trio clock time. Called at shutdown."""
+        self._latest = latest
+        for scope in self._scopes:
+            scope.deadline = min(scope.deadline, latest)
+
+    async def over(self, request: Request, error: AyderError, since: int) -> bool:
+        """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
+
+        ``since`` is the value of ``moves`` at the previous attempt, or -1 for the first wait. If leadership has not changed
+        since then, a retry would fail in the same way, unless the leader was unreachable and may soon be replaced. A request
+        whose time limit has already passed is still retried once if another node is known to lead, so that the client learns
+        its address.
+
+        Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
+        """
+        if self.moves == since and self._is_known and not error.details.get("leader_url"):
+            return False
+        waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
+        left_s = time_limit_s(self._config, request) - waited_s
+        if left_s <= 0:
+            return since < 0 and self._is_known and not self._broker.driver.ready
+        size = len(request.body)
+        if len(self) >= MAX_REQUESTS or self._held_bytes + size > self._config.max_bodies_in_flight_bytes:
+            return False
+        with trio.CancelScope(deadline=min(self._latest, trio.current_time() + left_s)) as scope:
+            self._scopes.add(scope)
+            self._held_bytes += size
+            try:
+                while self.moves == since or not self._is_known:
+                    await self._waiters.park()
+                return True
+            finally:
+                self._held_bytes -= size
+                self._scopes.remove(scope)
+                self._next()
+        return False
+
+    @property
+    def _is_known(self) -> bool:
+        """Whether this node is a ready leader, knows the leader's URL, or has been removed from the cluster."""
+        driver = self._broker.driver
+        leader_id = driver.consensus.leader_id
+        if driver.ready or (leader_id != driver.consensus.node_id and leader_id in self._broker.client_urls):
+            return True
+        return self._broker.removal() is not None
+
+    def _next(self) -> None:
+        """Wake the first waiting request. Each request wakes the next, which preserves their order."""
+        if self._is_known:
+            self._waiters.unpark()

@@ -1,0 +1,1 @@
+"""Parses query parameters, cursors and request bodies, and explains what is wrong with invalid ones."""

@@ -1,0 +1,144 @@
+"""Encodes and decodes cursors: short strings that hold a reader's position in every partition of a topic.
+
+A cursor is these bytes in base64url without padding::
+
+    u8 version = 1 | u8[8] topic id | u8 length of the epoch | epoch
+    turn | base | offset - base of each partition | u16 checksum
+
+Numbers without a width are LEB128. The epoch is empty except for rocket topics. ``turn`` is the partition with which the next
+page begins. ``base`` is at most the smallest offset; it keeps cursors short, because a topic's offsets tend to be close
+together. The checksum is the low 16 bits of the CRC-32 of all preceding bytes, little-endian. Without it, a truncated cursor
+would decode to a different position.
+"""
+
+from __future__ import annotations
+
+import re
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Sequence
+from typing import Final
+from zlib import crc32
+
+from ayder.broker.rocket import RocketPartition, require_epoch
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.http.parsing.params import invalid
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import TopicPosition
+
+__all__ = ["TopicCursors"]
+
+_VERSION: Final = b"\1"
+_ID_BYTES: Final = 8
+_TEXT: Final = re.compile(rb"[A-Za-z0-9_-]+")
+_MAX_BITS: Final = 63
+
+
+class TopicCursors:
+    """Encodes and decodes the cursors of one topic. For a rocket topic, only cursors of the current epoch are valid."""
+
+    def __init__(self, topic: Topic, cluster_id: str, partitions: Sequence[Partition]) -> None:
+        """For a rocket topic, ``partitions`` must be those of the current epoch."""
+        self.partitions = partitions
+        self._topic = topic
+        self._identity = topic.identity(cluster_id)
+        first = partitions[0]
+        self.epoch = first.epoch if isinstance(first, RocketPartition) else ""
+        self._head = _VERSION + bytes.fromhex(self._identity) + bytes((len(self.epoch),)) + self.epoch.encode()
+
+    # -- writing --------------------------------------------------------------------------------------------------
+    def cursor(self, position: TopicPosition) -> bytes:
+        """Encode a position as a cursor."""
+        base = min(position.offsets)
+        numbers = (position.turn, base, *[offset - base for offset in position.offsets])
+        return _with_checksum(self._head + b"".join(map(_leb128, numbers)))
+
+    def after_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
+        """Return the cursor after each offset in ``read`` of partition ``number``. Other partitions stay at ``offsets``."""
+        base = min(offsets)
+        columns = [_leb128(offset - base) for offset in offsets]
+        before = self._head + _leb128(number) + _leb128(base) + b"".join(columns[:number])
+        after = b"".join(columns[number + 1 :])
+        return [_with_checksum(before + _leb128(offset + 1 - base) + after) for offset in read]
+
+    # -- reading --------------------------------------------------------------------------------------------------
+    def position(self, text: bytes, name: str = "cursor", *, may_be_ahead: bool = False) -> TopicPosition:
+        """Decode a cursor. ``name`` is the parameter or header that it came from, for use in error messages.
+
+        If ``may_be_ahead`` is true, the cursor may include partitions that this node does not know about yet.
+
+        Raises ``AyderError``: invalid_request if the cursor is malformed or belongs to another topic, or epoch_changed.
+        """
+        identity, epoch, numbers = _decode(text, name)
+        if identity != self._identity:
+            raise AyderError(
+                ErrorCode.INVALID_REQUEST,
+                f"{name}: belongs to the topic with id {identity}, but {self._topic.name!r} has id {self._identity}; "
+                "the cursor is from another topic, or the topic was deleted and created again",
+                parameter=name,
+                topic_id=self._identity,
+            )
+        if epoch != self.epoch:
+            require_epoch(epoch, self.partitions[0])
+        turn, base, *above = numbers
+        count = len(self.partitions)
+        if not above or turn >= max(count, len(above)) or (len(above) > count and not may_be_ahead):
+            raise _malformed(name)
+        if (base + max(above)) >> _MAX_BITS:
+            raise _malformed(name)
+        return TopicPosition(tuple([base + offset for offset in above]), turn)
+
+
+def _with_checksum(data: bytes) -> bytes:
+    return urlsafe_b64encode(data + (crc32(data) & 0xFFFF).to_bytes(2, "little")).rstrip(b"=")
+
+
+def _leb128(value: int) -> bytes:
+    if value < 0x80:
+        return bytes((value,))
+    groups = bytearray()
+    while value >= 0x80:
+        groups.append(value & 0x7F | 0x80)
+        value >>= 7
+    groups.append(value)
+    return bytes(groups)
+
+
+def _decode(text: bytes, name: str) -> tuple[str, str, list[int]]:
+    """Return a cursor's topic id, epoch and numbers (turn, base, offsets). Raises ``AyderError``."""
+    if not _TEXT.fullmatch(text) or len(text) % 4 == 1:
+        raise _malformed(name)
+    data = urlsafe_b64decode(text + b"=" * (-len(text) % 4))
+    if data[:1] != _VERSION and _checksum_matches(data):
+        raise invalid(name, f"uses cursor format {data[0]}, which this release does not support")
+    epoch_at = 1 + _ID_BYTES + 1
+    if not _checksum_matches(data) or len(data) < epoch_at + 2:
+        raise _malformed(name)
+    numbers_at = epoch_at + data[epoch_at - 1]
+    numbers = _numbers(data[numbers_at:-2])
+    if len(numbers) < 2:
+        raise _malformed(name)
+    return data[1 : 1 + _ID_BYTES].hex(), data[epoch_at:numbers_at].decode("latin-1"), numbers
+
+
+def _checksum_matches(data: bytes) -> bool:
+    return len(data) > 2 and crc32(data[:-2]) & 0xFFFF == int.from_bytes(data[-2:], "little")
+
+
+def _numbers(data: bytes) -> list[int]:
+    """Decode the LEB128 numbers in ``data``. Return ``[]`` if one is truncated or too large."""
+    numbers: list[int] = []
+    value = shift = 0
+    for byte in data:
+        value |= (byte & 0x7F) << shift
+        shift += 7
+        if shift > _MAX_BITS:
+            return []
+        if byte < 0x80:
+            numbers.append(value)
+            value = shift = 0
+    return [] if shift else numbers
+
+
+def _malformed(name: str) -> AyderError:
+    return invalid(name, "is not a valid cursor; send a page's next_cursor or an event's id, complete and unchanged")

@@ -1,0 +1,132 @@
+"""Decodes large JSON bodies in steps.
+
+msgspec holds the GIL for a whole call, and checks length limits only after it has built a list. Decoding 8 MiB of ``{},`` or
+``"",`` in one call would block the event loop for hundreds of milliseconds and take 200 MB. A document with that many values is
+therefore split into its fields and elements, which are counted before they are decoded.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import cache
+from types import UnionType
+from typing import Annotated, Any, Final, Union, get_args, get_origin
+
+import msgspec
+
+from ayder.formats.json_documents import array_elements
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.work_meter import WorkMeter
+
+__all__ = ["decode_in_steps", "too_many_operations"]
+
+_MAX_VALUES_PER_CALL: Final = 50_000
+"""Maximum number of values decoded in one call (about 10 ms). Valid receipt lists and header objects are far smaller."""
+_AT: Final = " - at `$"
+
+
+def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
+    """Return ``decode(text)``, where ``decode`` is the method of a msgspec decoder for a struct that forbids unknown fields.
+
+    Raise the same errors as ``decode``, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations``
+    objects. Only transactions have such an array. If it is small enough to decode in one call, the caller must check its
+    length.
+    """
+    if _has_few_values(text):
+        return decode(text)
+    return _Steps(meter, max_operations).decode(decode.__self__.type, text, "")  # type: ignore[attr-defined]
+
+
+def too_many_operations(limit: int, note: str = "") -> AyderError:
+    """Return the error for a transaction with more than ``limit`` operations."""
+    message = f"a transaction can contain at most {limit} operations; split this one into smaller transactions{note}"
+    return AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_operations=limit)
+
+
+def _has_few_values(text: bytes) -> bool:
+    return len(text) <= _MAX_VALUES_PER_CALL or text.count(b",") <= _MAX_VALUES_PER_CALL
+
+
+class _Steps:
+    """Decodes one document field by field and element by element, charging the work to a meter."""
+
+    def __init__(self, meter: WorkMeter, max_operations: int) -> None:
+        self._meter = meter
+        self._max_operations = max_operations
+
+    def decode(self, kind: Any, text: bytes, path: str) -> Any:
+        """Decode the value at ``path``."""
+        self._meter.spend(5 + len(text) // 64)
+        if _has_few_values(text):
+            return _decode(kind, text, path)
+        for option in _options(kind):
+            origin = get_origin(option)
+            if _is_struct(option) and (not path or text.startswith(b"{")):
+                return self._struct(option, text, path)
+            if origin is list and _is_struct(element := get_args(option)[0]) and text.startswith(b"["):
+                return self._structs(element, text, path)
+            if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_PER_CALL:
+                raise msgspec.ValidationError(f"Has too many entries{_AT}{path}`")
+        return _decode(kind, text, path)
+
+    def _struct(self, kind: Any, text: bytes, path: str) -> Any:
+        given = _decode(_with_raw_fields(kind), text, path)
+        values = {}
+        for field in _fields(kind):
+            raw = getattr(given, field.name)
+            if raw is not msgspec.UNSET:
+                values[field.name] = self.decode(field.type, bytes(raw), f"{path}.{field.name}")
+            elif field.required:
+                raise msgspec.ValidationError(f"Object missing required field `{field.name}`" + (path and f"{_AT}{path}`"))
+        return kind(**values)
+
+    def _structs(self, kind: Any, text: bytes, path: str) -> list[Any]:
+        elements = array_elements(text, self._max_operations, self._meter)
+        assert elements is not None, "the enclosing object was valid JSON"
+        if len(elements) > self._max_operations:
+            raise too_many_operations(self._max_operations)
+        return [self.decode(kind, element, f"{path}[{number}]") for number, element in enumerate(elements)]
+
+
+def _quotes(text: bytes) -> int:
+    """Count the quotes in ``text`` that do not follow a backslash, which gives one or two for each string.
+
+    An opening quote is always counted, because only a closing quote can follow an escaped backslash.
+    """
+    return text.count(b'"') - text.count(b'\\"')
+
+
+def _decode(kind: Any, text: bytes, path: str) -> Any:
+    """Decode in one call. A validation error names its location in the whole document."""
+    try:
+        return _decoder(kind).decode(text)
+    except msgspec.ValidationError as error:
+        if not path:
+            raise
+        message, found, rest = str(error).rpartition(_AT)
+        raise msgspec.ValidationError(f"{message}{_AT}{path}{rest}" if found else f"{rest}{_AT}{path}`") from None
+
+
+def _is_struct(kind: Any) -> bool:
+    return isinstance(kind, type) and issubclass(kind, msgspec.Struct)
+
+
+def _options(kind: Any) -> list[Any]:
+    """Return the members of a union type, without their ``Annotated`` constraints."""
+    members = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
+    return [get_args(one)[0] if get_origin(one) is Annotated else one for one in members]
+
+
+_fields: Final = cache(msgspec.structs.fields)
+
+
+@cache
+def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(kind)
+
+
+@cache
+def _with_raw_fields(kind: Any) -> Any:
+    """Return a struct type with the same field names as ``kind``, whose values are all optional and left undecoded."""
+    fields = [(field.name, msgspec.Raw, msgspec.UNSET) for field in _fields(kind)]
+    return msgspec.defstruct(kind.__name__, fields, forbid_unknown_fields=True)

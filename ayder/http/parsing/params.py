@@ -1,0 +1,265 @@
+"""Parses query parameters, the ``Accept`` header and JSON bodies. Errors name the invalid parameter.
+
+Parameter names are case-sensitive and the first occurrence wins. Values are percent-decoded exactly once, and ``+`` is a
+space. Unknown names are ignored, because old clients send some. The exception is a misspelling of a parameter that the
+endpoint reads, which is rejected: ignoring a misspelt idempotency key would make a retry store its record twice.
+
+See WHATWG URL (application/x-www-form-urlencoded) and RFC 9110 section 12.5.1.
+"""
+
+from __future__ import annotations
+
+import re
+from binascii import a2b_qp
+from collections.abc import Callable, Mapping
+from typing import Any, get_args
+from urllib.parse import unquote_to_bytes
+
+import msgspec
+
+from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
+from ayder.formats.lenient_json import as_utf8, describe_json_error, with_line
+from ayder.http.bounded_cache import BoundedCache
+from ayder.http.errors import abbreviated
+from ayder.http.parsing.field_errors import describe_field_error
+from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import NO_PARTITION
+
+__all__ = [
+    "Query", "accepted", "decode_json", "decode_segment", "decode_value", "invalid", "parse_query", "refused_field",
+    "wants_stream",
+]  # fmt: skip
+
+_PERCENT = ord("%")
+_BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_TO_QUOTED_PRINTABLE = bytes.maketrans(b"%+", b"= ")
+_INTEGER = re.compile(rb"-?[0-9]{1,19}")
+_NUMBER = re.compile(rb"-?[0-9]{1,400}")
+"""An integer that may exceed 64 bits but is short enough to convert quickly."""
+_WEIGHT = re.compile(rb"\s*[qQ]=([01](?:\.[0-9]{0,3})?)\s*")
+_EVENT_STREAM = b"text/event-stream"
+_PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.DOTALL)
+_INT64_MAX = (1 << 63) - 1
+_FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
+_PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
+_READ_ELSEWHERE = frozenset((b"forward", b"redirect"))
+"""Parameters that apply to every endpoint and are looked up in the raw query string."""
+_CACHE_ENTRIES = 1024
+_CACHED_BYTES = 96
+_cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
+
+
+def invalid(parameter: str, message: str) -> AyderError:
+    """Return the error for an invalid parameter or field."""
+    return AyderError(ErrorCode.INVALID_REQUEST, f"{parameter}: {message}", parameter=parameter)
+
+
+def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
+    """Parse a raw query string. Short ones are cached: a client tends to send the same one again."""
+    found = _cached_queries.get(raw)
+    if found is not None:
+        return found
+    parameters: dict[bytes, bytes] = {}
+    for part in raw.split(b"&"):
+        if part:
+            name, _, value = part.partition(b"=")
+            if name not in PARAMETERS:
+                name = decode_value(name, name)
+                if meant := suggest_parameters(name):
+                    parameters = _Misspelt(parameters, name, meant)
+            parameters.setdefault(name, decode_value(value, name))
+    if len(raw) <= _CACHED_BYTES and b"key" not in raw:
+        _cached_queries.add(raw, parameters)
+    return parameters
+
+
+class _Misspelt(dict[bytes, bytes]):
+    """Query parameters that include a misspelt name. Looking up a name that may have been intended raises ``AyderError``.
+
+    This costs correct queries nothing, and needs no list of the parameters that each endpoint reads.
+    """
+
+    def __init__(self, parameters: dict[bytes, bytes], name: bytes, meant: tuple[bytes, ...]) -> None:
+        super().__init__(parameters)
+        self._meant = {**getattr(parameters, "_meant", {}), **dict.fromkeys(meant, name)}
+        for right in _READ_ELSEWHERE & set(meant):
+            self._reject_if_misspelt(right)
+
+    def get(self, name: bytes, default: Any = None) -> Any:
+        self._reject_if_misspelt(name)
+        return super().get(name, default)
+
+    def __contains__(self, name: object) -> bool:
+        self._reject_if_misspelt(name)
+        return super().__contains__(name)
+
+    def _reject_if_misspelt(self, right: Any) -> None:
+        if right in self._meant:
+            name = self._meant[right].decode("utf-8", "replace")
+            raise invalid(name, f"there is no such parameter; did you mean {right.decode()}?")
+
+
+def decode_value(value: bytes, name: bytes) -> bytes:
+    """Percent-decode the value of a query parameter. Raises ``AyderError`` (invalid_request) for a malformed escape."""
+    if _PERCENT not in value:
+        return value.replace(b"+", b" ")
+    if _BROKEN_ESCAPE.search(value):
+        raise invalid(name[:64].decode("utf-8", "replace"), "a % must be followed by two hexadecimal digits")
+    # Quoted-printable has the same escapes with = instead of %, and its decoder is written in C.
+    return a2b_qp(value.replace(b"=", b"%3D").translate(_TO_QUOTED_PRINTABLE))
+
+
+def decode_segment(segment: bytes) -> bytes:
+    """Percent-decode a path segment, once. Raises ``AyderError`` (invalid_request) for a malformed escape."""
+    if b"%" not in segment:
+        return segment
+    if _BROKEN_ESCAPE.search(segment):
+        raise invalid("path", "a % must be followed by two hexadecimal digits")
+    return unquote_to_bytes(segment)
+
+
+class Query:
+    """Typed access to one request's parameters. Every method raises ``AyderError`` (invalid_request) naming the parameter."""
+
+    __slots__ = ("_values",)
+
+    def __init__(self, raw: bytes) -> None:
+        self._values = parse_query(raw) if raw else {}
+
+    def refuse(self, name: str, message: str) -> None:
+        """Reject a parameter that the endpoint does not support, if ignoring it would do more than the client asked for."""
+        if name.encode() in self._values:
+            raise invalid(name, message)
+
+    def refuse_partition(self, message: str) -> None:
+        """Reject ``partition`` on an endpoint that always reads all partitions. The value -1 counts as absent."""
+        if self.integer("partition", NO_PARTITION, least=NO_PARTITION) != NO_PARTITION:
+            raise invalid("partition", message)
+
+    def require_value(self, name: str, message: str) -> None:
+        """Reject a parameter that is present but empty, if treating it as absent could have unintended effects."""
+        if self._values.get(name.encode()) == b"":
+            raise invalid(name, f"must not be empty: {message}")
+
+    def integer(self, name: str, default: int | None = None, *, least: int = 0, most: int = _INT64_MAX) -> int | None:
+        """Return a decimal integer from ``least`` to ``most`` inclusive, or ``default`` if the parameter is absent or empty."""
+        raw = self._values.get(name.encode(), b"")
+        if not raw:
+            return default
+        if not _INTEGER.fullmatch(raw) or not least <= (value := int(raw)) <= most:
+            raise invalid(name, f"must be an integer from {least} to {most}")
+        return value
+
+    def limit(self, default: int, most: int) -> int:
+        """Return ``limit``, clamped to ``1..most``. A page may always be shorter than requested, so this is not an error."""
+        raw = self._values.get(b"limit", b"")
+        if not raw:
+            return default
+        if not _NUMBER.fullmatch(raw):
+            raise invalid("limit", f"must be an integer from 1 to {most}")
+        return min(max(int(raw), 1), most)
+
+    def flag(self, name: str) -> bool:
+        """Return ``True`` for ``1`` or ``true``, and ``False`` for ``0``, ``false`` or an absent or empty parameter."""
+        raw = self._values.get(name.encode(), b"")
+        if raw in (b"", b"0", b"false"):
+            return False
+        if raw in (b"1", b"true"):
+            return True
+        raise invalid(name, "must be 1 or 0")
+
+    def raw(self, name: str, *, max_bytes: int) -> bytes:
+        """Return the percent-decoded value, or ``b""`` if the parameter is absent."""
+        value = self._values.get(name.encode(), b"")
+        if len(value) > max_bytes:
+            raise invalid(name, f"must be at most {max_bytes} bytes, got {len(value)}")
+        return value
+
+    def text(self, name: str, default: str = "", *, choices: tuple[str, ...] = ()) -> str:
+        """Return the value as UTF-8 text, which must be one of ``choices`` if those are given."""
+        raw = self._values.get(name.encode(), b"")
+        if not raw:
+            return default
+        try:
+            value = raw.decode()
+        except UnicodeDecodeError:
+            raise invalid(name, "must be UTF-8") from None
+        if choices and value not in choices:
+            raise invalid(name, f"must be one of {', '.join(choices)}")
+        return value
+
+
+def accepted(accept: bytes) -> list[bytes]:
+    """Return the media types in an ``Accept`` header, lower-cased, by descending weight, omitting those of weight 0."""
+    weights = _weights(accept)
+    return sorted((kind for kind, weight in weights.items() if weight), key=lambda kind: -weights[kind])
+
+
+def wants_stream(accept: bytes) -> bool:
+    """Return whether an ``Accept`` header prefers server-sent events to a page, by weight and then by order."""
+    if _EVENT_STREAM not in accept.lower():
+        return False
+    return next((kind == _EVENT_STREAM for kind in accepted(accept) if kind == _EVENT_STREAM or _PAGE.fullmatch(kind)), False)
+
+
+def _weights(accept: bytes) -> dict[bytes, float]:
+    """Return the weight of each media type (RFC 9110 section 12.4.2). A malformed weight counts as 1."""
+    weights: dict[bytes, float] = {}
+    for part in accept.split(b","):
+        kind, *parameters = part.split(b";")
+        found = next(filter(None, map(_WEIGHT.fullmatch, parameters)), None)
+        weights[kind.strip().lower()] = 1.0 if found is None else float(found[1])
+    return weights
+
+
+def decode_json(decode: Callable[[bytes], Any], body: bytes, in_steps: Callable[[bytes], Any] | None = None) -> Any:
+    """Decode a JSON body with a msgspec decoder, or with ``in_steps``, a replacement for it that suits large bodies.
+
+    Raises ``AyderError``: invalid_json for malformed JSON (also bad UTF-8, NaN, too deep, an integer field above 64 bits),
+    missing_fields for a missing field, invalid_request for one that is unknown, out of range or of the wrong type.
+    """
+    if not body:
+        raise AyderError(ErrorCode.INVALID_JSON, "the request body is empty; send a JSON document")
+    try:
+        check_depth(body)
+        return (in_steps or decode)(body)
+    except msgspec.ValidationError as error:
+        raise refused_field(str(error), getattr(getattr(decode, "__self__", None), "type", None)) from None
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        try:
+            text = as_utf8(body)  # editors and PowerShell save files with a byte-order mark, or in UTF-16
+        except ValueError as fault:
+            raise AyderError(ErrorCode.INVALID_JSON, f"the body is not valid JSON: {fault}") from None
+        if text is not body:
+            return decode_json(decode, text, in_steps)
+        raise AyderError(
+            ErrorCode.INVALID_JSON, f"the body is not valid JSON: {with_line(describe_json_error(body, error), body)}"
+        ) from None
+
+
+def refused_field(message: str, kind: Any = None) -> AyderError:
+    """Convert a msgspec validation message to an ``AyderError`` that names the field. ``kind`` is the decoded type."""
+    message = abbreviated(message)  # it may quote a field name of several megabytes
+    found = _PATH_SUFFIX.search(message)
+    path, message = (found[1], message[: found.start()]) if found else ("", message)
+    field = _FIELD_MESSAGE.fullmatch(message)
+    if field is None:
+        return invalid(path or "body", describe_field_error(message, kind, path))
+    known = () if path.strip("[]0123456789") else sorted(_field_names(kind))  # suggest top-level fields only
+    path = f"{path}.{field[2]}" if path else field[2]
+    if field[1] == "contains unknown":
+        meant = next((name for name in known if is_typo(field[2].encode(), name.encode())), None)
+        return invalid(path, "there is no such field" + (f"; did you mean {meant}?" if meant else ""))
+    return AyderError(ErrorCode.MISSING_FIELDS, f"{path}: is required", parameter=path)
+
+
+def _field_names(kind: Any) -> set[str]:
+    """Return the field names of a struct, or of all structs in a union or list type."""
+    return set(getattr(kind, "__struct_encode_fields__", ())).union(*map(_field_names, get_args(kind)))
+
+
+def check_depth(body: bytes) -> None:
+    """Raise ``AyderError`` (invalid_json) when arrays and objects nest deeper than ``MAX_JSON_DEPTH``."""
+    if nests_too_deeply(body):
+        raise AyderError(ErrorCode.INVALID_JSON, f"the request body was rejected: {TOO_DEEP}")

@@ -1,0 +1,1 @@
+"""Reloads tokens and TLS certificates while the node is running."""

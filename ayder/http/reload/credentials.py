@@ -1,0 +1,247 @@
+"""Reloads tokens and certificates while the node runs, whenever their files change.
+
+Every few seconds, and immediately on request, a worker thread calls ``stat`` on each credential's files. If any has changed,
+the credential is read and validated as a whole, then applied atomically on the event loop. The old credential stays in effect
+until then. Invalid files change nothing; they are reported, and retried at every check.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Sequence
+from datetime import UTC, datetime
+from typing import Final
+
+import trio
+
+from ayder.config import launch
+from ayder.config.settings import Config, HttpConfig, StartedWith, settings
+from ayder.formats.x509 import common_validity
+from ayder.http.auth import Authenticator
+from ayder.http.connection.listener import HttpServer, tls_context
+from ayder.model.entries import NodeId
+from ayder.node.metrics import Metrics
+from ayder.raft.peers.network import PeerNetwork
+from ayder.runtime.clocks import wall_clock_ms
+
+__all__ = ["ClientCertificate", "Credential", "CredentialReloader", "PeerCertificate", "Tokens"]
+
+logger = logging.getLogger("ayder.renewal")
+
+POLL_INTERVAL_S: Final = 5.0
+_EXPIRY_WARNING_S: Final = 7 * 86_400
+"""A warning is reported when a certificate expires within this number of seconds."""
+_MAX_CERTIFICATE_CHARACTERS: Final = 1 << 20
+
+
+class Credential(ABC):
+    """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.error = ""
+        """The reason why the last reload failed; empty if it succeeded."""
+        self._seen: object = None
+
+    @property
+    @abstractmethod
+    def files(self) -> Sequence[str]:
+        """The paths of the credential's files; empty if the credential is not in use yet."""
+
+    @abstractmethod
+    def read(self) -> Callable[[], bool]:
+        """Read and validate the files, or raise an exception that explains why they are unusable. Runs in a worker thread.
+
+        Return a function, to be called on the event loop, that applies the credential and returns whether it changed.
+        """
+
+    def warnings(self) -> list[str]:
+        """Return the problems that need an operator's attention."""
+        return [f"{self.name}: reload failed, so the previous version stays in use: {self.error}"] if self.error else []
+
+    async def check(self) -> None:
+        """Reload the files if they have changed, or if the last reload failed."""
+        if not self.files:
+            return
+        present = await trio.to_thread.run_sync(_fingerprints, self.files)
+        if present == self._seen and not self.error:
+            return
+        try:
+            apply = await trio.to_thread.run_sync(self.read)
+        except Exception as error:  # the node must keep running, whatever the files contain
+            reason = str(error).replace("\n", "; ") or type(error).__name__
+            if reason != self.error:
+                self.error = reason
+                logger.warning("credential reload failed", extra={"what": self.name, "reason": reason})
+            return
+        self._seen, self.error = present, ""
+        if apply():
+            logger.info("credential reloaded", extra={"what": self.name})
+
+
+def _fingerprints(files: Sequence[str]) -> object:
+    """Return a value that changes when one of the files, or a symlink in its path, is modified or replaced."""
+    return [_fingerprint(path) for path in files]
+
+
+def _fingerprint(path: str) -> object:
+    try:
+        found = os.stat(path)
+    except OSError as error:
+        return error.errno
+    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+
+
+class CredentialReloader:
+    """Polls and reloads all credentials of a node."""
+
+    def __init__(self, metrics: Metrics) -> None:
+        self._parts: list[Credential] = []
+        self._poked = trio.Event()
+        metrics.supply("ayder_renewals_failing", lambda: sum(bool(one.error) for one in self._parts))
+
+    def add(self, part: Credential) -> None:
+        """Start monitoring a credential."""
+        self._parts.append(part)
+        self.poke()
+
+    def warnings(self) -> list[str]:
+        """Return the warnings of all credentials, for ``/ready``."""
+        return [warning for part in self._parts for warning in part.warnings()]
+
+    def poke(self) -> None:
+        """Trigger an immediate check."""
+        self._poked.set()
+
+    async def check(self) -> None:
+        """Check every credential once."""
+        for part in list(self._parts):
+            await part.check()
+
+    async def run(self) -> None:
+        """Check the credentials periodically until cancelled."""
+        while True:
+            self._poked = trio.Event()
+            await self.check()
+            with trio.move_on_after(POLL_INTERVAL_S):
+                await self._poked.wait()
+
+
+# -- tokens -----------------------------------------------------------------------------------------------------------
+class Tokens(Credential):
+    """The configured tokens (or else the generated one) and the anonymous scopes. Other settings need a restart."""
+
+    def __init__(self, config: Config, started_with: StartedWith, authenticator: Authenticator) -> None:
+        super().__init__("tokens")
+        self._config, self._started_with, self._authenticator = config, started_with, authenticator
+
+    @property
+    def files(self) -> Sequence[str]:
+        return [*filter(None, [self._started_with.file]), launch.token_path(self._config)]
+
+    def read(self) -> Callable[[], bool]:
+        found = launch.reload_config(self._started_with)
+        return lambda: self._use(found)
+
+    def _use(self, found: Config) -> bool:
+        waiting = [path for path in _changed(self._config, found) if path not in ("auth.tokens", "auth.anonymous_scopes")]
+        if waiting:
+            logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(waiting)})
+        return self._authenticator.reload(found.auth, local_only=found.dev_is_local)
+
+
+def _changed(before: Config, now: Config) -> list[str]:
+    return [
+        f"{section}.{setting.name}"
+        for section, setting in settings()
+        if getattr(getattr(before, section), setting.name) != getattr(getattr(now, section), setting.name)
+    ]
+
+
+# -- certificates -----------------------------------------------------------------------------------------------------
+class _Certificate(Credential):
+    """A reloadable certificate. The first of its ``files`` holds the certificate; the gauge ``ends`` reports its expiry time."""
+
+    def __init__(self, name: str, metrics: Metrics, ends: str) -> None:
+        super().__init__(name)
+        self._metrics, self._gauge = metrics, ends
+        self._pem = ""
+        """The PEM text of the certificate in use."""
+        self._ends_s = 0
+
+    def read(self) -> Callable[[], bool]:
+        path = self.files[0]
+        with open(path, encoding="ascii", errors="replace") as file:
+            pem = file.read(_MAX_CERTIFICATE_CHARACTERS)
+        validity, now_s = common_validity(pem), wall_clock_ms() // 1000
+        if self._pem and not validity.begins_s <= now_s < validity.ends_s:
+            raise ValueError(
+                f"{path} is not currently valid; it is valid from {_day(validity.begins_s)} to {_day(validity.ends_s)}"
+            )
+        use = self.read_context()
+
+        def apply() -> bool:
+            use()
+            is_new, self._pem = bool(self._pem) and self._pem != pem, pem
+            self._ends_s = validity.ends_s
+            self._metrics.supply(self._gauge, lambda: self._ends_s)
+            return is_new
+
+        return apply
+
+    @abstractmethod
+    def read_context(self) -> Callable[[], None]:
+        """Build the TLS context in a worker thread, and return a function that installs it."""
+
+    def warnings(self) -> list[str]:
+        left_s = self._ends_s - wall_clock_ms() // 1000
+        expiry = [
+            f"{self.name} expires on {_day(self._ends_s)}" if left_s > 0 else f"{self.name} expired on {_day(self._ends_s)}"
+        ]
+        return super().warnings() + (expiry if self._pem and left_s < _EXPIRY_WARNING_S else [])
+
+
+def _day(seconds: int) -> str:
+    return datetime.fromtimestamp(seconds, UTC).strftime("%Y-%m-%d %H:%M UTC")
+
+
+class ClientCertificate(_Certificate):
+    """The HTTPS certificate that the node presents to clients."""
+
+    def __init__(self, config: HttpConfig, server: HttpServer, metrics: Metrics) -> None:
+        super().__init__("the certificate for clients", metrics, "ayder_http_certificate_expires_seconds")
+        self._config, self._server = config, server
+
+    @property
+    def files(self) -> Sequence[str]:
+        return self._config.tls_certificate, self._config.tls_key
+
+    def read_context(self) -> Callable[[], None]:
+        """Build the server's TLS context. An encrypted key cannot be reloaded, because its password cannot be prompted for."""
+        context = tls_context(self._config, password="")
+        return lambda: self._server.use_context(context)
+
+
+class PeerCertificate(_Certificate):
+    """The certificate and CA for peer connections.
+
+    ``network`` returns the node's peer network, or ``None`` while the node is standalone.
+    """
+
+    def __init__(self, network: Callable[[], PeerNetwork | None], node_id: NodeId, metrics: Metrics) -> None:
+        super().__init__("the certificate between nodes", metrics, "ayder_peer_certificate_expires_seconds")
+        self._network, self._node_id = network, node_id
+
+    @property
+    def files(self) -> Sequence[str]:
+        network = self._network()
+        tls = None if network is None else network.tls
+        return () if tls is None else (tls.certificate, tls.key, tls.ca)
+
+    def read_context(self) -> Callable[[], None]:
+        network = self._network()
+        assert network is not None and network.tls is not None, "only called when there are files to read"
+        contexts = network.tls.verified_contexts(self._node_id)
+        return lambda: network.use_contexts(contexts)

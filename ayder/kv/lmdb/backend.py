@@ -1,0 +1,422 @@
+"""The on-disk KV backend, built on LMDB. This is the only module that imports ``lmdb``.
+
+LMDB is never the only copy of the data: it is a cache that can be rebuilt from the exports and the log (guarantee S-6). A
+batch is committed in one transaction with the log index that it reaches. A commit syncs the data but not the meta page
+(``metasync`` is off), so a power failure may undo the latest transactions, but never part of one. ``sync`` is called before
+the log entries that a transaction covers can be removed. ``writemap`` is never used. Each read uses its own transaction,
+which takes under a microsecond; only ``view`` keeps one open.
+
+The environment has four databases:
+
+* ``items``: stored key → item.
+* ``expiries``: u64 expires_at_ms, u64 version (both big-endian) → stored key.
+* ``history``: u64 revision (big-endian) → history record.
+* ``meta``: "facts" → ``KvStats`` and the history's first revision and size, with a checksum.
+"""
+
+from __future__ import annotations
+
+import errno
+import struct
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Any, Final
+
+import lmdb
+from crc32c import crc32c
+
+from ayder.kv.backend import EMPTY_STATS, HASH_BYTES, Expiry, KvBatch, KvDamaged, KvStats, KvView
+from ayder.kv.lmdb.crash_markers import CONDEMNED, CrashTrace, condemn, count_start, forget_starts, require_intact, uncount_start
+from ayder.kv.lmdb.errors import is_ambiguous, storage_full_error, translate_error, translate_open_error
+from ayder.kv.lmdb.pages import PageReader, Steps
+from ayder.kv.lmdb.preallocation import DataFile, allocate_lock, fill_reserve, use_reserve
+from ayder.runtime import platform
+from ayder.storage.files import REAL_FILES, Files, Poison
+from ayder.storage.interface import StorageFull
+
+__all__ = ["CONDEMNED", "LmdbKv"]
+
+FORMAT_VERSION: Final = 2
+_READABLE: Final = (1, FORMAT_VERSION)
+"""Readable format versions. Version 1 has a separate history record for each change."""
+
+_META: Final = struct.Struct(f"<IIIIQQQQQQ{HASH_BYTES}sQQ")
+_MAGIC: Final = int.from_bytes(b"AYLM", "little")
+_CRC_AT: Final = 4
+_COVERED_FROM: Final = 8
+"""First byte of the meta record that its checksum covers."""
+_TREES: Final = (b"items", b"expiries", b"history", b"meta")
+_META_KEY: Final = b"facts"
+_DUE: Final = struct.Struct(">QQ")
+_REVISION: Final = struct.Struct(">Q")
+_HEADROOM_BYTES: Final = 64 << 20
+_MAX_RETRIES: Final = 3
+_PROBE_GROWTH: Final = 8
+"""Factor by which the free space probed for grows with each retry."""
+_SPACE_MARGIN_BYTES: Final = 1 << 20
+_KEPT_FREE_BYTES: Final = 256 << 10
+"""On a full disk, puts leave this many bytes of free pages, because deletions also have to write pages."""
+_NOTHING: Final = KvBatch({}, (), (), (), EMPTY_STATS)
+
+
+_READ_ERRORS: Final = (lmdb.Error, struct.error)
+"""Errors that a corrupt page causes. Items have checksums, but corrupt keys in the other trees show only by their length."""
+
+
+class LmdbKv:
+    """A ``KvBackend`` on the LMDB environment in one directory. Create it with ``open``. Reads may raise ``KvDamaged``."""
+
+    def __init__(
+        self, directory: str, environment: lmdb.Environment, file: DataFile, map_bytes: int, history: tuple[int, int]
+    ) -> None:
+        self._directory = directory
+        self._env = environment
+        self._file = file
+        self._pages = PageReader(file.fd, directory)
+        self._map_bytes = map_bytes
+        self._max_history = history
+        self._items, self._expiries, self._history, self._meta = (environment.open_db(name) for name in _TREES)
+        self._meta_state = self._read_meta()
+        self._used_bytes = self._measure()
+        self._shortage = ""
+        self._reusable_bytes = 0
+        self._poison = Poison()
+        self._trace: CrashTrace | None = None
+        self._has_reserve = False
+        self.check_free_space()
+
+    @classmethod
+    def open(cls, directory: str, *, map_bytes: int, history_revisions: int, history_bytes: int) -> LmdbKv:
+        """Open the store in ``directory``, creating it if necessary.
+
+        ``map_bytes`` is the configured size. An extra quarter plus 64 MiB is mapped, so that admitted changes always fit.
+        Raises ``KvDamaged`` if the data is corrupt or in an unknown format. After ``KvNotOpened`` or ``StorageFull``, the
+        store is unchanged.
+        """
+        with ExitStack() as opened:
+            try:
+                REAL_FILES.mkdir(directory)
+                require_intact(directory)
+                count_start(directory)
+                opened.callback(uncount_start, directory)
+                use_reserve(directory)
+                allocate_lock(f"{directory}/lock.mdb")
+                mapped_bytes = map_bytes + map_bytes // 4 + _HEADROOM_BYTES
+                environment = lmdb.open(
+                    directory, map_size=mapped_bytes, max_dbs=len(_TREES), metasync=False, mode=0o640, readahead=False
+                )
+                opened.callback(environment.close)
+                REAL_FILES.fsync_dir(directory)  # LMDB syncs its file, but not the directory
+                file = DataFile(f"{directory}/data.mdb")
+                opened.callback(file.close)
+                store = cls(directory, environment, file, map_bytes, (history_revisions, history_bytes))
+            except (lmdb.Error, OSError) as error:
+                if is_ambiguous(error):
+                    require_intact(directory, f"LMDB cannot open it: {error}")
+                raise translate_open_error(directory, error) from error
+            opened.pop_all()
+            return store
+
+    def _read_meta(self) -> tuple[KvStats, int, int]:
+        """Return the stats, the history's first revision and the history's size."""
+        with self._env.begin() as txn:
+            data = txn.get(_META_KEY, db=self._meta)
+            if data is None:
+                if any(txn.stat(db)["entries"] for db in (self._items, self._expiries, self._history)):
+                    raise KvDamaged(f"{self._directory} contains items but no metadata record")
+                return EMPTY_STATS, 1, 0
+        if len(data) != _META.size or crc32c(memoryview(data)[_COVERED_FROM:]) != int.from_bytes(
+            data[_CRC_AT:_COVERED_FROM], "little"
+        ):
+            raise KvDamaged(f"{self._directory}: the metadata record fails its checksum")
+        magic, _, version, _, *stats, first, size = _META.unpack(data)
+        if magic != _MAGIC or version not in _READABLE:
+            raise KvDamaged(f"{self._directory} has format version {version}, but this release reads versions {_READABLE}")
+        return KvStats(*stats), first, size
+
+    # -- memory ---------------------------------------------------------------------------------------------------
+    @property
+    def stats(self) -> KvStats:
+        return self._meta_state[0]
+
+    @property
+    def history_first(self) -> int:
+        return self._meta_state[1]
+
+    @property
+    def history_bytes(self) -> int:
+        return self._meta_state[2]
+
+    @property
+    def shortage(self) -> str:
+        return self._shortage
+
+    @property
+    def reusable_bytes(self) -> int:
+        return self._reusable_bytes
+
+    def fill_ratio(self) -> float:
+        """Return the fraction of the configured size taken by pages in use. Free pages in the file do not count."""
+        return self._used_bytes / self._map_bytes
+
+    def get(self, key: bytes) -> bytes | None:
+        try:
+            with self._env.begin(self._items) as txn:
+                item: bytes | None = txn.get(key)
+                return item
+        except _READ_ERRORS as error:
+            raise translate_error(self._directory, error) from error
+
+    def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
+        found: list[tuple[bytes, bytes]] = []
+        try:
+            with self._env.begin(self._items) as txn, txn.cursor() as cursor:
+                steps = self._pages.steps(b"items", first, txn.id())
+                more = cursor.set_range(first) if first else cursor.first()
+                while more and len(found) < limit:
+                    key, item = cursor.item()
+                    if stop is not None and key >= stop:
+                        break
+                    found.append((key, item))
+                    more = _step(cursor, steps)
+        except _READ_ERRORS as error:
+            raise translate_error(self._directory, error) from error
+        return found
+
+    def due(self, until_ms: int, limit: int) -> list[Expiry]:
+        found: list[Expiry] = []
+        try:
+            with self._env.begin(self._expiries) as txn, txn.cursor() as cursor:
+                steps = self._pages.steps(b"expiries", b"", txn.id())
+                more = cursor.first()
+                while more and len(found) < limit:
+                    when, key = cursor.item()
+                    expires_at_ms, version = _DUE.unpack(when)
+                    if expires_at_ms > until_ms:
+                        break
+                    found.append(Expiry(expires_at_ms, version, key))
+                    more = _step(cursor, steps)
+        except _READ_ERRORS as error:
+            raise translate_error(self._directory, error) from error
+        return found
+
+    def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
+        found: list[tuple[int, bytes]] = []
+        size = 0
+        try:
+            with self._env.begin(self._history) as txn, txn.cursor() as cursor:
+                steps = self._pages.steps(b"history", _REVISION.pack(after + 1), txn.id())
+                more = after < self.stats.revision and _seek(cursor, after + 1)
+                while more:
+                    revision, change = cursor.item()
+                    size += len(change)
+                    if found and size > max_bytes:
+                        break
+                    found.append((_REVISION.unpack(revision)[0], change))
+                    more = _step(cursor, steps)
+        except _READ_ERRORS as error:
+            raise translate_error(self._directory, error) from error
+        return found
+
+    def condemn(self, reason: str) -> None:
+        condemn(self._directory, reason)
+
+    def moved_to(self, directory: str) -> None:
+        """Record that the directory was renamed while open, so that marker files are written to the new path."""
+        self._directory = directory
+
+    def trace_crashes(self) -> None:
+        """Arrange for a fatal signal to leave a traceback, which the next start inspects."""
+        self._trace = CrashTrace(self._directory)
+
+    def trust(self) -> None:
+        forget_starts(self._directory)
+
+    # -- writer ---------------------------------------------------------------------------------------------------
+    def write(self, batch: KvBatch) -> None:
+        self._meta_state = self._commit_with_retries(batch)
+        self._used_bytes = self._measure()
+        self.check_free_space()
+        if self._shortage:  # LMDB reuses the pages that a commit has freed only after another one
+            with suppress(StorageFull):
+                self._commit_with_retries(_NOTHING._replace(stats=batch.stats))
+            self.check_free_space()
+
+    def _commit_with_retries(self, batch: KvBatch) -> tuple[KvStats, int, int]:
+        """Commit a batch, retrying after a possible short write. Raises ``KvDamaged``, ``StorageFull`` or ``StoragePoisoned``.
+
+        LMDB does not distinguish a short write from a failed one. If space is available after such an error, the batch is
+        retried. If the retry makes the file no longer than the first attempt did, that attempt had written all its pages, so
+        the cause was a disk failure and not a lack of space.
+        """
+        self._poison.check()
+        before, reached, attempt = self._file.length, 0, 0
+        while True:
+            try:
+                state = self._commit(batch)
+                break
+            except _READ_ERRORS as error:
+                reached = self._file.length
+                self._file.cut(before)
+                attempt += 1
+                self._raise_unless_retryable(error, batch, attempt)
+        if reached and self._file.length <= reached:
+            self._poison.raise_for(f"writing {self._directory}", OSError(errno.EIO, "written pages could not be synced"))
+        return state
+
+    def _commit(self, batch: KvBatch) -> tuple[KvStats, int, int]:
+        with self._env.begin(write=True) as txn:
+            self._write_items(txn, batch)
+            self._write_expiries(txn, batch)
+            first, size = self._write_history(txn, batch)
+            self._write_meta(txn, batch.stats, first, size)
+        return batch.stats, first, size
+
+    def _raise_unless_retryable(self, error: Exception, batch: KvBatch, attempt: int) -> None:
+        """Raise the appropriate error for a failed commit, unless it may have lacked space that is now available."""
+        failure = translate_error(self._directory, error)
+        if isinstance(failure, OSError) and failure.errno == errno.EIO and attempt <= _MAX_RETRIES:
+            wanted_bytes = _estimate_space(batch) * _PROBE_GROWTH ** (attempt - 1)
+            try:
+                refusal = self._file.refusal(wanted_bytes)
+            except OSError as worse:
+                self._poison.raise_for(f"writing {self._directory}", worse)
+            if refusal is None:
+                return
+            failure = storage_full_error(self._directory, refusal.errno)
+        if isinstance(failure, OSError):
+            self._poison.raise_for(f"writing {self._directory}", error)
+        if isinstance(failure, StorageFull):
+            self._shortage, self._reusable_bytes = str(failure), 0
+        raise failure from error
+
+    def check_free_space(self) -> None:
+        end = self._pages.newest_meta().end
+        refusal = self._file.reserve(end)
+        self._shortage = "" if refusal is None else str(storage_full_error(self._directory, refusal.errno))
+        self._reusable_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
+        self._has_reserve = self._has_reserve or fill_reserve(self._directory)
+
+    def allocate(self, files: Files, length: int) -> None:
+        """If fewer than ``length`` bytes are free, try to allocate them through ``files``, which may draw on a reserve."""
+        if REAL_FILES.free_bytes(self._directory) < length:
+            self._file.allocate(files, self._pages.newest_meta().end, length)
+
+    def _write_items(self, txn: lmdb.Transaction, batch: KvBatch) -> None:
+        with txn.cursor(self._items) as cursor:
+            cursor.putmulti(sorted((key, item) for key, item in batch.items.items() if item is not None))
+        for key, item in batch.items.items():
+            if item is None:
+                txn.delete(key, db=self._items)
+
+    def _write_expiries(self, txn: lmdb.Transaction, batch: KvBatch) -> None:
+        ended = set(batch.ended)
+        new = [(_DUE.pack(*entry[:2]), entry.key) for entry in batch.expiries if entry[:2] not in ended]
+        with txn.cursor(self._expiries) as cursor:
+            cursor.putmulti(sorted(new))
+        for entry in ended:
+            txn.delete(_DUE.pack(*entry), db=self._expiries)
+
+    def _write_history(self, txn: lmdb.Transaction, batch: KvBatch) -> tuple[int, int]:
+        """Append new records and drop the oldest ones beyond the limits. Returns the history's first revision and size."""
+        size = self._meta_state[2]
+        history = [(_REVISION.pack(revision), change) for revision, change in batch.history]
+        size += sum(len(change) for _, change in history)
+        max_revisions, max_bytes = self._max_history
+        keep_from = batch.stats.revision + 1 - max_revisions
+        steps = self._pages.steps(b"history", b"", txn.id() - 1)
+        with txn.cursor(self._history) as cursor:
+            cursor.putmulti(history, append=True)
+            if not cursor.first():
+                return batch.stats.revision + 1, 0
+            key, length = cursor.key(), len(cursor.value())
+            while _step(cursor, steps) and (_REVISION.unpack(cursor.key())[0] <= keep_from or size > max_bytes):
+                txn.delete(key, db=self._history)
+                size -= length
+                cursor.first()
+                key, length = cursor.key(), len(cursor.value())
+            return _REVISION.unpack(key)[0], size
+
+    def _write_meta(self, txn: lmdb.Transaction, stats: KvStats, first: int, size: int) -> None:
+        covered = _META.pack(_MAGIC, 0, FORMAT_VERSION, 0, *stats, first, size)[_COVERED_FROM:]
+        head = struct.pack("<II", _MAGIC, crc32c(covered))
+        txn.put(_META_KEY, head + covered, db=self._meta)
+
+    def _measure(self) -> int:
+        """Return the total size of the pages in use."""
+        with self._env.begin() as txn:
+            stats = [txn.stat(db) for db in (self._items, self._expiries, self._history, self._meta)]
+        pages = sum(stat["branch_pages"] + stat["leaf_pages"] + stat["overflow_pages"] for stat in stats)
+        return int(pages * stats[0]["psize"])
+
+    def sync(self) -> None:
+        try:
+            self._env.sync(True)
+        except lmdb.Error as error:
+            raise translate_error(self._directory, error) from error
+        platform.fdatasync(self._file.fd)  # on macOS, LMDB may be built to call plain fsync, which is not durable
+
+    def close(self) -> None:
+        self._env.close()
+        self._file.close()
+        self.trust()
+        if self._trace is not None:
+            self._trace.end()
+
+    # -- worker ---------------------------------------------------------------------------------------------------
+    @contextmanager
+    def view(self) -> Iterator[KvView]:
+        """Yield a snapshot backed by a read transaction. Pages freed meanwhile are not reused until it ends."""
+        with self._env.begin() as txn:
+            yield _View(self, txn)
+
+
+class _View:
+    """A read transaction as a ``KvView``."""
+
+    def __init__(self, store: LmdbKv, txn: lmdb.Transaction) -> None:
+        self._store = store
+        self._txn = txn
+        data = txn.get(_META_KEY, db=store._meta)  # noqa: SLF001  (a part of ``LmdbKv``)
+        self.stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
+        pages = store._pages  # noqa: SLF001
+        self._item_steps, self._history_steps = (pages.steps(name, b"", txn.id()) for name in (b"items", b"history"))
+
+    def items(self) -> Iterator[tuple[bytes, bytes]]:
+        return self._records(self._store._items, self._item_steps)  # noqa: SLF001
+
+    def history(self) -> Iterator[tuple[int, bytes]]:
+        for revision, change in self._records(self._store._history, self._history_steps):  # noqa: SLF001
+            yield _REVISION.unpack(revision)[0], change
+
+    def _records(self, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
+        """Yield a tree's records. This consumes ``steps``, so each tree can be iterated only once."""
+        try:
+            with self._txn.cursor(tree) as cursor:
+                more = cursor.first()
+                while more:
+                    key, value = cursor.item()
+                    yield bytes(key), bytes(value)
+                    more = _step(cursor, steps)
+        except _READ_ERRORS as error:
+            raise translate_error(self._store._directory, error) from error  # noqa: SLF001
+
+
+def _step(cursor: lmdb.Cursor, steps: Steps) -> bool:
+    """Advance the cursor and return whether there is a record. Raises ``KvDamaged`` instead of entering a corrupt page."""
+    steps.take()
+    return cursor.next()
+
+
+def _seek(cursor: lmdb.Cursor, revision: int) -> bool:
+    """Move the cursor to the record that contains ``revision``, or else the first record. Returns false if there is none."""
+    key = _REVISION.pack(revision)
+    if cursor.set_range(key):
+        return cursor.key() == key or cursor.prev() or cursor.first()
+    return bool(cursor.last())
+
+
+def _estimate_space(batch: KvBatch) -> int:
+    """Return a generous estimate of the disk space that a batch needs."""
+    items = sum(len(key) + len(item or b"") for key, item in batch.items.items())
+    return 2 * (items + sum(len(record) for _, record in batch.history)) + _SPACE_MARGIN_BYTES

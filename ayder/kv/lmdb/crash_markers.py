@@ -1,0 +1,163 @@
+"""Decides whether an LMDB store is safe to open, using the ``condemned``, ``starts`` and ``crash`` marker files.
+
+A corrupt page can kill the process that reads it without raising an exception. So can a lack of memory or a supervisor's
+timeout, and neither implies a disk problem. A crash is therefore only a reason to verify the store. The store counts as
+damaged only if reading its pages directly, without LMDB, finds corruption.
+"""
+
+from __future__ import annotations
+
+import faulthandler
+import logging
+import os
+from typing import IO, Final
+
+from ayder.kv.backend import KvDamaged
+from ayder.kv.items import decode_changes, verify_item
+from ayder.kv.lmdb.pages import PageReader
+from ayder.runtime import platform
+from ayder.storage.files import NO_SPACE, REAL_FILES, remove_if_exists
+
+__all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "forget_starts", "require_intact", "uncount_start"]
+
+logger = logging.getLogger("ayder.kv_recovery")
+
+CONDEMNED: Final = "condemned"
+"""The marker file of a store that is known to be damaged."""
+_STARTS: Final = "starts"
+"""A file with one byte for each process that opened the store and died within seconds without closing it."""
+_MAX_STARTS: Final = 5
+_CRASH: Final = "crash"
+"""The file to which ``faulthandler`` writes a traceback when a signal kills the process."""
+_IN_LMDB: Final = ("lmdb/backend.py", "lmdb_backend.py")
+"""The backend's file name in a traceback, in this release and in earlier ones."""
+
+
+def condemn(directory: str, reason: str) -> None:
+    """Mark the store as damaged. On a full disk the marker may be empty or missing, and the damage is then rediscovered."""
+    try:
+        with open(f"{directory}/{CONDEMNED}", "w", encoding="utf-8") as file:
+            file.write(reason + "\n")
+            file.flush()
+            platform.fsync(file.fileno())
+        REAL_FILES.fsync_dir(directory)
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+
+
+def require_intact(directory: str, reason: str = "") -> None:
+    """Raise ``KvDamaged`` if the store is marked as damaged, or is suspect and fails verification.
+
+    A non-empty ``reason`` forces verification. Raises ``OSError`` if the store cannot be read for some other reason.
+    """
+    try:
+        with open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
+            raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
+    except FileNotFoundError:
+        pass
+    path = f"{directory}/data.mdb"
+    try:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    except FileNotFoundError:
+        return
+    try:
+        pages = PageReader(fd, path)
+        reason = reason or _reason_to_read(directory, os.fstat(fd).st_size < pages.newest_meta().end)
+        if reason:
+            logger.warning("verifying the KV store before using it", extra={"reason": reason})
+            _read_all(pages)
+    finally:
+        os.close(fd)
+
+
+def _reason_to_read(directory: str, is_short: bool) -> str:
+    if is_short:
+        return "its file ends before its last page (which is harmless if that page is free)"
+    if len(_text_of(f"{directory}/{_STARTS}")) >= _MAX_STARTS:
+        return f"it was open in {_MAX_STARTS} processes that died within seconds"
+    traceback = _text_of(f"{directory}/{_CRASH}")
+    if any(name in traceback for name in _IN_LMDB):
+        return "a process was killed by a signal while reading or writing it"
+    return ""
+
+
+def _read_all(pages: PageReader) -> None:
+    """Read and verify every record. Raises ``KvDamaged`` or ``OSError``."""
+    for _ in pages.free_pages():
+        pass
+    for key, item in pages.records(b"items"):
+        verify_item(key, item)
+    for revision, record in pages.records(b"history"):
+        for _ in decode_changes(int.from_bytes(revision, "big"), record):
+            pass
+    for name in (b"expiries", b"meta"):
+        for _ in pages.records(name):
+            pass
+
+
+def _text_of(path: str) -> str:
+    try:
+        with open(path, encoding="utf-8", errors="replace") as file:
+            return file.read()
+    except FileNotFoundError:
+        return ""
+
+
+# -- crash detection ----------------------------------------------------------------------------------------------
+def count_start(directory: str) -> None:
+    """Count this process as having crashed soon after opening the store, until ``forget_starts`` clears the count.
+
+    Nothing is counted on a full disk, because a node must still be able to start (guarantee S-9).
+    """
+    try:
+        with open(f"{directory}/{_STARTS}", "a", encoding="ascii") as file:
+            file.write(".")
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+
+
+def uncount_start(directory: str) -> None:
+    """Undo ``count_start`` after failing to open the store, since that is no evidence of corruption."""
+    counted = _text_of(f"{directory}/{_STARTS}")
+    if len(counted) <= 1:
+        forget_starts(directory)
+    else:
+        os.truncate(f"{directory}/{_STARTS}", len(counted) - 1)
+
+
+def forget_starts(directory: str) -> None:
+    """Clear the crash count, once the store has been used without a crash or closed cleanly."""
+    remove_if_exists(REAL_FILES, f"{directory}/{_STARTS}")
+
+
+class CrashTrace:
+    """Makes ``faulthandler`` write a traceback to the store's ``crash`` file if a signal kills the process.
+
+    Only the most recently created instance is active. If ``faulthandler`` was already enabled by other means, such as
+    ``PYTHONFAULTHANDLER``, it is left alone.
+    """
+
+    _current: CrashTrace | None = None
+
+    def __init__(self, directory: str) -> None:
+        self._file: IO[str] | None = None
+        if faulthandler.is_enabled() and CrashTrace._current is None:
+            return
+        try:
+            self._file = open(f"{directory}/{_CRASH}", "w", encoding="utf-8")  # noqa: SIM115  (open as long as the store is)
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            return
+        faulthandler.enable(self._file, all_threads=False)
+        CrashTrace._current = self
+
+    def end(self) -> None:
+        """Stop tracing, because the store is being closed."""
+        if CrashTrace._current is self:
+            faulthandler.disable()
+            CrashTrace._current = None
+        if self._file is not None:
+            self._file.close()

@@ -1,0 +1,82 @@
+"""Classifies LMDB errors as corruption, a resource shortage or a disk failure.
+
+Only data that LMDB did not write counts as corruption. After any other error, the files are left unchanged.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import struct
+from typing import Final
+
+from ayder.kv.backend import KvDamaged, KvNotOpened
+from ayder.kv.lmdb.preallocation import is_out_of_space
+from ayder.storage.files import NO_SPACE
+from ayder.storage.interface import StorageFull
+
+__all__ = ["is_ambiguous", "storage_full_error", "translate_error", "translate_open_error"]
+
+_DAMAGE: Final = frozenset(
+    (
+        "BadDbiError", "BadTxnError", "CorruptedError", "CursorFullError", "IncompatibleError", "InvalidError", "PageFullError",
+        "PageNotFoundError", "ProblemError", "VersionMismatchError",
+    )
+)  # fmt: skip
+"""Names of the ``lmdb.Error`` subclasses that indicate corruption. Only ``backend.py`` may import the classes.
+
+A new transaction raises ``BadTxnError`` only if LMDB hit a corrupt page without reporting it.
+"""
+_SHORTAGES: Final = frozenset((errno.ENOMEM, errno.EMFILE, errno.ENFILE, errno.EAGAIN)) | NO_SPACE
+"""System errors after which nothing was written and a retry may succeed."""
+_TOO_MANY_FILES: Final = "raise the open file limit (ulimit -n)"
+_NO_PERMISSION: Final = "the user that runs the node needs read and write access to the directory and its files"
+_ADVICE: Final = {
+    errno.ENOMEM: "the store maps 25% more than kv.map_bytes, so raise the address space limit (ulimit -v) or lower kv.map_bytes",
+    errno.EMFILE: _TOO_MANY_FILES,
+    errno.ENFILE: _TOO_MANY_FILES,
+    errno.EACCES: _NO_PERMISSION,
+    errno.EPERM: _NO_PERMISSION,
+    errno.EROFS: "remount the file system read-write",
+    errno.EAGAIN: "another process may be using it; stop that process or try again",
+}
+
+
+def translate_error(directory: str, error: Exception) -> KvDamaged | StorageFull | OSError:
+    """Translate an ``lmdb.Error``, or a ``struct.error`` from decoding, into the exception to raise.
+
+    ``StorageFull`` means that nothing was written.
+    """
+    if type(error).__name__ in _DAMAGE or isinstance(error, struct.error):
+        return KvDamaged(f"{directory}: {error}")
+    if type(error).__name__ == "MapFullError":
+        return StorageFull(f"{directory} is full: {error}; increase kv.map_bytes")
+    number = _system_error(error)
+    return storage_full_error(directory, number) if number in _SHORTAGES else OSError(number, str(error), directory)
+
+
+def _system_error(error: Exception) -> int:
+    """Recover the errno from the error's text, since LMDB does not expose it. Returns ``EINVAL`` for LMDB's own errors."""
+    text = str(error).rpartition(": ")[2]
+    return next((number for number in errno.errorcode if os.strerror(number) == text), errno.EINVAL)
+
+
+def is_ambiguous(error: Exception) -> bool:
+    """Return whether the error is ambiguous: a corrupt page is one of several possible causes."""
+    return not isinstance(error, OSError) and type(error).__name__ not in _DAMAGE and _system_error(error) == errno.EINVAL
+
+
+def storage_full_error(directory: str, number: int | None) -> StorageFull:
+    """Return the ``StorageFull`` error for the errno ``number``."""
+    return StorageFull(f"{directory} cannot be written: {os.strerror(number or 0)}")
+
+
+def translate_open_error(directory: str, error: Exception) -> KvDamaged | StorageFull | KvNotOpened:
+    """Translate an ``lmdb.Error`` or ``OSError`` from opening the store into the exception to raise."""
+    if type(error).__name__ in _DAMAGE:
+        return KvDamaged(f"{directory}: {error}")
+    number = error.errno or 0 if isinstance(error, OSError) else _system_error(error)
+    if number in NO_SPACE or (number == errno.EIO and is_out_of_space(f"{directory}/data.mdb")):
+        return StorageFull(f"the KV store in {directory} cannot be opened: {os.strerror(errno.ENOSPC)}")
+    text = f"the KV store in {directory} cannot be opened and was left unchanged: {os.strerror(number)}"
+    return KvNotOpened(f"{text}; {_ADVICE[number]}" if number in _ADVICE else text)

@@ -1,0 +1,297 @@
+"""Point-in-time restore from an archive into an empty data directory. All functions block.
+
+``archive/restore_point.py`` chooses the history and the point in it. This module writes the files of the newest snapshot
+before that point, appends the later entries to the log, and verifies the result. The node applies those entries at its first
+start.
+
+If a snapshot is damaged, the previous one is used, which leads to the same state. If the log is damaged, the restore fails
+and the error names the latest point in time that can still be restored.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import time
+from collections.abc import Callable, Iterable, Iterator
+from pathlib import Path
+from typing import Final
+
+import attrs
+
+from ayder.archive.bucket import MissingObject
+from ayder.archive.catalog import ArchiveCatalog
+from ayder.archive.erasure.entries import EntryMasks
+from ayder.archive.erasure.files import clear_kv_checksum, erase_file
+from ayder.archive.erasure.pending import ErasureList
+from ayder.archive.erasure.replay import LaterErasures
+from ayder.archive.histories import Histories
+from ayder.archive.log_object import LogObject
+from ayder.archive.reader import ArchivedSet, LogEnd, SnapshotRef, entries_after
+from ayder.archive.restore_point import RestorePoint, find_restore_point, time_text
+from ayder.archive.timeline import Timeline
+from ayder.broker.state.checkpoint import decode_image, without_membership
+from ayder.config.settings import Config
+from ayder.model.commands import PutStream, decode_block
+from ayder.model.entries import EntryKind, HardState, LogEntry
+from ayder.model.errors import CorruptLog
+from ayder.node.archiving import open_archive
+from ayder.node.restore import EXPIRY_NOTICE, MEMBER_NOTICE, identity_for
+from ayder.node.verify import Findings, verify_files
+from ayder.storage.backends import log_store_backend
+from ayder.storage.directory_lock import LOCK_FILE
+from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files, read_file
+from ayder.storage.interface import LogStore
+from ayder.storage.meta import MetaState
+from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint
+from ayder.storage.snapshots.restore import RESTORING, restore_archive
+from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
+
+__all__ = ["restore_moment"]
+
+_APPEND_BYTES: Final = 16 << 20
+"""Approximate number of bytes written per sync."""
+
+
+@attrs.frozen
+class _RestoreRequest:
+    """The parameters of one restore attempt."""
+
+    config: Config
+    new_cluster: bool
+    incarnation: int
+    on_progress: Callable[[int], None]
+    erased: EntryMasks
+    """The erasures that have not been applied to the archive yet."""
+    histories: Histories
+    point: RestorePoint
+
+
+def restore_moment(
+    url: str,
+    config: Config,
+    *,
+    until_ms: int | None,
+    new_cluster: bool,
+    incarnation: int,
+    on_progress: Callable[[int], None],
+    history: str | None = None,
+    allow_unencrypted: bool = False,
+) -> Findings:
+    """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
+
+    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` is as for ``restore``.
+    ``on_progress`` is called with the number of bytes read. ``history`` restricts the restore to one history.
+
+    Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, or
+    ``ConfigError`` if a library is missing. Anything that was written is removed on failure.
+    """
+    archived = open_archive(url, config.archive)
+    if allow_unencrypted:
+        archived = archived.allowing_unencrypted()
+    erasures = ErasureList(archived)
+    erasures.load()
+    if erasures.damages:
+        raise CorruptLog(
+            f"{erasures.damages[0]}. This object lists erased data. Deleting it lets the restore proceed, but may bring "
+            "the erased data back"
+        )
+    damages: dict[SnapshotRef, str] = {}
+    while True:
+        histories = Histories(archived)  # listed again for each attempt: an erasure may have rewritten the failed snapshot
+        point = find_restore_point(histories, until_ms, history)
+        snapshot = next((one for one in point.snapshots if one not in damages), None)
+        if snapshot is None:
+            raise CorruptLog("; ".join(list(damages.values())[:3]))
+        request = _RestoreRequest(config, new_cluster, incarnation, on_progress, EntryMasks(erasures.erasures), histories, point)
+        try:
+            findings = _restore(archived, snapshot, request)
+        except _DamagedSnapshot as damage:
+            damages[snapshot] = str(damage)
+            continue
+        findings.facts[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
+        return findings
+
+
+class _DamagedSnapshot(CorruptLog):
+    """An archived snapshot is damaged. An earlier one may still lead to the same state."""
+
+
+def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreRequest) -> Findings:
+    directory = request.config.storage.data_dir
+    try:
+        manifest = archived.read_snapshot(snapshot.history_id, snapshot.name)
+    except (CorruptLog, MissingObject) as damage:
+        raise _DamagedSnapshot(str(damage)) from damage
+    identity = identity_for(manifest.backup, request.config, request.new_cluster, request.incarnation)
+    state = without_membership if request.new_cluster else bytes
+    was_there = os.path.isdir(directory)
+    files = ArchivedSet(archived, manifest, str(snapshot), request.on_progress)
+    history = request.point.history
+    end = LogEnd(manifest.mark, snapshot.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
+    if identity.damaged and any(one.keys for one in request.erased.erasures):
+        # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
+        raise CorruptLog(
+            "a member cannot be restored while keys are being erased from the archive: retry when the erasure has "
+            "finished, or start this member on an empty disk"
+        )
+    rest = _LogAppender(archived, snapshot, end, identity, request)
+    is_done = False
+    try:
+        restore_archive(files, directory, identity, state, finish=rest.add)
+        is_done = True
+    except (CorruptLog, MissingObject) as damage:
+        if not rest.begun:
+            raise _DamagedSnapshot(str(damage)) from damage
+        raise
+    finally:
+        if files.begun and not is_done:  # otherwise the directory is untouched and may hold another node's data
+            _clear(directory, was_there=was_there)
+    end = rest.end
+    source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {snapshot.name.index}"
+    rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
+    if count := len(request.erased.erasures):
+        rest.findings.facts.insert(
+            1, f"applied {count} erasures that are still pending in the archive; their data was not restored"
+        )
+    if identity.damaged:
+        rest.findings.facts.append(MEMBER_NOTICE)
+    elif request.point.log_time_ms is not None:
+        rest.findings.facts.append(EXPIRY_NOTICE)
+    return rest.findings
+
+
+def _clear(directory: str, *, was_there: bool) -> None:
+    """Remove the files of a failed restore, and the directory itself if the restore created it."""
+    for name in (LOG, CHECKPOINTS):
+        shutil.rmtree(f"{directory}/{name}", ignore_errors=True)
+    for name in (RESTORING, LOCK_FILE):
+        Path(directory, name).unlink(missing_ok=True)
+    if not was_there:
+        os.rmdir(directory)
+
+
+@attrs.define
+class _LogAppender:
+    """Appends the archived log entries that follow a restored snapshot."""
+
+    archived: ArchiveCatalog
+    snapshot: SnapshotRef
+    end: LogEnd
+    identity: MetaState
+    request: _RestoreRequest
+    begun: bool = False
+    findings: Findings = attrs.field(factory=Findings)
+
+    def add(self) -> None:
+        """Append the entries and verify the directory. Raises ``CorruptLog``, ``BucketError``, ``OSError``."""
+        self.begun = True
+        config, until_ms = self.request.config, self.request.point.log_time_ms
+        # A member receives later erasures from its running cluster, and its log must not diverge from the cluster's.
+        is_latest = until_ms is None and len(self.request.histories.all) == 1 and not self.request.erased.erasures
+        may_erase = not (self.identity.damaged or is_latest)
+        has_queries = may_erase and self._copy_has_queries()
+        if self.request.erased.erasures:
+            self._erase_files(f"{config.storage.data_dir}/")
+        backend = log_store_backend(config.storage.log)
+        log = backend.store.open(
+            Path(config.storage.data_dir) / LOG,
+            backend.make_options(attrs.asdict(config.storage)),
+            monotonic_ns=time.monotonic_ns,
+            node_id=self.identity.node_id,
+            cluster_id=self.identity.cluster_id,
+            incarnation=0,
+        )
+        try:
+            for entries in _batched(entries_after(self.archived, self.snapshot, self.end, until_ms, self._without_erased)):
+                self.request.on_progress(sum(len(one.payload) for one in entries))
+                kept = [_without_members(one) for one in entries] if self.request.new_cluster else entries
+                log.append(kept, HardState(entries[-1].term, None))
+                has_queries = has_queries or (may_erase and any(map(_creates_query, entries)))
+            self._require_complete()
+            notes = self._repeat_later_erasures(log) if has_queries else []
+        finally:
+            log.close()
+        self.findings = verify_files(config.storage.data_dir)
+        if self.findings.damages:
+            raise CorruptLog("the archived data is damaged: " + "; ".join(self.findings.damages[:3]))
+        self.findings.facts += notes
+
+    def _require_complete(self) -> None:
+        end, point = self.end, self.request.point
+        is_short = end.damage and (point.log_time_ms is None or end.mark.log_time_ms < point.log_time_ms)
+        if is_short or point.log_time_ms is not None:  # a log object has only the clock correction from when it was written
+            end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.mark.log_time_ms)
+        if is_short:
+            offer = (
+                f"The archive is intact up to entry {end.mark.index}; to restore up to there, use --until "
+                f"{time_text(end.timestamp_ms)}"
+            )
+            raise CorruptLog(f"{end.damage}. {offer}" if end.mark.log_time_ms else end.damage)
+
+    def _copy_has_queries(self) -> bool:
+        path = f"{self.request.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}"
+        return bool(decode_image(read_checkpoint(read_file(REAL_FILES, path))[1]).streams)
+
+    def _repeat_later_erasures(self, log: LogStore) -> list[str]:
+        """Append the erasures that came after the restored point, and return notes for the operator."""
+        point, end = self.request.point, self.end
+        later = LaterErasures(point.history, end.mark, end.timestamp_ms)
+        later.add(self.request.erased.erasures)
+        for history in self.request.histories.all:
+            if point.log_time_ms is not None if history is point.history else history.written_ms > end.timestamp_ms:
+                later.search(history)
+        notes = [
+            f"could not search for later erasures, so repeat any recent erasures on the restored node: {damage}"
+            for damage in later.damages[:3]
+        ]
+        if entries := list(later.entries()):
+            log.append(entries, HardState(entries[-1].term, None))
+            notes.append("later erasures were appended to the log: continuous queries drop the erased rows when the node starts")
+        return notes
+
+    def _erase_files(self, root: str) -> None:
+        mask = self.request.erased.of(self.snapshot.history_id, self.end.timestamp_ms - self.end.mark.log_time_ms)
+
+        replaced = []
+
+        def replace(name: str, write: Callable[[Files, str], None]) -> None:
+            replaced.append(name)
+            write(REAL_FILES, root + name + TEMPORARY_SUFFIX)
+            os.rename(root + name + TEMPORARY_SUFFIX, root + name)
+
+        names = [f"{folder}/{name}" for folder in (LOG, CHECKPOINTS) for name in sorted(os.listdir(root + folder))]
+        open_segment = max(name for name in names if name.startswith(f"{LOG}/seg-"))
+        for name in names:
+            if name != open_segment:
+                erase_file(REAL_FILES, root, name, mask, replace)
+        if replaced and mask.names_keys:
+            clear_kv_checksum(REAL_FILES, root, f"{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}", replace)
+        for folder in (LOG, CHECKPOINTS):
+            REAL_FILES.fsync_dir(root + folder)
+
+    def _without_erased(self, found: LogObject) -> LogObject:
+        return self.request.erased.without(self.snapshot.history_id, found) if self.request.erased.erasures else found
+
+
+def _creates_query(entry: LogEntry) -> bool:
+    return entry.kind is EntryKind.BLOCK and any(isinstance(command, PutStream) for *_, command in decode_block(entry.payload))
+
+
+def _without_members(entry: LogEntry) -> LogEntry:
+    """Turn a membership entry into a no-op, because a new cluster takes its members from the configuration."""
+    return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
+
+
+def _batched(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
+    """Regroup entries into larger batches, each of which costs one write and one sync."""
+    joined: list[LogEntry] = []
+    size = 0
+    for entries in blocks:
+        joined += entries
+        size += sum(len(one.payload) for one in entries)
+        if size >= _APPEND_BYTES:
+            yield joined
+            joined, size = [], 0
+    if joined:
+        yield joined

@@ -1,0 +1,228 @@
+"""Removes erased keys from a continuous query's groups, buffered join events and table rows.
+
+The leader scans the stored state before the query continues, and commits the deletions as steps of that query. Every member
+therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with the index
+of the last erasure processed (``broker/erasure_streams.py``).
+
+A group is deleted if one of its key fields equals an erased key. A join event is deleted if its record key or a part of its
+join key does. Other groups lose only the values that equal the key, because the origin of the remaining values is not
+tracked.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from decimal import Decimal
+from typing import Any, Final
+
+import attrs
+import msgspec
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.entry_size import encoded_size
+from ayder.broker.erasure_streams import STATE_KEY_BYTES, mark_key, pending_erasures, state_prefix
+from ayder.broker.state.streams import Stream
+from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
+from ayder.kv.state_machine import KvEntry, KvStateMachine
+from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
+from ayder.model.erasure import Erasure, digest_of
+from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
+from ayder.streams.continuous.plan import decode_spec
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
+from ayder.streams.continuous.steps import MAX_STEP_CHANGES
+from ayder.streams.json_rows import stored_text_of, text_of
+from ayder.streams.state_codec import pack, unpack
+
+__all__ = ["StateEraser", "StepRejected", "state_pages"]
+
+_STEP_TIMEOUT_MS: Final = 10_000
+_ITEMS_AT_ONCE: Final = 200
+_BYTES_AT_ONCE: Final = 256 << 10
+_PART: Final = re.compile(rb"((?:[^|\\]|\\.)*)(?:\||$)")
+_ESCAPED: Final = re.compile(rb"\\(.)")
+
+
+class StepRejected(Exception):
+    """Another step was applied during the scan, so the scan must be repeated."""
+
+
+class _Row(msgspec.Struct):
+    """The key fields of a group row or a join row."""
+
+    group: dict[str, Any] = {}
+    key_parts: list[Any] = []
+
+
+_decode_row: Final = msgspec.json.Decoder(_Row, float_hook=Decimal).decode
+
+
+class _ErasedKeys:
+    """The keys of several erasures, held as salted digests."""
+
+    def __init__(self, erasures: Iterable[Erasure]) -> None:
+        self._by_salt: dict[bytes, set[bytes]] = {}
+        for erasure in erasures:
+            self._by_salt.setdefault(erasure.salt, set()).update(erasure.digests)
+
+    def matches(self, key: bytes) -> bool:
+        """Return whether this key was erased."""
+        return any(digest_of(salt, key) in digests for salt, digests in self._by_salt.items())
+
+    def matches_value(self, value: Any) -> bool:
+        """Return whether a field value equals an erased key."""
+        return value is not None and any(self.matches(text.encode()) for text in {text_of(value), stored_text_of(value)})
+
+    def matches_any(self, values: Iterable[Any]) -> bool:
+        """Return whether any of these field values equals an erased key."""
+        return any(map(self.matches_value, values))
+
+
+def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]:
+    """Yield the KV entries with this prefix in pages, so that the caller can pause between them. May raise ``KvDamaged``."""
+    after: bytes | None = b""
+    while after is not None:
+        page = store.page(prefix, after, _ITEMS_AT_ONCE, _BYTES_AT_ONCE)
+        yield page.entries
+        after = page.next_after
+
+
+@attrs.define(slots=True, eq=False)
+class StateEraser:
+    """Removes erased keys from the state of one query. The query must not run concurrently."""
+
+    broker: Broker
+    store: KvStateMachine
+    stream: Stream
+    _seq: int = 0
+    """Sequence number of the last step."""
+    _metadata: bytes = b""
+    _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
+    """Commands buffered for the next step."""
+
+    async def run(self) -> None:
+        """Apply the query's pending erasures. May raise ``StepRejected``, ``AyderError``, ``KvDamaged`` or ``SpecRefused``."""
+        stream = self.stream
+        erasures = pending_erasures(self.broker.state, stream, self.broker.erased.done_index)
+        if not erasures:
+            return
+        self._seq, self._metadata = stream.seq, stream.facts
+        if stream.facts:  # otherwise the query has no state yet
+            await self._search(
+                decode_spec(stream.spec), _ErasedKeys(erasures), {id_ for one in erasures for id_ in one.topic_ids}
+            )
+        mark = erasures[-1].index.to_bytes(8, "big")
+        self._commands.append((KV_PUT, encode_put(mark_key(stream.incarnation), mark, ANY_VERSION, 0)))
+        await self._step()
+
+    async def _search(self, spec: StreamQuery | StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
+        if isinstance(spec, StreamJoin):
+            await self._search_events(spec, erased, topic_ids)
+        elif is_grouped(spec):
+            await self._search_groups([measure.op for measure in spec.aggregate.measures], erased)
+        table = table_of(spec)
+        if table is not None:
+            fields = 0 if isinstance(spec, StreamJoin) or is_grouped(spec) else len(key_paths(spec))
+            for entries in state_pages(self.store, space := namespace_prefix(table.namespace)):
+                for entry in entries:
+                    if _is_row_of(erased, entry.key[len(space) :], entry.value, fields):
+                        await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
+                await trio.lowlevel.checkpoint()
+
+    async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
+        mark = mark_key(self.stream.incarnation)
+        for entries in state_pages(self.store, state_prefix(self.stream.incarnation)):
+            for entry in entries:
+                if entry.key == mark:
+                    continue
+                values, *other_fields, accumulated = unpack(entry.value)
+                if erased.matches_any(values):
+                    await self._add((KV_DELETE, encode_delete(entry.key, ANY_VERSION)))
+                    continue
+                kept = tuple([_without(op, state, erased) for op, state in zip(ops, accumulated, strict=True)])
+                if kept != accumulated:
+                    await self._add((KV_PUT, encode_put(entry.key, pack((values, *other_fields, kept)), ANY_VERSION, 0)))
+            await trio.lowlevel.checkpoint()
+
+    async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
+        """Delete the join events that match an erased key.
+
+        Events stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
+        """
+        erased_sides = self.stream.sides_of(topic_ids)
+        prefix, mark, found = state_prefix(self.stream.incarnation), mark_key(self.stream.incarnation), []
+        for entries in state_pages(self.store, prefix):
+            for entry in entries:
+                if entry.key == mark:
+                    continue
+                side, parts, record_key = keys_of_event(entry.value)
+                is_erased = side in erased_sides if record_key is None else bool(record_key) and erased.matches(record_key)
+                if is_erased or erased.matches_any(parts):
+                    found.append(entry.key)
+            await trio.lowlevel.checkpoint()
+        counters, watermark, created, *paired = unpack(self._metadata)
+        deletions = [(KV_DELETE, encode_delete(key, ANY_VERSION)) for key in found]
+        # Pairing of the newest event resumes by partner count, so the count and the deletions must change in one step.
+        if found and paired:
+            machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
+            for entries in state_pages(self.store, prefix):
+                for entry in entries:
+                    if entry.key != mark:
+                        machine.load(_number(entry.key), entry.value)
+                await trio.lowlevel.checkpoint()
+            machine.resume((counters, watermark, created, *paired))
+            self._metadata = pack(machine.step_metadata_without(set(map(_number, found))))
+            self._commands += deletions
+            await self._step()
+            return
+        for deletion in deletions:
+            await self._add(deletion)
+
+    async def _add(self, command: tuple[int, bytes]) -> None:
+        if len(self._commands) >= MAX_STEP_CHANGES or (
+            self._commands and encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
+        ):
+            await self._step()
+        self._commands.append(command)
+
+    async def _step(self) -> None:
+        commands, self._commands = self._commands, []
+        self._seq += 1
+        step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._metadata, len(commands))
+        if not await self.broker.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
+            raise StepRejected("another step was applied while erased keys were being removed from the query's state")
+
+
+def _number(key: bytes) -> int:
+    return int.from_bytes(key[-STATE_KEY_BYTES:], "big")
+
+
+def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bool:
+    """Return whether a table row belongs to an erased key. ``fields`` is the number of key fields, or 0 for groups and joins."""
+    if fields == 1:
+        return erased.matches(key)
+    if fields:
+        return any(erased.matches(_ESCAPED.sub(rb"\1", part)) for part in _PART.findall(key) if part)
+    try:
+        row = _decode_row(value)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, ArithmeticError, ValueError):
+        return False  # not written by a query
+    return erased.matches_any((*row.group.values(), *row.key_parts))
+
+
+def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
+    """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
+    match op:
+        case "distinct":
+            return tuple([one for one in state if type(one) is tuple or not erased.matches_value(one)])
+        case "first" | "last":
+            return (None, None) if erased.matches_value(state[1]) else state
+        case "min" | "max":
+            number, shown, text = state
+            if erased.matches_value(shown):
+                number = shown = None
+            return (number, shown, None if erased.matches_value(text) else text)
+        case _:
+            return state

@@ -1,0 +1,104 @@
+"""Parses timestamps: Unix times, and strings in RFC 3339, database and spreadsheet formats.
+
+A number without a unit is Unix milliseconds. If that would be after the year 9999, it is read as microseconds or nanoseconds,
+and a number such as 20260301101500 is read as a date and time, because many programs write these forms. Seconds, and dates
+such as 20260301, cannot be distinguished from milliseconds in early 1970; ``EARLY_1970`` is the range that they fall into.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from decimal import ROUND_FLOOR, Context, Decimal
+from typing import Any, Final, Literal
+
+from ayder.formats.rfc3339 import parse_time
+from ayder.schemas.decoding import INT64_MAX
+from ayder.streams.comparisons import comparable
+from ayder.streams.rules import FIRST, NEWEST, Rules
+
+__all__ = ["EARLY_1970", "TimeUnit", "parse_timestamp"]
+
+TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
+"""Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
+
+_MAX_TIME_MS: Final = INT64_MAX >> 1
+"""Ensures that a time plus a window size fits in 64 bits."""
+_YEAR_10000_MS: Final = 253_402_300_800_000
+EARLY_1970: Final = range(1900_01_01, 10**10)
+"""Millisecond values that may really be YYYYMMDD dates from 1900 on, or Unix seconds up to the year 2286."""
+_FIRST_WITH_SECONDS: Final = 1900_01_01_00_00_00
+_LAST_WITH_SECONDS: Final = 2100_12_31_23_59_59
+"""End of the range read as YYYYMMDDhhmmss. As milliseconds, these values would lie around the year 2600."""
+_MAX_CHARACTERS: Final = 64
+_UTC: Final = re.compile(r"(?: ?[+-]00:?00)? (?:UTC|GMT)\Z")
+"""The UTC suffix written by BigQuery, Ruby and Go."""
+_DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?", re.ASCII)
+"""Spreadsheet dates such as ``1.3.2026 9:15`` and ``2026/3/1``."""
+_EXACT: Final = Context(prec=100, traps=[])
+
+
+def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
+    """Return a value as Unix milliseconds, or ``None`` if it is not a time. ``zone`` applies if the value has no zone."""
+    if unit is None and rules == FIRST:
+        unit = "ms"
+    if type(value) is not int:
+        value = None if type(value) is bool else comparable(value)
+        if isinstance(value, str):
+            return _time_in(value, rules, zone)
+    if value is None or not -_MAX_TIME_MS <= value <= _MAX_TIME_MS:
+        return None
+    if unit == "ymd":
+        return _time_of_digits(int(value), zone)
+    if unit is None and _FIRST_WITH_SECONDS <= value <= _LAST_WITH_SECONDS:
+        found = _time_of_digits(int(value), zone)
+        if found is not None:
+            return found
+    time_ms = _milliseconds(value, unit)
+    return time_ms if -_MAX_TIME_MS <= time_ms <= _MAX_TIME_MS else None
+
+
+def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
+    """Convert a Unix time to milliseconds, rounding down."""
+    if unit == "s":
+        number = number * 1000 if isinstance(number, int) else number.scaleb(3, _EXACT)
+    whole = number if isinstance(number, int) else int(number.to_integral_value(ROUND_FLOOR))
+    if unit is None and not -_YEAR_10000_MS < whole < _YEAR_10000_MS:
+        unit = "us" if -_YEAR_10000_MS < whole // 1000 < _YEAR_10000_MS else "ns"
+    return whole // 1000 if unit == "us" else whole // 1_000_000 if unit == "ns" else whole
+
+
+def _time_of_digits(number: int, zone: datetime.tzinfo) -> int | None:
+    """Parse a number such as 20260301 or 20260301101500."""
+    text = str(number)
+    if len(text) not in (8, 12, 14):
+        return None
+    return _parsed(f"{text[:8]}T{text[8:]}" if len(text) > 8 else text, zone)
+
+
+def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
+    if rules == FIRST:
+        return None if ":60" in text else _parsed(text, zone)
+    text = text.strip()
+    if len(text) > _MAX_CHARACTERS:
+        return None
+    text = _UTC.sub("Z", text)
+    time_ms = _parsed(text, zone)
+    date = _DATE.fullmatch(text) if time_ms is None else None
+    return time_ms if date is None else _parse_spreadsheet_date(date, zone)
+
+
+def _parse_spreadsheet_date(date: re.Match[str], zone: datetime.tzinfo) -> int | None:
+    """Parse a ``_DATE`` match. Return ``None`` for forms such as ``1/3/2026``, where day and month are ambiguous."""
+    first, sign, month, last, time = date.groups("00:00")
+    if len(first) < 4 and sign != ".":
+        return None
+    year, day = (first, last) if len(first) == 4 else (last, first)
+    return _parsed(f"{year}-{month:0>2}-{day:0>2}T{'0' if time[1:2] == ':' else ''}{time}", zone)
+
+
+def _parsed(text: str, zone: datetime.tzinfo) -> int | None:
+    try:
+        return parse_time(text, default_zone=zone)
+    except (ValueError, OverflowError):
+        return None

@@ -1,0 +1,98 @@
+"""Erased data does not come back in a point-in-time restore, and is soon removed from the archive's objects."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
+
+from ayder.archive.envelope import Envelope
+from ayder.broker import erasure
+from tests.archive.test_restore import archived, archiving, restored
+from tests.broker.test_erasure import KEY, SHOWN, VALUE, fill, holding, values
+from tests.support.in_process import Client
+from tests.support.lives import living
+
+BODY: dict[str, Any] = {"keys": [KEY.decode()], "topics": "*", "stored": [{"namespace": "app", "key": KEY.decode()}]}
+
+
+@pytest.fixture(autouse=True)
+def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.05)
+    monkeypatch.setattr(erasure, "_RETRY_S", 0.1)
+
+
+async def key_names(client: Client) -> list[str]:
+    return [one["key"] for one in (await client.get("/kv/app?values=1"))["items"]]
+
+
+async def filled(client: Client) -> int:
+    """Write records and keys before and after a snapshot, and return a time at which all of them exist."""
+    await fill(client)
+    await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
+    await client.call("PUT", "/kv/app/other", b"stays", ok=200)
+    await archived(client)
+    await client.node.archive._uploader.upload(client.node.archive._log.cursor)
+    await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE + b"-2", ok=200)
+    await client.call("POST", f"/broker/topics/t/produce?partition=0&key={KEY.decode()}", VALUE, ok=200)
+    await client.call("PUT", "/kv/app/later", b"stays too", ok=200)
+    moment: int = client.node.broker.state.log_time_ms
+    await trio.sleep(0.002)
+    return moment
+
+
+def left_in(archive: Path, *texts: bytes) -> list[str]:
+    """Return the objects that contain any of these strings after decompression."""
+    found = []
+    for path in archive.rglob("*"):
+        if path.is_file() and path.parent.name != "heads":  # an idle node may be writing one
+            name = str(path.relative_to(archive))
+            content = Envelope().open(name, path.read_bytes())
+            found += [name] if any(text in content for text in texts) else []
+    return found
+
+
+async def test_erased_data_leaves_the_archive_and_every_point_in_time_stays_restorable(tmp_path: Path) -> None:
+    async with archiving(tmp_path / "a") as client:
+        moment = await filled(client)
+        await archived(client)
+        assert {name.split("/")[1] for name in left_in(tmp_path / "archive", KEY, VALUE)} == {"log", "pieces"}
+        begun = await client.post("/broker/erase", BODY)
+        assert (begun["archive_hours"], begun["archive_done"]) == (24, False)
+        await client.call("POST", f"/broker/topics/t/produce?partition=0&key={KEY.decode()}", b"a later one", ok=200)
+        with trio.fail_after(60):
+            while not (await client.get(f"/broker/erase/{begun['id']}"))["archive_done"]:
+                await trio.sleep(0.05)
+        assert left_in(tmp_path / "archive", VALUE) == []
+        assert [name.split("/")[1] for name in left_in(tmp_path / "archive", KEY)] == ["log"], "the later one"
+        await archived(client)
+        now = await values(client)
+    before = restored(tmp_path / "archive", tmp_path / "before", moment)
+    async with living(before) as client:
+        assert await values(client) == [*SHOWN, ("", "")]
+        assert await key_names(client) == ["later", "other"]
+    async with living(restored(tmp_path / "archive", tmp_path / "after")) as client:
+        assert await values(client) == now == [*SHOWN, ("", ""), (KEY.decode(), "a later one")]
+
+
+async def test_a_restore_to_an_earlier_time_omits_data_erased_since(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with monkeypatch.context() as patched:
+        patched.setattr(erasure, "_POLL_INTERVAL_S", 1e6)  # the local files are not rewritten, so neither is the archive
+        async with archiving(tmp_path / "a") as client:
+            moment = await filled(client)
+            await client.post("/broker/erase", BODY)
+            await archived(client)
+    for number, settings in enumerate(({"new_cluster": True}, {})):
+        directory = restored(tmp_path / "archive", tmp_path / f"b{number}", moment, **settings)
+        assert holding(directory, KEY, VALUE) == []
+        async with living(directory) as client:
+            assert await values(client) == [*SHOWN, ("", "")]
+            assert await key_names(client) == ["later", "other"]
+            assert (await client.get("/kv"))["namespaces"] == ["app"]
+            await client.call("PUT", f"/kv/app/{KEY.decode()}", b"a new one", ok=200)
+        async with living(directory) as client:
+            assert await key_names(client) == [KEY.decode(), "later", "other"]

@@ -1,0 +1,169 @@
+"""After a crash at any step of rewriting the archive, every point in time can be restored, without the erased data."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
+
+from ayder.archive.bucket import BucketError
+from ayder.archive.catalog import ArchiveCatalog
+from ayder.archive.directory import DirectoryBucket
+from ayder.archive.envelope import Envelope
+from ayder.archive.erasure.pending import ErasureList
+from ayder.archive.erasure.rewrite import ErasurePass
+from ayder.archive.layout import EntryId, Position
+from ayder.broker import erasure
+from tests.archive.erasure.test_erasure import BODY, filled, key_names, left_in
+from tests.archive.test_restore import archived, archiving, restored
+from tests.broker.test_erasure import KEY, SHOWN, VALUE, holding, values
+from tests.support.lives import living
+
+NONCES = count()
+
+
+class Killed(Exception):
+    """A simulated crash of the node."""
+
+
+class Dying(DirectoryBucket):
+    """A directory bucket that allows a limited number of writes and deletes, one at a time."""
+
+    def __init__(self, root: Path, steps: int) -> None:
+        super().__init__(str(root))
+        self.left = steps
+
+    def _step(self) -> None:
+        if not self.left:
+            raise Killed
+        self.left -= 1
+
+    def put_new(self, name: str, data: bytes) -> bool:
+        self._step()
+        return super().put_new(name, data)
+
+    def delete(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._step()
+            super().delete([name])
+
+
+class Flaky(DirectoryBucket):
+    """A bucket in which some requests fail, either before or after taking effect."""
+
+    def __init__(self, root: Path, seed: int) -> None:
+        super().__init__(str(root))
+        self.chance = random.Random(seed)
+        self.fails = 0.0
+
+    def _fail(self) -> None:
+        if self.chance.random() < self.fails:
+            raise BucketError("try again")
+
+    def put_new(self, name: str, data: bytes) -> bool:
+        self._fail()
+        done = super().put_new(name, data)
+        self._fail()
+        return done
+
+    def get(self, name: str) -> bytes:
+        self._fail()
+        return super().get(name)
+
+    def delete(self, names: Iterable[str]) -> None:
+        for name in names:
+            self._fail()
+            super().delete([name])
+
+
+def pass_over(bucket: DirectoryBucket) -> tuple[ErasurePass, ErasureList]:
+    place = ArchiveCatalog(bucket, Envelope())
+    erasures = ErasureList(place)
+    erasures.load()
+    now = Position(EntryId(1 << 40, 1, 1 << 45), 0)
+    return ErasurePass(place, erasures.erasures, now, lambda: f"{next(NONCES):08x}"), erasures
+
+
+def erase(root: Path, steps: int = 1 << 30) -> None:
+    """Perform the same steps as ``ArchiveEraser``."""
+    work, erasures = pass_over(Dying(root, steps))
+    for _ in work.steps():
+        pass
+    assert work.problems == []
+    erasures.remove(list(erasures.open))
+
+
+async def test_every_point_in_time_can_be_restored_after_a_crash_at_any_step(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)
+    async with archiving(tmp_path / "a") as client:
+        moment = await filled(client)
+        await client.post("/broker/erase", BODY)
+        await archived(client)
+    archive = tmp_path / "archive"
+    assert left_in(archive, KEY, VALUE)
+    for steps in count():
+        place = tmp_path / "killed" / "archive"
+        shutil.copytree(archive, place)
+        try:
+            erase(place, steps)
+        except Killed:
+            is_done = False
+        else:
+            is_done = True
+        for until_ms in (moment, None):
+            directory = restored(place, tmp_path / "killed" / f"{until_ms}", until_ms)
+            assert holding(directory, KEY, VALUE) == [], steps
+            if steps % 8 == 0 or is_done:  # the other restores are verified but not started
+                async with living(directory) as client:
+                    assert await values(client) == [*SHOWN, ("", "")]
+                    assert await key_names(client) == ["later", "other"]
+        erase(place)
+        assert left_in(place, KEY, VALUE) == [], steps
+        names = [path.relative_to(place).parts for path in place.rglob("*") if path.is_file()]
+        assert not [name for name in names if name[0] == "erasures"]
+        assert len({name[-1][:16] for name in names if name[1] == "log"}) == len([name for name in names if name[1] == "log"])
+        shutil.rmtree(tmp_path / "killed")
+        if is_done:
+            break
+    assert steps > 10
+
+
+async def test_erasure_resumes_after_bucket_errors(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)
+    async with archiving(tmp_path / "a") as client:
+        moment = await filled(client)
+        await client.post("/broker/erase", BODY)
+        await archived(client)
+    for seed in range(12):
+        place = tmp_path / f"archive-{seed}"
+        shutil.copytree(tmp_path / "archive", place)
+        work, _ = pass_over(bucket := Flaky(place, seed))
+        bucket.fails = 0.08
+        for attempt in count():
+            assert attempt < 100
+            with suppress(BucketError):
+                for _ in work.steps():
+                    pass
+                break
+        assert work.problems == [] and left_in(place, KEY, VALUE) == [], seed
+        assert holding(restored(place, tmp_path / f"b{seed}", moment), KEY, VALUE) == []
+
+
+async def test_leftover_chunks_are_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)
+    monkeypatch.setattr(ErasurePass, "_drop_chunks", lambda _self: None)
+    async with archiving(tmp_path / "a") as client:
+        await filled(client)
+        await client.post("/broker/erase", BODY)
+        await archived(client)
+    erase(tmp_path / "archive")
+    assert {name.split("/")[1] for name in left_in(tmp_path / "archive", KEY, VALUE)} == {"pieces"}

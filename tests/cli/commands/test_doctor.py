@@ -1,0 +1,145 @@
+"""``ayder doctor`` finds each problem and suggests a fix. It changes nothing and contacts only the given node."""
+
+from __future__ import annotations
+
+import http.server
+import json
+import threading
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ayder.cli.commands.admin.diagnosis import findings
+from tests.cli.conftest import Cli
+
+GIB = 1 << 30
+DAY_S = 86_400
+NOW_S = 1_800_000_000
+ENOUGH = {"limit": None, "wanted": 5}
+DISK = {"free_bytes": 100 * GIB, "total_bytes": 200 * GIB, "reserve_bytes": 1 << 20, "segment_bytes": 64 << 20}
+MEMBER = {"node_id": "b", "connected": True, "refusal": None, "older_release": False, "clock_ahead_ms": 3}
+WELL: dict[str, Any] = {
+    "ready": {"reasons": [], "warnings": []},
+    "members": [MEMBER],
+    "nodes": [{"node_id": "b", "state": "ready", "lag_entries": 0}],
+    "sync_s": [0.0004] * 9 + [0.002],
+    "disk": DISK,
+    "history": {"figures": {"log_bytes": [5, 5], "time_ms": [0, 10_000]}},
+    "clock_synchronised": True,
+    "open_files": ENOUGH,
+    "memory_bytes": ENOUGH,
+    "address_space_bytes": ENOUGH,
+    "certificates": [{"for": "clients", "file": "c.pem", "ends_s": NOW_S + 90 * DAY_S}],
+    "clients": "https",
+    "dev_token": "nobody",
+    "now_s": NOW_S,
+}
+
+
+def test_a_healthy_node_needs_no_fixes() -> None:
+    assert {(one.state, one.mend) for one in findings(WELL)} == {("ok", "")}
+
+
+@pytest.mark.parametrize(
+    ("wrong", "expected"),
+    [
+        ({"ready": {"reasons": ["no leader is known"], "warnings": []}}, "problem node no leader is known"),
+        ({"ready": {"reasons": [], "warnings": ["the disk is full"]}}, "warning node the disk is full"),
+        ({"members": [{**MEMBER, "connected": False}]}, "problem members this node cannot reach b"),
+        ({"members": [{**MEMBER, "refusal": "x"}]}, "problem members b rejects connections from this node: x"),
+        ({"members": [{**MEMBER, "older_release": True}]}, "warning members b runs an older release"),
+        ({"members": [{**MEMBER, "clock_ahead_ms": -90_000}]}, "warning members the clock of b is 90s behind"),
+        ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 log"),
+        ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None}]}, "problem copies the leader cannot reach"),
+        ({"sync_s": [0.02, 0.02, 0.03]}, "warning disk a disk sync takes 20.0 ms (median), at worst 30.0 ms"),
+        ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a disk sync takes 1.0 ms (median), at worst 900.0 ms"),
+        ({"disk": {**DISK, "free_bytes": 60 << 20}}, "problem space "),
+        ({"disk": {**DISK, "free_bytes": GIB}}, "warning space "),
+        ({"disk": None}, "warning space the data directory does not exist yet"),
+        ({"history": {"figures": {"log_bytes": [0, GIB], "time_ms": [0, 3_600_000]}}}, "warning growth the log grows by 1.07 GB"),
+        ({"clock_synchronised": False}, "warning clock "),
+        ({"open_files": {"limit": 1024, "wanted": 1384}}, "warning limits open files: the settings may need 1384, but the"),
+        ({"memory_bytes": {"limit": 1, "wanted": GIB}}, "warning limits memory: "),
+        ({"address_space_bytes": {"limit": 1, "wanted": GIB}}, "problem limits address space: "),
+        ({"certificates": [{"for": "nodes", "file": "c", "ends_s": 5}]}, "problem certificates the certificate for nodes"),
+        ({"certificates": [{"for": "nodes", "file": "c", "ends_s": NOW_S + 9 * DAY_S}]}, "warning certificates "),
+        ({"certificates": [{"for": "nodes", "file": "c", "ends_s": None, "error": "no file"}]}, "problem certificates "),
+        ({"clients": "http"}, "warning clients clients send their tokens unencrypted"),
+        ({"dev_token": "everybody"}, "problem tokens anyone can use the token 'dev'"),
+    ],
+    ids=str,
+)  # fmt: skip
+def test_each_problem_is_found_and_has_a_fix(wrong: dict[str, Any], expected: str) -> None:
+    (found,) = [one for one in findings(WELL | wrong) if one.state != "ok"]
+    assert f"{found.state} {found.subject} {found.text}".startswith(expected)
+    assert found.mend
+
+
+def test_checking_a_running_node(node: str, cli: Cli) -> None:
+    said = cli("doctor")
+    assert said.code == 0, said
+    assert {line.split()[0] for line in said.lines} <= {"ok", "warning"}
+    always = {"node", "space", "limits", "clients", "tokens"}
+    assert always <= {line.split()[1] for line in said.lines}
+    for flags in (["--json"], ["-o", "json"]):
+        found = cli("doctor", *flags).documents
+        assert always <= {one["subject"] for one in found} and all(
+            set(one) == {"state", "subject", "text", "mend"} for one in found
+        )
+
+
+def test_checking_a_machine_changes_nothing(tmp_path: Path, cli: Cli) -> None:
+    settings, data = tmp_path / "ayder.toml", tmp_path / "data"
+    settings.write_text('[http]\nhost = "0.0.0.0"\n[auth]\ninsecure_dev = true\n')
+    data.mkdir()
+    said = cli("doctor", "--config", str(settings), "--data", str(data))
+    assert said.code == 1 and any(line.startswith("problem  tokens") for line in said.lines)
+    assert any(line.split()[1] == "disk" for line in said.lines)
+    assert list(data.iterdir()) == []
+    settings.write_text("[http]\nport = 0.5\n")
+    assert cli("doctor", "--config", str(settings)).code == 2
+    assert "does not exist yet" in cli("doctor", "--data", str(tmp_path / "absent")).out.decode()
+    assert not (tmp_path / "absent").exists()
+
+
+def test_only_the_given_node_is_contacted(cli: Cli) -> None:
+    """A redirect to the leader is not followed."""
+    asked: list[str] = []
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            asked.append(self.path)
+            ready = self.path == "/ready"
+            self.send_response(503 if ready else 307)
+            self.send_header("location", f"http://127.0.0.1:{other.server_port}{self.path}")
+            self.end_headers()
+            self.wfile.write(json.dumps({"reasons": ["no leader is known"], "warnings": []} if ready else {"ok": False}).encode())
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    class Other(http.server.BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            raise AssertionError("it was asked")
+
+    with http.server.HTTPServer(("127.0.0.1", 0), Handler) as server, http.server.HTTPServer(("127.0.0.1", 0), Other) as other:
+        other.timeout = 0
+        thread = threading.Thread(target=server.serve_forever)
+        thread.start()
+        try:
+            said = cli("doctor", "-s", f"http://127.0.0.1:{server.server_port}")
+        finally:
+            server.shutdown()
+            thread.join()
+        other.handle_timeout = lambda: asked.append("nobody")  # type: ignore[method-assign]
+        other.handle_request()
+    assert said.code == 1 and said.lines == ["problem  node          no leader is known. Fix: see `ayder docs operations`"]
+    assert asked[0] == "/ready" and asked[-1] == "nobody"
+
+
+def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cli, tmp_path: Path) -> None:
+    assert cli("doctor", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
+    (tmp_path / "wrong").write_text("guess\n")
+    said = cli("doctor", "--token-file", str(tmp_path / "wrong"))
+    assert said.code == 1 and "needs a token with the admin scope" in said.err

@@ -1,0 +1,23 @@
+"""``ayder doctor`` links each node warning to an existing, relevant manual page."""
+
+from __future__ import annotations
+
+import pytest
+
+from ayder.cli.commands.admin.diagnosis import findings
+from ayder.cli.commands.local import manual
+
+
+@pytest.mark.parametrize(
+    ("warning", "page", "about"),
+    [
+        ("the disk is full: writes are refused, reads and deletions go on", "full-disk", "# Recovering from a full disk"),
+        ("the clock of this node is 5 s behind that of the cluster", "time", "# Clocks"),
+        ("timestamps of new records are 5 s off and cannot be corrected: …", "time", "# Clocks"),
+        ("this follower is catching up", "operations", "# Operations"),
+    ],
+)
+def test_a_warning_names_its_page(warning: str, page: str, about: str) -> None:
+    found = next(findings({"ready": {"reasons": [], "warnings": [warning]}}))
+    assert found.mend == f"see `ayder docs {page}`"
+    assert manual.find_file(page).read_text(encoding="utf-8").startswith(about)

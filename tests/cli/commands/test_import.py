@@ -1,0 +1,90 @@
+"""``ayder import`` against a fake C server: truncated pages, gaps, rate limits, interruptions and reruns."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from ayder.cli.commands.admin import import_topics
+from tests.cli.conftest import Cli
+from tests.cli.legacy_server import OldProgram, old_program
+
+pytestmark = pytest.mark.usefixtures("node")
+
+
+@pytest.fixture
+def old() -> Iterator[OldProgram]:
+    with old_program() as server:
+        yield server
+
+
+def test_every_readable_record_is_imported_once(cli: Cli, old: OldProgram) -> None:
+    numbers = [b"%d" % number for number in range(2500)]
+    old.fill("i1", 0, numbers)
+    old.fill("i1", 3, [b"\xff" * 5000] * 10, key=b"\xfe")
+    old.fill("i1", 9, [b"last"])
+    said = cli("import", old.url, "i1")
+    assert (said.code, said.out) == (0, b"") and said.err.startswith("2,511 records to i1")
+    assert cli("consume", "i1", "-p", "0").out == b"\n".join(numbers) + b"\n"
+    assert cli("consume", "i1", "-p", "3", "--format", "%k%v").out == (b"\xfe" + b"\xff" * 5000) * 10
+    assert cli("topic", "show", "i1", "-o", "json").documents[0]["partition_count"] == 10
+    old.fill("i1", 0, [b"new"])
+    assert cli("import", old.url, "i1").err.startswith("1 record to i1")
+    assert cli("consume", "i1", "-p", "0", "--from", "-2").lines == ["2499", "new"]
+
+
+def test_unreadable_records_are_reported(cli: Cli, old: OldProgram) -> None:
+    old.fill("i2", 0, [b"a", b"x" * 30_000, b"b", b"c", b"d", b"e"])
+    del old.topics["i2", 0][3], old.topics["i2", 0][4]
+    said = cli("import", old.url, "i2=i2.new", "-p", "1")
+    assert said.code == 1
+    assert said.lines == [
+        "i2 partition 0 offset 1: not moved, larger than its pages",
+        "i2 partition 0 offset 3 to 4: not moved, damaged on its disk",
+    ]
+    assert cli("consume", "i2.new").lines == ["a", "b", "e"]
+
+
+@pytest.mark.parametrize(
+    ("committed", "reads"), [(0, ["b", "c"]), (1, ["b", "c"]), (2, ["c"]), (3, []), (99, []), (None, ["a", "b", "c"])]
+)
+def test_a_group_resumes_at_its_translated_offset(committed: int | None, reads: list[str], cli: Cli, old: OldProgram) -> None:
+    """Offset 1 cannot be imported, so later offsets shift down by one."""
+    topic = f"i3.{committed}"
+    old.fill(topic, 0, [b"a", b"x" * 30_000, b"b", b"c"])
+    if committed is not None:
+        old.commits[topic, "readers", 0] = committed
+    assert cli("import", old.url, topic, "-p", "1", "-g", "readers").code == 1
+    assert cli("consume", topic, "-g", "readers").lines == reads
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+def test_an_interrupted_import_resumes(is_stored: bool, cli: Cli, old: OldProgram, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ctrl-C arrives during the second batch, before or after it is stored. The source topic then gets more records."""
+    topic = f"i4.{is_stored}"
+    monkeypatch.setattr(import_topics, "_BATCH", 100)
+    old.fill(topic, 0, [b"%d" % number for number in range(150)])
+    send, calls = import_topics._Import._send, []
+
+    def interrupted(self: object, partition: int, place: import_topics._Checkpoint, batch: list[object]) -> None:
+        calls.append(place.first)
+        if len(calls) == 2:
+            if is_stored:
+                monkeypatch.setattr(place, "close", lambda offset: None)
+                send(self, partition, place, batch)  # type: ignore[arg-type]
+            raise KeyboardInterrupt
+        send(self, partition, place, batch)  # type: ignore[arg-type]
+
+    with monkeypatch.context() as patched:
+        patched.setattr(import_topics._Import, "_send", interrupted)
+        assert cli("import", old.url, topic, "-p", "1").code == 130
+    old.fill(topic, 0, [b"%d" % number for number in range(150, 320)])
+    assert cli("import", old.url, topic, "-p", "1").code == 0
+    assert cli("consume", topic).lines == [str(number) for number in range(320)]
+
+
+def test_the_old_server_rejects_an_unknown_token(cli: Cli, old: OldProgram, tmp_path: object) -> None:
+    said = cli("import", old.url, "i5", "--old-token-file", "/dev/null")
+    assert said.code == 2
+    assert cli("import", "http://127.0.0.1:1", "i5", "--curl").code == 2

@@ -1,0 +1,206 @@
+"""``ayder docs`` and ``ayder systemd-unit``, which print files that are installed with the package."""
+
+from __future__ import annotations
+
+import functools
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from ayder.cli.commands.local import manual
+from ayder.cli.commands.local.manual_search import search
+from tests.cli.conftest import Cli
+from tests.support.releases import COMMITS, released_source
+
+ROOT = Path(__file__).parents[3]
+UNIT = (ROOT / "deploy" / "ayder.service").read_text()
+
+
+def test_the_list_has_every_page_under_its_section(cli: Cli) -> None:
+    blocks = [block.splitlines() for block in cli("docs").out.decode().split("\n\n")]
+    listed = {title: {line.partition(" ")[0] for line in lines} for title, *lines in blocks}
+    for title in ("Getting started", "Guides", "Operations", "Reference", "Internals"):
+        paths = (ROOT / "docs" / title.lower().replace(" ", "-")).rglob("*.md")
+        pages = {str(path.relative_to(ROOT / "docs").with_suffix("")).removesuffix("/README") for path in paths}
+        assert listed[f"{title}:"] == {page for page in pages if not page.startswith("internals/adr/")}
+    assert {"examples", "examples/01-produce.sh"} <= listed["Examples:"]
+    assert {"deploy", "deploy/Dockerfile"} <= listed["Deployment files:"]
+    assert {"index", "changelog"} <= listed["Other:"]
+    assert not any(name.endswith(".pyc") for names in listed.values() for name in names)
+
+
+@pytest.mark.parametrize("release", COMMITS)
+def test_page_names_of_earlier_releases_still_work(release: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Full names, unambiguous last parts, and the paths that those releases print."""
+    source = released_source(release, tmp_path, ("docs",))
+    paths = [str(path.relative_to(source)) for path in source.rglob("*.md")]
+    assert len(paths) > 30
+    monkeypatch.setattr(manual, "files", functools.cache(manual.files))
+    last_parts = [Path(path).stem for path in paths]
+    for path, last in zip(paths, last_parts, strict=True):
+        page = manual.find_file(path)
+        assert manual.find_file(path.removeprefix("docs/").removesuffix(".md")) == page
+        assert last_parts.count(last) > 1 or manual.find_file(last) == page
+    assert len({manual.find_file(path) for path in paths}) > len(paths) - 5, "the names lead to their own pages, not to an index"
+
+
+def test_search_prints_the_page_the_heading_and_context(cli: Cli) -> None:
+    said = cli("docs", "--search", "Redrive", "dead", "letters")
+    assert (said.code, said.lines[0]) == (0, "guides/work-queues: Redrive dead letters")
+    assert "dead letters" in said.lines[1]
+
+
+def test_search_says_when_it_omits_matches(cli: Cli) -> None:
+    said = cli("docs", "--search", "topic")
+    assert (said.code, len(said.lines)) == (0, 20)
+    assert "best 10 of" in said.err
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code"), [(["--search", "topic", "xyzzy"], 1), (["--search", '"*'], 2), (["cli", "--search", "topic"], 2)]
+)
+def test_an_unsuccessful_search_prints_nothing_and_fails(arguments: list[str], code: int, cli: Cli) -> None:
+    said = cli("docs", *arguments)
+    assert (said.code, said.out) == (code, b"")
+
+
+def test_search_without_sqlite_is_reported(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "sqlite3", None)
+    said = cli("docs", "--search", "topic")
+    assert (said.code, "sqlite3" in said.err) == (1, True)
+
+
+def test_search_ranks_headings_then_phrases_then_scattered_words() -> None:
+    pages = {
+        "scattered": "# A\nqueue one two depth",
+        "phrase": "# B\none two queue depth",
+        "heading": "# C\n## Queue depths\none two three",
+        "partial": "# D\nqueue",
+        **{f"other-{number}": "# E\nunrelated text" for number in range(10)},
+    }
+    assert [match.page for match in search(pages, "queue depth")] == ["heading", "phrase", "scattered"]
+
+
+def test_search_ignores_markup_and_query_syntax() -> None:
+    pages = {"page": "# Title\n## Part\n```sh\n# a comment\n```\n\nFirst. See [the `ttl_ms`\nfield](hidden.md), NOT that."}
+    assert search(pages, 'ttl_ms NOT "comment') == [("page", "Part", "See the ttl_ms field, NOT that.")]
+    assert search(pages, "hidden") == search(pages, "ms_ttl") == []
+
+
+def test_a_long_line_of_context_is_shortened_around_the_match() -> None:
+    (match,) = search({"page": f"# Title\n{'before ' * 50}needle{' after' * 50}"}, "needle")
+    assert "before needle after" in match.context
+    assert len(match.context) < 120
+
+
+@pytest.mark.parametrize("term", ["at-least-once", "redelivery", "visibility timeout", "throughput", "GDPR", "DLQ"])
+def test_standard_terms_can_be_found(term: str, cli: Cli) -> None:
+    assert any(line.startswith(("guides/", "getting-started/")) for line in cli("docs", "--search", term).lines)
+
+
+@pytest.mark.parametrize(
+    ("name", "file"),
+    [
+        ("http/keys", "docs/guides/kv-store.md"),
+        ("keys", "docs/guides/kv-store.md"),
+        ("docs/guides/kv-store.md", "docs/guides/kv-store.md"),
+        ("adr/0001-one-log", "docs/internals/adr/0001-one-log.md"),
+        ("docs/http-api.md", "docs/reference/http/README.md"),
+        ("index", "docs/README.md"),
+        ("operations", "docs/operations/README.md"),
+        ("examples", "examples/README.md"),
+        ("deploy/nginx.conf", "deploy/nginx.conf"),
+    ],
+)
+def test_a_page_is_printed_unchanged(name: str, file: str, cli: Cli) -> None:
+    assert cli("docs", name).out == (ROOT / file).read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("name", "says"),
+    [
+        ("kv-stoer", "did you mean guides/kv-store"),
+        ("kesy", "did you mean guides/kv-store"),
+        ("ayder", " or deploy/grafana/"),
+        ("../README", "`ayder docs` lists all"),
+        ("zookeeper", "ayder docs --search"),
+    ],
+)
+def test_an_unknown_page_gets_a_suggestion(name: str, says: str, cli: Cli) -> None:
+    said = cli("docs", name)
+    assert said.code == 2
+    assert says in said.err
+
+
+def test_directory_prints_where_the_manual_is_installed(cli: Cli) -> None:
+    assert (Path(cli("docs", "--directory").lines[0]) / "examples" / "README.md").is_file()
+
+
+def test_a_missing_manual_is_reported(cli: Cli, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    monkeypatch.setattr(manual, "_PACKAGE", tmp_path / "ayder")
+    assert cli("docs").code == 1
+    assert "this installation has no manual" in cli("docs", "keys").err
+
+
+def directives(unit: str) -> dict[str, str]:
+    lines = [line.partition("=") for line in unit.splitlines() if line and line[0] not in "#["]
+    return {name: value for name, _, value in lines}
+
+
+def test_the_default_unit_matches_the_one_in_deploy(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/ayder/bin/ayder"])
+    said = cli("systemd-unit", "--config", "/etc/ayder/ayder.toml")
+    assert said.out.decode() == UNIT[UNIT.index("[Unit]") :]
+
+
+def test_the_unit_handles_paths_that_are_special_to_systemd(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """systemd creates state directories only under /var/lib, hides home directories, and expands % and $."""
+    monkeypatch.setattr(sys, "argv", ["/home/ann/100% mine/ayder"])
+    unit = directives(cli("systemd-unit", "--data", "/srv/$x y", "--user", "ann").out.decode())
+    assert unit["ExecStart"] == '"/home/ann/100%% mine/ayder" serve --data "/srv/$$x y"'
+    assert (unit["ReadWritePaths"], unit["User"], unit["ProtectHome"]) == ('"/srv/$x y"', "ann", "read-only")
+    assert "StateDirectory" not in unit and "StateDirectoryMode" not in unit
+    assert directives(cli("systemd-unit", "--data", "/var/lib/two").out.decode())["StateDirectory"] == "two"
+
+
+@pytest.mark.parametrize(
+    ("url", "writable", "protect_home", "private_tmp"),
+    [
+        ("file:///srv/my%20archive/", '"-/srv/my archive"', "yes", "yes"),
+        ("file:///home/ann/archive", "-/home/ann/archive", "read-only", "yes"),
+        ("file:///var/tmp/archive", "-/var/tmp/archive", "yes", None),
+        ("s3://bucket/prefix", "-/mnt/archive", "yes", "yes"),
+    ],
+)
+def test_the_unit_can_write_a_directory_archive(
+    url: str, writable: str, protect_home: str, private_tmp: str | None, cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/ayder/bin/ayder"])
+    (tmp_path / "a.toml").write_text(f'[archive]\nurl = "{url}"\n')
+    text = cli("systemd-unit", "--data", "/srv/data", "--config", str(tmp_path / "a.toml")).out.decode()
+    assert {f"ReadWritePaths={writable}", "ReadWritePaths=/srv/data"} <= set(text.splitlines())
+    assert (directives(text)["ProtectHome"], directives(text).get("PrivateTmp")) == (protect_home, private_tmp)
+
+
+def test_the_unit_lets_the_node_read_the_clock_status_and_the_boot_id() -> None:
+    unit = directives(UNIT)
+    assert {"adjtimex", "clock_adjtime"} <= set(unit["SystemCallFilter"].split())
+    assert not {"ProtectClock", "ProcSubset"} & unit.keys()
+    assert unit["CapabilityBoundingSet"] == "", "without CAP_SYS_TIME the clock cannot be set"
+
+
+def test_the_unit_imports_nothing_from_its_working_directory(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["/opt/lib/ayder/__main__.py"])
+    assert " -P -m ayder serve " in directives(cli("systemd-unit").out.decode())["ExecStart"]
+
+
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+@pytest.mark.parametrize("flags", [[], ["--data", "/srv/x y", "--config", "/etc/ayder.toml"]])
+def test_systemd_accepts_the_unit(flags: list[str], cli: Cli, tmp_path: Path) -> None:
+    file = tmp_path / "ayder.service"
+    file.write_bytes(cli("systemd-unit", *flags).out)
+    done = subprocess.run(["systemd-analyze", "verify", "--man=no", str(file)], capture_output=True, text=True, timeout=60)
+    assert (done.returncode, [line for line in done.stderr.splitlines() if "ayder.service" in line]) == (0, [])

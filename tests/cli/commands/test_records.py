@@ -1,0 +1,180 @@
+"""``produce``, ``consume`` and ``tail`` against a node: round trips and exit codes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from ayder.cli.commands.data import consume
+from ayder.client import Record
+from tests.cli.conftest import Cli
+
+ROOT = Path(__file__).parents[3]
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_values_from_arguments_and_lines(cli: Cli) -> None:
+    said = cli("produce", "t1", "-p", "1", "hello")
+    assert (said.code, said.out, said.err) == (0, b"", "1 record to t1, partition 1, offset 0\n")
+    lines = b'{"a":1}\n"text"\n \xff\n[1]\n'
+    assert cli("produce", "t1", "-p", "1", stdin=lines).err == "4 records to t1\n"
+    assert cli("produce", "t1", "-p", "1", "-q", "a\nb", "").err == ""
+    assert cli("consume", "t1").out == b"hello\n" + lines + b"a\nb\n\n"
+
+
+def test_keys_headers_and_formats(cli: Cli) -> None:
+    assert cli("produce", "t2", "-p", "0", "-K", r"\t", "-H", "source=web", stdin=b"alice\ttea\n").code == 0
+    assert cli("produce", "t2", "-p", "0", "-k", "bob", "-H", "a=b=c", "milk").code == 0
+    assert cli("produce", "t2", "-p", "0", "--json", stdin=b'{"json":{"n":1},"key":"eve"}\n').code == 0
+    expected = ["0 0 alice=tea {\"source\":\"web\"}", "0 1 bob=milk {\"a\":\"b=c\"}", '0 2 eve={"n":1} {}']  # fmt: skip
+    assert cli("consume", "t2", "--format", r"%p %o %k=%v %h\n").lines == expected
+    first = cli("consume", "t2", "-o", "json", "-n", "1").documents[0]
+    assert {**first, "timestamp_ms": 0} == {
+        "offset": 0, "partition": 0, "key": "alice", "timestamp_ms": 0, "value": "tea", "headers": {"source": "web"},
+    }  # fmt: skip
+
+
+def test_files_are_records(cli: Cli, tmp_path: Path) -> None:
+    (tmp_path / "a").write_bytes(b"one\ntwo\n")
+    (tmp_path / "b").write_bytes(b"\x00\xff")
+    assert cli("produce", "t3", "-p", "0", "--file", str(tmp_path / "a"), str(tmp_path / "b")).code == 0
+    assert cli("consume", "t3").out == b"one\ntwo\n\n\x00\xff\n"
+    assert cli("produce", "t3", "--file", str(tmp_path / "absent")).code == 2
+
+
+def test_rerunning_with_once_stores_each_line_once(cli: Cli) -> None:
+    lines = b"".join(b"%d\n" % number for number in range(250))
+    words = ("produce", "t4", "-p", "0", "--once", "import", "--batch", "100")
+    assert cli(*words, stdin=lines[: lines.index(b"199\n") + 4]).code == 0  # An interrupted first run.
+    said = cli(*words, stdin=lines)
+    assert (said.code, said.err) == (0, "250 records to t4; 200 of them were already stored\n")
+    assert cli("consume", "t4").out == lines
+    changed = cli(*words, stdin=b"another\n" + lines)
+    assert changed.code == 1 and "differs from the first run with this --once name, in request 1" in changed.err
+
+
+def test_from_and_to_positions(cli: Cli) -> None:
+    cli("produce", "t5", "-p", "0", stdin=b"0\n1\n2\n3\n4\n")
+    cli("produce", "t5", "-p", "2", stdin=b"5\n6\n")
+    assert cli("consume", "t5").lines == ["0", "1", "2", "3", "4", "5", "6"]
+    assert cli("consume", "t5", "--from", "-3").lines == ["4", "5", "6"]
+    assert cli("consume", "t5", "--from", "3").lines == ["3", "4"]
+    assert cli("consume", "t5", "--from", "1", "--to", "3", "-p", "0").lines == ["1", "2"]
+    assert cli("consume", "t5", "--to", "1").lines == ["0", "5"]
+    assert cli("consume", "t5", "--from", "latest").lines == []
+    assert cli("consume", "t5", "--from", "@1h", "-n", "2").lines == ["0", "1"]
+    assert cli("consume", "t5", "--to", "@1h").lines == []
+    assert cli("consume", "t5", "-p", "9").code == 1
+
+
+def test_a_group_resumes_where_it_stopped(cli: Cli) -> None:
+    cli("produce", "t6", "-p", "0", stdin=b"a\nb\nc\n")
+    assert cli("consume", "t6", "-g", "readers", "-n", "2").lines == ["a", "b"]
+    assert cli("group", "show", "readers", "-o", "json").documents[0]["lag"] == 1
+    assert cli("consume", "t6", "-g", "readers").lines == ["c"]
+    assert cli("consume", "t6", "-g", "readers").lines == []
+    assert cli("group", "seek", "readers", "t6", "1", "-p", "0").code == 0
+    assert cli("consume", "t6", "-g", "readers").lines == ["b", "c"]
+
+
+@contextmanager
+def program(*words: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run the command line as a subprocess, for tests that need signals or pipes."""
+    with subprocess.Popen(
+        [sys.executable, "-m", "ayder", *words],
+        cwd=ROOT,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        preexec_fn=_take_interrupts,
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()  # Otherwise a process left running by a failed test would block the suite.
+
+
+def _take_interrupts() -> None:
+    """Restore SIGINT, which is ignored if the tests run as a shell's background job."""
+    signal.signal(signal.SIGINT, signal.SIG_DFL)
+
+
+def test_tail_shows_new_records_until_ctrl_c(cli: Cli) -> None:
+    cli("produce", "t7", "-p", "0", "old", "newer")
+    with program("tail", "t7", "-n", "1") as tail:
+        assert tail.stdout is not None and tail.stderr is not None
+        assert tail.stdout.readline() == b"newer\n"
+        cli("produce", "t7", "-p", "3", "new")
+        assert tail.stdout.readline() == b"new\n"
+        tail.send_signal(signal.SIGINT)
+        assert (tail.wait(30), tail.stderr.read()) == (130, b"")
+
+
+def test_a_closed_output_pipe_is_not_an_error(cli: Cli) -> None:
+    cli("produce", "t8", "-p", "0", stdin=b"x" * 99 + b"\n" + (b"y" * 99 + b"\n") * 5000)
+    with program("consume", "t8") as consume:
+        assert consume.stdout is not None and consume.stderr is not None
+        assert consume.stdout.readline() == b"x" * 99 + b"\n"
+        consume.stdout.close()
+        assert (consume.wait(30), consume.stderr.read()) == (0, b"")
+
+
+def test_exit_codes_report_the_outcome(cli: Cli) -> None:
+    absent = cli("consume", "absent")
+    assert (absent.code, absent.err) == (1, "ayder: there is no topic 'absent'\n")
+    nobody = cli("produce", "t9", "x", "-s", "127.0.0.1:1", "--timeout", "100ms")
+    assert nobody.code == 4 and "cannot be reached" in nobody.err
+
+
+def test_an_unknown_outcome_exits_with_3(cli: Cli) -> None:
+    """The server accepts the request and never responds."""
+    import socket
+
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        said = cli("produce", "t9", "x", "-s", f"127.0.0.1:{silent.getsockname()[1]}", "--timeout", "500ms")
+    assert said.code == 3 and "may have happened" in said.err
+
+
+def test_the_printed_curl_command_is_equivalent(cli: Cli, tmp_path: Path) -> None:
+    cli("topic", "new", "t10", "-p", "1")
+    for words in (["a b"], ["it's\n$HOME `id`"], ["-k", "ü&=", "v"], ["one", "two"], ["\x07"]):
+        printed = cli("produce", "t10", "-p", "0", "--curl", *words)
+        assert printed.code == 0 and b"dev" not in printed.out.replace(b"AYDER_TOKEN:-dev", b"")
+        done = subprocess.run(["sh", "-c", printed.out], env={"PATH": os.environ["PATH"]}, capture_output=True, check=True)
+        assert done.stdout.startswith(b'{"ok":true')
+    assert cli("consume", "t10").out == b"a b\nit's\n$HOME `id`\nv\none\ntwo\n\x07\n"
+
+
+def test_records_are_sent_before_the_input_ends(cli: Cli) -> None:
+    cli("topic", "new", "t11", "-p", "1")
+    with subprocess.Popen([sys.executable, "-m", "ayder", "produce", "t11"], cwd=ROOT, stdin=subprocess.PIPE) as producer:
+        assert producer.stdin is not None
+        producer.stdin.write(b"first\n")
+        producer.stdin.flush()
+        deadline = time.monotonic() + 30
+        while not cli("consume", "t11").lines:
+            assert time.monotonic() < deadline
+            time.sleep(0.05)
+        producer.stdin.close()
+        assert producer.wait(30) == 0
+
+
+def test_a_second_consumer_in_the_same_group_causes_a_warning(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One consumer commits while the other is printing."""
+    cli("produce", "t9", "-p", "0", "a", "b")
+    printed = consume._Commits.printed
+
+    def slowly(commits: consume._Commits, records: list[Record]) -> None:
+        cli("api", "POST", "/broker/commit", "-d", '{"topic":"t9","group":"shared","partition":0,"next_offset":2}')
+        printed(commits, records)
+
+    monkeypatch.setattr(consume._Commits, "printed", slowly)
+    assert "another process is also reading as group shared" in cli("consume", "t9", "-g", "shared", "-n", "1").err
+    assert "another process" not in cli("consume", "t9", "-g", "shared", "-n", "1", "--from", "0").err

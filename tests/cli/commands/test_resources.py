@@ -1,0 +1,227 @@
+"""The resource commands (topics, groups, KV keys, schemas, streams, queries and others) against a node."""
+
+from __future__ import annotations
+
+import json
+import signal
+import subprocess
+import sys
+import tarfile
+import time
+from pathlib import Path
+
+import pytest
+
+from tests.cli.conftest import Cli
+
+ROOT = Path(__file__).parents[3]
+pytestmark = pytest.mark.usefixtures("node")
+
+
+def test_topics(cli: Cli) -> None:
+    assert cli("topic", "new", "n1", "-p", "2", "--keep", "7d").err == "ayder: n1 created, with 2 partitions\n"
+    assert "already exists" in cli("topic", "new", "n1").err
+    assert cli("topic", "new", "n1", "-p", "3").code == 1
+    assert "n1" in cli("topic", "ls").lines and cli("topic", "ls", "n1").lines == ["n1"]
+    cli("produce", "n1", "-p", "0", "a", "b", "c")
+    assert cli("topic", "ls", "n1", "-l").lines[1].split() == ["n1", "2", "3", "3", "B", "7d", "sealed"]
+    assert cli("topic", "set", "n1", "--max-size", "1G").code == 0
+    assert cli("topic", "ls", "n1", "-o", "json").documents[0]["retention"] == {"ttl_ms": 604_800_000, "max_bytes": 1_000_000_000}
+    assert cli("topic", "set", "n1").code == 2
+    assert "2 records deleted" in cli("topic", "trim", "n1", "--before", "-1").err
+    assert cli("topic", "show", "n1").lines[2].split() == ["0", "2", "3", "1", "B"]
+    assert (cli("topic", "rm", "n1").code, cli("topic", "rm", "n1").code) == (0, 1)
+
+
+def test_groups(cli: Cli) -> None:
+    cli("produce", "n2", "-p", "0", "a", "b")
+    cli("consume", "n2", "-g", "g2", "-n", "1")
+    assert cli("group", "ls", "g2").lines == ["g2"]
+    assert cli("group", "ls", "g2", "-l").lines[1].split() == ["g2", "n2", "1"]
+    assert cli("group", "show", "g2").lines[2].split() == ["n2", "0", "1", "2", "1"]
+    assert cli("group", "seek", "g2", "n2", "latest").code == 0
+    assert cli("group", "show", "g2", "-o", "json").documents[0]["lag"] == 0
+    assert cli("group", "seek", "g2", "n2", "1").code == 2
+    assert (cli("group", "rm", "g2").code, cli("group", "show", "g2").code) == (0, 1)
+    absent = cli("group", "rm", "g2")
+    assert (absent.code, absent.err) == (1, "ayder: group g2 does not exist\n")
+
+
+def test_kv_values_round_trip_byte_for_byte(cli: Cli) -> None:
+    value = b"\x00\xff\n"
+    assert cli("kv", "put", "n3/a/b c", stdin=value).code == 0
+    assert cli("kv", "get", "n3/a/b c").out == value
+    assert cli("kv", "put", "n3/theme", "blue", "--ttl", "1h").code == 0
+    assert cli("kv", "ls", "n3").lines == ["n3/a/b c", "n3/theme"]
+    assert cli("kv", "ls", "n3/th", "-l").lines[1].split()[0] == "n3/theme"
+    assert "n3" in cli("kv", "ls").lines
+    version = cli("kv", "get", "n3/theme", "-o", "json").documents[0]["cas"]
+    taken = cli("kv", "put", "n3/theme", "red", "--cas", "0")
+    assert (taken.code, taken.err) == (1, f"ayder: the key has version {version}; nothing was changed\n")
+    assert cli("kv", "put", "n3/theme", "red", "--cas", str(version)).code == 0
+    assert (cli("kv", "rm", "n3/theme").code, cli("kv", "rm", "n3/theme").code, cli("kv", "get", "n3/theme").code) == (0, 1, 1)
+
+
+def test_watching_keys(cli: Cli) -> None:
+    for value in ("one", "two"):
+        cli("kv", "put", "n4/a", value)
+    cli("kv", "rm", "n4/a")
+    said = cli("kv", "watch", "n4/a", "--since", "0", "-n", "3")
+    assert [line.split("\t")[1:] for line in said.lines] == [
+        ["put", "n4/a", "one"],
+        ["put", "n4/a", "two"],
+        ["delete", "n4/a", ""],
+    ]
+    script = "import os, sys; sys.exit(0 if sys.stdin.read() == 'one' and os.environ['AYDER_KEY'] == 'n4/a' else 5)"
+    failed = cli("kv", "watch", "n4", "--since", "0", "--", sys.executable, "-c", script)
+    assert failed.code == 1 and "exited with status 5" in failed.err
+
+
+def test_a_lock_is_held_while_the_program_runs(cli: Cli) -> None:
+    code = "import os, sys; sys.exit(7 if int(os.environ['AYDER_LOCK_VERSION']) > 0 else 1)"
+    assert cli("kv", "lock", "n5/l", "--", sys.executable, "-c", code).code == 7
+    assert cli("kv", "get", "n5/l").code == 1
+    holder = [sys.executable, "-m", "ayder", "kv", "lock", "n5/l", "--ttl", "3s", "--", "sh", "-c", "echo in; exec sleep 60"]
+    with subprocess.Popen(holder, cwd=ROOT, stdout=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline() == b"in\n"
+        time.sleep(3.5)  # Longer than the lock's TTL.
+        refused = cli("kv", "lock", "n5/l", "--wait", "0", "--", "true")
+        assert (refused.code, refused.err) == (1, "ayder: n5/l is held by another client\n")
+        process.send_signal(signal.SIGTERM)
+        assert process.wait(30) == 128 + signal.SIGTERM
+    assert cli("kv", "lock", "n5/l", "--wait", "0", "--", "true").code == 0
+
+
+def test_a_program_is_terminated_when_its_lock_is_lost(cli: Cli) -> None:
+    holder = [sys.executable, "-m", "ayder", "kv", "lock", "n6/l", "--ttl", "1s", "--", "sh", "-c", "echo in; exec sleep 60"]
+    with subprocess.Popen(holder, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
+        assert process.stdout is not None and process.stdout.readline() == b"in\n" and process.stderr is not None
+        assert cli("kv", "put", "n6/l", "mine now").code == 0
+        assert process.wait(30) == 3
+        assert b"another program may have held it at the same time; sh was sent SIGTERM" in process.stderr.read()
+    assert cli("kv", "get", "n6/l").out == b"mine now"
+
+
+def test_erase(cli: Cli) -> None:
+    for key in ("ann", "bob"):
+        cli("produce", "e1", "-p", "0", "-k", key, "home")
+        cli("kv", "put", f"e1/{key}", "x")
+    said = cli("erase", "ann", "-t", "e1", "--stored", "e1/ann", "--wait")
+    assert said.code == 0 and "is done: the data is gone from all nodes" in said.err and said.out == b""
+    assert cli("consume", "e1", "--format", "%k=%v\\n").lines == ["=", "bob=home"] and cli("kv", "ls", "e1").lines == ["e1/bob"]
+    begun = cli("erase", "bob", "--all-topics", "-o", "json").documents[0]
+    assert "e1" in begun["topics"]
+    assert cli("erase", "--id", str(begun["id"]), "--wait", "-o", "json").documents[0]["done"] is True
+    assert cli("erase", "--id", "99999999").code == 1 and cli("erase", "bob", "-t", "absent").code == 1
+
+
+@pytest.mark.parametrize(
+    "words", ["", "ann", "-t e2", "ann --id 7", "--stored e2", "--stored e2/", "--stored /a", "a --all-topics -t e2"]
+)
+def test_an_invalid_erasure_is_not_sent(words: str, cli: Cli) -> None:
+    assert cli("erase", *words.split()).code == 2
+
+
+def test_schemas(cli: Cli, tmp_path: Path) -> None:
+    file = tmp_path / "order.proto"
+    file.write_text('syntax = "proto3"; message Order { int64 id = 1; }')
+    assert "now registered as s1 version 1" in cli("schema", "put", "s1", str(file)).err
+    assert cli("schema", "show", "s1").out.decode().strip() == file.read_text()
+    file.write_text(file.read_text().replace("int64", "string"))
+    checked = cli("schema", "check", "s1", str(file))
+    assert checked.code == 1 and "number 1 was varint" in checked.err
+    assert "s1" in cli("schema", "ls").lines and cli("schema", "rm", "s1").code == 0
+    assert cli("schema", "put", "s1", "-", stdin=b"{}").code == 2
+
+
+def test_queries(cli: Cli, tmp_path: Path) -> None:
+    cli("produce", "q1", "-p", "0", stdin=b'{"item":"tea","n":3}\n{"item":"milk","n":1}\n{"item":"tea","n":9.50}\n')
+    assert cli("query", "q1 where n > 2").lines == ['{"item":"tea","n":3}', '{"item":"tea","n":9.50}']
+    assert cli("query", "q1", "-n", "1").lines == ['{"item":"tea","n":3}']
+    table = cli("query", "q1 group by item select sum(n) as total")
+    assert [line.split() for line in table.lines] == [["item", "count", "total"], ["tea", "2", "12.50"], ["milk", "1", "1"]]
+    file = tmp_path / "query.json"
+    file.write_text(json.dumps({"source": {"topic": "q1", "partition": 0}, "transform": {"emit_rows": 5, "left_fields": ["n"]}}))
+    assert cli("query", "-F", str(file)).lines == ['{"n":3}', '{"n":1}', '{"n":9.50}']
+    assert cli("query", "q1 where").code == 2
+
+
+def test_continuous_queries(cli: Cli) -> None:
+    cli("produce", "c1", "-p", "0", '{"n":1}')
+    body = b'{"source":{"topic":"c1","partition":0},"transform":{"emit_rows":1},"into":{"topic":"c2"}}'
+    assert cli("stream", "try", "st", "-", stdin=body).documents == [{"n": 1}]
+    assert cli("stream", "put", "st", "-", stdin=body).code == 0
+    assert "st" in cli("stream", "ls").lines and cli("stream", "show", "st").lines[0].startswith("st: running")
+    assert cli("stream", "pause", "st").err == "ayder: st: paused\n"
+    assert cli("stream", "resume", "st").err == "ayder: st: running\n"
+    assert (cli("stream", "rm", "st").code, cli("stream", "rm", "st").code) == (0, 1)
+
+
+def test_a_one_line_continuous_query(cli: Cli) -> None:
+    cli("produce", "sales", "-p", "0", '{"land":"no","n":1}', '{"land":"no","n":2}', '{"land":"it","n":4}')
+    by_land = "sales window hour group by land select sum(n) as total"
+    assert [row["total"] for row in cli("stream", "try", "by-land", by_land, "--table", "lands").documents] == [3, 4]
+    assert "3 records read, but no rows" in cli("stream", "try", "by-land", "sales window 1h group by land").err
+    assert cli("topic", "show", "by-land").code == 1
+    assert cli("stream", "put", "large", "sales", "where", "n > 1").code == 0
+    assert cli("stream", "put", "by-land", by_land, "--table", "lands").code == 0
+    deadline = time.monotonic() + 20
+    while len(cli("consume", "large").lines) < 2 or len(keys := cli("kv", "ls", "lands").lines) < 2:
+        assert time.monotonic() < deadline
+    assert {json.loads(cli("kv", "get", key).out)["total"] for key in keys} == {3, 4}
+    for words in (["sales", "limit", "3"], ["absent.json", "--into", "t"], ["absent.json"], ["sales", "n > 1"]):
+        assert cli("stream", "put", "wrong", *words).code == 2
+
+
+def test_api_sends_any_request(cli: Cli) -> None:
+    assert cli("api", "/ready").documents[0]["ready"] is True
+    assert cli("api", "post", "/broker/topics", "-d", '{"name":"a1","partitions":1}').documents[0]["created"] is True
+    refused = cli("api", "GET", "/broker/topics/absent")
+    assert refused.code == 1 and refused.documents[0]["error"] == "topic_not_found"
+
+
+def test_status_and_top(cli: Cli) -> None:
+    cli("produce", "top1", "x")
+    said = cli("status")
+    assert said.code == 0 and said.lines[1].split()[2:4] == ["leader", "ready"]
+    assert cli("status", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
+    found = cli("top", "-n", "1", "-i", "100ms", "-o", "json", "-t", "1000").documents
+    assert next(one for one in found if one.get("topic") == "top1")["records"] == 1
+    assert cli("top", "-n", "1", "-i", "100ms").lines[0].split()[:2] == ["TOPIC", "IN/s"]
+
+
+def test_a_backup_file_appears_only_when_complete(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    file = tmp_path / "backup.tar"
+    assert cli("backup", str(file)).code == 0
+    with tarfile.open(file) as archive:
+        assert archive.getnames()[0] == "ayder-backup.json"
+    assert file.stat().st_mode & 0o777 == 0o600
+    monkeypatch.setenv("AYDER_TOKEN", "wrong")
+    assert cli("backup", str(tmp_path / "other")).code == 1
+    assert sorted(one.name for one in tmp_path.glob("*other*")) == []
+
+
+def test_completion(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    cli("topic", "new", "complete.me")
+    cli("kv", "put", "complete/plain", "x")
+    cli("kv", "put", "complete/$(id)", "x")
+    assert cli("__complete", "cons").lines == ["consume"]
+    assert cli("__complete", "topic", "sh").lines == ["show"]
+    assert cli("__complete", "topic", "show", "comp").lines == ["complete.me"]
+    assert cli("__complete", "consume", "t", "--fol").lines == ["--follow"]
+    assert cli("__complete", "kv", "get", "compl").lines == ["complete/"]
+    assert cli("__complete", "erase", "ann", "--topic", "comp").lines == ["complete.me"]
+    assert "--wait" in cli("__complete", "erase", "ann", "--w").lines
+    assert cli("__complete", "kv", "get", "complete/").lines == ["complete/plain"]
+    monkeypatch.setenv("AYDER_URL", "http://127.0.0.1:1")
+    silent = cli("__complete", "topic", "show", "")
+    assert (silent.code, silent.out, silent.err) == (0, b"", "")
+
+
+def test_bash_completes(cli: Cli, tmp_path: Path) -> None:
+    program = tmp_path / "ayder"
+    program.write_text(f'#!/bin/sh\nPYTHONPATH={ROOT} exec {sys.executable} -m ayder "$@"\n')
+    program.chmod(0o755)
+    script = cli("completion", "bash").out.decode() + 'COMP_WORDS=(ayder kv g); COMP_CWORD=2; _ayder; echo "${COMPREPLY[@]}"'
+    done = subprocess.run(["bash", "-c", f"PATH={tmp_path}:$PATH\n{script}"], capture_output=True, text=True, check=True)
+    assert (done.stdout, done.stderr) == ("get\n", "")

@@ -1,0 +1,148 @@
+"""Lines become records byte for byte, in the cheapest exact encoding. The same input gives the same batches."""
+
+from __future__ import annotations
+
+import json
+import os
+from base64 import b64decode
+from pathlib import Path
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from ayder.cli.parsing import json_input
+from ayder.cli.parsing.json_input import BrokenDocument
+from ayder.cli.parsing.record_input import Batch, MissingKey, RecordForm, batches, encode, input_batches
+from ayder.cli.requests import RECORDS
+from ayder.http.handlers.produce.ndjson import parse_records, split_lines
+
+
+def lines_of(path: Path, data: bytes, most: int, linger_s: float | None = None) -> list[Batch]:
+    path.write_bytes(data)
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        return list(batches(descriptor, most, linger_s))
+    finally:
+        os.close(descriptor)
+
+
+def test_batches_are_split_by_count(tmp_path: Path) -> None:
+    found = lines_of(tmp_path / "in", b"a\nb\r\n\n c \nlast", 2)
+    assert found == [Batch([b"a", b"b"], 1), Batch([b" c ", b"last"], 3)]
+    assert lines_of(tmp_path / "in", b"\n\n", 2) == []
+
+
+def test_batches_are_split_by_size(tmp_path: Path) -> None:
+    line = b"x" * 3_000_000
+    assert [len(one.lines) for one in lines_of(tmp_path / "in", (line + b"\n") * 3, 10)] == [1, 1, 1]
+
+
+def test_a_partial_batch_is_sent_after_the_linger_time() -> None:
+    read, write = os.pipe()
+    found = batches(read, 1000, 0.0)
+    os.write(write, b"one\ntwo\nhal")
+    assert next(found) == Batch([b"one", b"two"], 1)
+    os.write(write, b"f\n")
+    assert next(found) == Batch([b"half"], 3)
+    os.close(write)
+    assert list(found) == []
+    os.close(read)
+
+
+INDENTED = json.dumps([{"a": 1, "b": ["x"]}, {"a": 2}], indent=2).encode()
+
+
+@pytest.mark.parametrize(
+    ("data", "records"),
+    [
+        (INDENTED, [{"a": 1, "b": ["x"]}, {"a": 2}]),
+        (b"\xef\xbb\xbf" + INDENTED.replace(b"\n", b"\r\n") + b"\r\n", [{"a": 1, "b": ["x"]}, {"a": 2}]),
+        (b'{\n "a": 1\n}\n{\n "a": 2\n}\n', [{"a": 1}, {"a": 2}]),
+        (b'[{\n "a": 1\n}, {\n "a": 2\n}]', [{"a": 1}, {"a": 2}]),
+    ],
+)
+def test_multi_line_json_is_split_into_records(tmp_path: Path, data: bytes, records: list[object]) -> None:
+    (tmp_path / "in").write_bytes(data)
+    with (tmp_path / "in").open("rb") as file:
+        found = list(input_batches(file.fileno(), 1, None))
+    assert [json.loads(one.lines[0]) for one in found] == records and [one.first for one in found] == [1, 2]
+
+
+def test_input_that_only_starts_like_json_is_read_as_lines(tmp_path: Path) -> None:
+    for data in (b"[\nmenu\n]\nx", b"{\n", b'{"a":1}\n{\n', b"[1]\n[2]"):
+        (tmp_path / "in").write_bytes(data)
+        with (tmp_path / "in").open("rb") as file:
+            assert [one.lines for one in input_batches(file.fileno(), 10, None)] == [data.splitlines()]
+
+
+def test_slowly_arriving_objects_are_read_as_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The input may never end, and none of it may be lost."""
+    monkeypatch.setattr(json_input, "_SILENCE_S", 0.0)
+    read, write = os.pipe()
+    os.write(write, b'{\n"a":1\n}\n')
+    found = input_batches(read, 1000, 0.0)
+    assert next(found).lines == [b"{", b'"a":1', b"}"]
+    os.write(write, b"{}\n")
+    assert next(found).lines == [b"{}"]
+    os.close(write)
+    assert list(found) == []
+    os.close(read)
+
+
+def test_invalid_json_is_rejected_with_its_position(tmp_path: Path) -> None:
+    (tmp_path / "in").write_bytes(b'\n[\n  {\n    "a": 1,\n  }\n]')
+    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="invalid JSON in line 5"):
+        list(input_batches(file.fileno(), 10, None))
+
+
+def stored(body: bytes, content_type: str) -> list[tuple[bytes, bytes]]:
+    """Return the key and value of each record, as a node would parse the body."""
+    if content_type == RECORDS:
+        found = parse_records(body, max_records=10_000, max_key_bytes=4096, max_headers=64)
+        return [(one.record.key, one.record.value) for one in found]
+    return [(b"", value) for value in split_lines(body, 10_000, content_type.encode()).each()]
+
+
+ODD = [
+    b'"text"',
+    b"[1]",
+    b"{",
+    b'{"a":1}',
+    b'{"a":1}{"b":2}',
+    b" x",
+    b"\xff\xfe",
+    b"\xef\xbb\xbfx",
+    b'{"a":"\xff"}',
+    b"\t",
+    b"plain",
+    b"}",
+    b"]",
+]
+
+
+@given(st.lists(st.one_of(st.sampled_from(ODD), st.binary(min_size=1, max_size=8)), min_size=1, max_size=6))
+def test_a_node_stores_each_line_verbatim(lines: list[bytes]) -> None:
+    assert stored(*encode(Batch(lines, 1), RecordForm())) == [(b"", line) for line in lines]
+
+
+def test_ordinary_lines_are_sent_as_plain_ndjson() -> None:
+    for lines in ([b"a", b"b"], [b'{"a":1}', b'{"b":"\xc3\xa9"}']):
+        assert encode(Batch(lines, 1), RecordForm()) == (b"\n".join(lines), "application/x-ndjson")
+
+
+def test_keys_headers_and_binary_values() -> None:
+    body, content_type = encode(Batch([b"k:v:w", b"\xff:\xfe"], 1), RecordForm(separator=b":", headers={"h": "1"}))
+    assert content_type == RECORDS
+    first, second = map(json.loads, body.splitlines())
+    assert first == {"value": "v:w", "key": "k", "headers": {"h": "1"}}
+    assert (b64decode(second["key_b64"]), b64decode(second["value_b64"])) == (b"\xff", b"\xfe")
+
+
+def test_a_line_without_a_key_is_reported_by_number() -> None:
+    with pytest.raises(MissingKey, match="record 8 has no key"):
+        encode(Batch([b"a:b", b"c"], 7), RecordForm(separator=b":"))
+
+
+def test_typed_lines_are_sent_unchanged() -> None:
+    assert encode(Batch([b"{ }"], 1), RecordForm(is_typed=True)) == (b"{ }", RECORDS)

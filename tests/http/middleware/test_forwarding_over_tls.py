@@ -1,0 +1,60 @@
+"""Forwarding to a leader over TLS: the follower trusts its cluster's CAs and reports an untrusted certificate."""
+
+from __future__ import annotations
+
+import ssl
+from functools import partial
+from pathlib import Path
+
+import pytest
+import trio
+import trustme
+
+from ayder.config.loading import load_config
+from ayder.http.messages import Request
+from ayder.http.middleware.forwarding import Forwarder
+from ayder.model.errors import AyderError, ErrorCode
+
+AUTHORITY = trustme.CA()
+HOST = "127.0.0.1"
+
+
+async def answer(stream: trio.SSLStream[trio.SocketStream]) -> None:
+    try:
+        await stream.receive_some(65536)
+        await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+        await stream.aclose()
+    except trio.BrokenResourceError:
+        pass  # the client did not trust the certificate
+
+
+async def ask(settings: dict[str, str]) -> int:
+    """Return the status of a request forwarded to a leader whose certificate is signed by ``AUTHORITY``."""
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    AUTHORITY.issue_cert(HOST).configure_cert(context)
+    config = load_config({"storage.log": "memory", "http.default_produce_timeout_ms": "5000", **settings}, {}, None)
+    async with trio.open_nursery() as nursery:
+        (listener,) = await trio.open_tcp_listeners(0, host=HOST)
+        url = f"https://{HOST}:{listener.socket.getsockname()[1]}"
+        nursery.start_soon(partial(trio.serve_listeners, answer, [trio.SSLListener(listener, context)]))
+        try:
+            response = await Forwarder(config).call(Request("GET", b"/x", b"", {}), url)
+        finally:
+            nursery.cancel_scope.cancel()
+    return response.status
+
+
+@pytest.mark.parametrize("setting", ["cluster.tls_ca", "http.tls_certificate"])
+async def test_the_cluster_ca_is_trusted(setting: str, tmp_path: Path) -> None:
+    file = tmp_path / "trusted.pem"
+    AUTHORITY.cert_pem.write_to_path(file)
+    others = ("http.tls_key",) if setting.startswith("http") else ("cluster.tls_certificate", "cluster.tls_key")
+    assert await ask({setting: str(file), **dict.fromkeys(others, str(file))}) == 200
+
+
+async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
+    with pytest.raises((AyderError, ExceptionGroup)) as raised:
+        await ask({})
+    error = raised.value.exceptions[0] if isinstance(raised.value, ExceptionGroup) else raised.value
+    assert isinstance(error, AyderError) and error.code is ErrorCode.NO_QUORUM
+    assert "could not forward the request to the leader (this node does not trust its certificate: " in error.message

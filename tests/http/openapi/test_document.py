@@ -1,0 +1,191 @@
+"""The OpenAPI document is complete, matches the route table and equals the checked-in copy."""
+
+import pathlib
+import re
+from typing import Any
+
+import msgspec
+
+from ayder.http.errors import STATUS
+from ayder.http.openapi.builder import OPERATIONS, document
+from ayder.http.routes import formatted_document, table
+from tests.http.json_schema import matches
+from tests.support.in_process import running
+
+GOLDEN = pathlib.Path(__file__).parents[3] / "docs" / "openapi.json"
+
+
+def operations(doc: dict[str, Any]) -> dict[tuple[str, str], dict[str, Any]]:
+    return {(method.upper(), path): operation for path, methods in doc["paths"].items() for method, operation in methods.items()}
+
+
+def test_every_route_of_the_node_is_described_and_nothing_else() -> None:
+    served = {(route.method, route.template) for route in table()}
+    assert {(route.method, route.template) for route in table()} == served == set(OPERATIONS)
+
+
+def test_the_golden_copy_is_current() -> None:
+    """Regenerate it with ``python -m ayder.http.routes docs/openapi.json``."""
+    assert GOLDEN.read_text(encoding="utf-8") == formatted_document()
+
+
+def test_every_reference_resolves_and_every_schema_is_used() -> None:
+    text = formatted_document()
+    used = set(re.findall(r'"#/components/schemas/([^"]+)"', text))
+    assert used == set(msgspec.json.decode(text)["components"]["schemas"])
+
+
+def test_every_operation_has_statuses_and_a_unique_id() -> None:
+    found = operations(document(table()))
+    names = [operation["operationId"] for operation in found.values()]
+    assert len(names) == len(set(names))
+    for route in table():
+        operation = found[route.method, route.template.replace("*}", "}")]
+        statuses = {int(status) for status in operation["responses"]}
+        assert statuses <= {200, 304, *STATUS.values()} and {400, 500, 503} <= statuses
+        assert ({401, 403, 429} <= statuses) == (route.scope is not None) == bool(operation["security"])
+        named = set(re.findall(r"\{(\w+)\*?\}", route.template))
+        assert named == {each["name"] for each in operation["parameters"] if each["in"] == "path"}
+
+
+async def test_the_document_is_served_without_authentication() -> None:
+    async with running() as client:
+        reply = await client.holding("").call("GET", "/openapi.json", ok=200)
+        assert reply.json() == msgspec.json.decode(formatted_document())
+
+
+STREAM = {"source": {"topic": "t", "partitions": "all"}, "into": {"topic": "out"}}
+
+TRANSACTION = {
+    "operations": [
+        {"produce": {"topic": "t", "value": "4"}},
+        {"put": {"namespace": "n", "key": "k", "value": "v", "ttl_ms": 9000}},
+        {"delete": {"namespace": "n", "key": "gone"}},
+        {"commit": {"topic": "t", "group": "g", "partition": 0, "offset": 2}},
+    ],
+    "idempotency_key": "once",
+}
+
+SCHEMA = {"type": "avro", "schema": '"string"'}
+
+
+def queue_calls() -> list[tuple[str, str, str, Any]]:
+    """Queue requests with predictable receipts: offsets 1 and 2 of partition 0, under the first and second lease."""
+    template, path = "/broker/queue/{topic}/{group}", "/broker/queue/t/q"
+    first, second = ({"receipts": [f"{offset:016x}{lease:016x}"]} for offset, lease in ((1, 1), (2, 2)))
+    return [
+        ("PUT", template, path, {"order": "partition", "dead_letter": "t.dead", "backoff_ms": [5]}),
+        ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w", b""),
+        ("POST", f"{template}/extend", f"{path}/extend", first),
+        ("GET", template, path, b""),
+        ("POST", f"{template}/ack", f"{path}/ack", first),
+        ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w&encoding=b64", b""),
+        ("POST", f"{template}/nack", f"{path}/nack", second),
+        ("POST", f"{template}/redrive", f"{path}/redrive", b""),
+        ("POST", f"{template}/purge", f"{path}/purge", b""),
+    ]
+
+
+async def test_responses_match_their_schemas() -> None:
+    """Fails if a response has an undocumented field or lacks a required one."""
+    doc = document(table())
+    found, components = operations(doc), doc["components"]["schemas"]
+    calls: list[tuple[str, str, str, Any]] = [
+        ("POST", "/broker/topics", "/broker/topics", {"name": "t", "partitions": 1}),
+        ("POST", "/broker/topics/{topic}/produce", "/broker/topics/t/produce?timing=1&receipt=1", b"1"),
+        ("POST", "/broker/topics/{topic}/produce-ndjson", "/broker/topics/t/produce-ndjson", b"2\n3"),
+        ("GET", "/broker/consume/{topic}/{group}/{partition}", "/broker/consume/t/g/0", b""),
+        ("GET", "/broker/topics/{topic}/{partition}/records", "/broker/topics/t/0/records?encoding=b64&consistency=local", b""),
+        ("GET", "/broker/topics/{topic}/records", "/broker/topics/t/records?consistency=local", b""),
+        ("GET", "/broker/topics", "/broker/topics", b""),
+        ("GET", "/broker/topics/{topic}", "/broker/topics/t", b""),
+        ("POST", "/broker/retention", "/broker/retention", {"topic": "t", "ttl_ms": 0}),
+        ("POST", "/broker/delete-before", "/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 1}),
+        ("POST", "/broker/commit", "/broker/commit", {"topic": "t", "group": "g", "partition": 0, "offset": 1}),
+        ("POST", "/broker/commit", "/broker/commit", [{"topic": "t", "group": "g", "partition": 0, "offset": 1}]),
+        ("POST", "/broker/transaction", "/broker/transaction?receipt=1", TRANSACTION),
+        ("GET", "/broker/groups", "/broker/groups", b""),
+        (
+            "POST",
+            "/broker/query",
+            "/broker/query?consistency=local",
+            {
+                "source": {"topic": "t", "partitions": "all", "group": "g"},
+                "aggregate": {"group_by": ["a"]},
+                "explain": True,
+            },
+        ),
+        (
+            "POST",
+            "/broker/join",
+            "/broker/join",
+            {
+                "left": {"topic": "t", "partition": 0},
+                "right": {"topic": "t", "partition": 0},
+                "on": {"left_key": "n", "right_key": "n"},
+                "join": {"type": "full"},
+            },
+        ),
+        ("GET", "/broker/groups/{group}", "/broker/groups/g", b""),
+        ("POST", "/broker/groups/{group}/reset", "/broker/groups/g/reset", b'{"topic":"t","to":"earliest"}'),
+        ("DELETE", "/broker/groups/{group}", "/broker/groups/g", b""),
+        *queue_calls(),
+        ("PUT", "/streams/{name}", "/streams/s?dry_run=1", STREAM),
+        ("PUT", "/streams/{name}", "/streams/s", STREAM),
+        ("GET", "/streams", "/streams", b""),
+        ("GET", "/streams/{name}", "/streams/s", b""),
+        ("POST", "/streams/{name}/pause", "/streams/s/pause", b""),
+        ("POST", "/streams/{name}/resume", "/streams/s/resume", b""),
+        ("DELETE", "/streams/{name}", "/streams/s", b""),
+        ("PUT", "/kv/{ns}/{key}", "/kv/app/a/b?ttl_ms=5000&receipt=1&timing=1", b"v"),
+        ("POST", "/kv/{ns}/{key}", "/kv/app/%ff", b"v"),
+        ("GET", "/kv/{ns}/{key}", "/kv/app/a/b", b""),
+        ("GET", "/kv/{ns}/{key}", "/kv/app/a/b/meta?consistency=local", b""),
+        ("GET", "/kv/{ns}", "/kv/app?values=1", b""),
+        ("GET", "/kv", "/kv", b""),
+        ("DELETE", "/kv/{ns}/{key}", "/kv/app/a/b", b""),
+        ("DELETE", "/kv/{ns}/{key}", "/kv/app/a/b", b""),
+        ("GET", "/kv/{ns}", "/kv/app?watch=1&since=0", b""),
+        ("GET", "/health", "/health", b""),
+        ("GET", "/ready", "/ready", b""),
+        ("GET", "/admin/checkup", "/admin/checkup", b""),
+        ("GET", "/admin/sealed/status", "/admin/sealed/status", b""),
+        ("POST", "/admin/sealed/gc", "/admin/sealed/gc", b""),
+        ("POST", "/admin/sealed/release", "/admin/sealed/release", b""),
+        ("POST", "/admin/compact", "/admin/compact", b""),
+        ("POST", "/admin/clock/confirm", "/admin/clock/confirm", b""),
+        ("GET", "/ha/membership", "/ha/membership", b""),
+        ("GET", "/ha/nodes", "/ha/nodes", b""),
+        ("GET", "/metrics/history", "/metrics/history", b""),
+        ("POST", "/ha/transfer", "/ha/transfer", {"node_id": "node-1"}),
+        ("PUT", "/schemas/{name}", "/schemas/order", SCHEMA),
+        ("GET", "/schemas", "/schemas?consistency=local", b""),
+        ("GET", "/schemas/{name}", "/schemas/order", b""),
+        ("GET", "/schemas/{name}/versions", "/schemas/order/versions", b""),
+        ("GET", "/schemas/{name}/versions/{version}", "/schemas/order/versions/1", b""),
+        ("GET", "/schemas/ids/{id}", "/schemas/ids/1?consistency=local", b""),
+        ("POST", "/schemas/{name}/check", "/schemas/order/check", SCHEMA),
+        ("PUT", "/broker/topics/{topic}", "/broker/topics/t", {"partitions": 16}),
+        ("PUT", "/broker/topics/{topic}/schema", "/broker/topics/t/schema", {"name": "order"}),
+        ("GET", "/broker/topics", "/broker/topics", b""),
+        ("GET", "/broker/topics/{topic}", "/broker/topics/t", b""),
+        ("DELETE", "/broker/topics/{topic}/schema", "/broker/topics/t/schema", b""),
+        ("DELETE", "/schemas/{name}", "/schemas/order", b""),
+        ("DELETE", "/broker/topics/{topic}", "/broker/topics/t", b""),
+    ]
+    async with running() as client:
+        for method, template, target, body in calls:
+            reply = await client.call(method, target, body, ok=200)
+            schema = found[method, template]["responses"]["200"]["content"]["application/json"]["schema"]
+            assert matches(schema, reply.json(), components), (method, target, reply.body)
+    described = {(method, template) for method, template, _, _ in calls}
+    with_json = {
+        key
+        for key, each in found.items()
+        if "schema" in each["responses"].get("200", {}).get("content", {}).get("application/json", {})
+    }
+    elsewhere = {("POST", "/ha/membership/{change}"), ("POST", "/admin/snapshot")}
+    elsewhere |= {("POST", "/broker/erase"), ("GET", "/broker/erase/{id}")}
+    assert with_json - described == elsewhere, (
+        "refused here: see tests/http/handlers/admin/test_cluster.py, test_backup.py, test_erase.py"
+    )

@@ -1,0 +1,129 @@
+"""The poller serves all sockets fairly, and a failure on one connection does not affect the others."""
+
+from __future__ import annotations
+
+import errno
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack
+from functools import partial
+
+import pytest
+import trio
+import trio.testing
+
+from ayder.runtime import poller
+from ayder.runtime.poller import Poller
+from tests.http.sockets import GET, connect, read_all, read_some, serving
+from tests.http.toy import Toy, read_answers
+from tests.support.compiled import interpreted_only
+
+
+@pytest.fixture
+def pairs() -> Iterator[list[tuple[socket.socket, socket.socket]]]:
+    """Connected sockets."""
+    with ExitStack() as sockets:
+        made = [socket.socketpair() for _ in range(138)]
+        for one in (end for pair in made for end in pair):
+            sockets.enter_context(one).setblocking(False)
+        yield made
+
+
+@interpreted_only
+async def test_every_socket_is_served_before_any_is_served_twice_and_other_tasks_run_in_between(
+    pairs: list[tuple[socket.socket, socket.socket]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(poller, "MAX_CALLBACKS_PER_ITERATION", 8)
+    readiness, served, turns = Poller(), [], 0
+
+    def read(number: int) -> None:
+        served.append((number, turns))
+        pairs[number][0].recv(1)
+
+    for number, (ours, theirs) in enumerate(pairs):
+        readiness.watch(ours.fileno(), partial(read, number))
+        theirs.send(b"twice"[:2])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        while len(served) < 2 * len(pairs):
+            turns += 1
+            await trio.lowlevel.checkpoint()
+        nursery.cancel_scope.cancel()
+    assert {number for number, _ in served[: len(pairs)]} == set(range(len(pairs)))
+    busiest = max(sum(turn == one for _, turn in served) for one in range(turns + 1))
+    assert busiest <= 2 * 8, "another task had its turn in between"
+
+
+async def test_no_callback_runs_after_forget_or_after_cancellation(
+    pairs: list[tuple[socket.socket, socket.socket]],
+) -> None:
+    readiness, served = Poller(), []
+    (ours, theirs), (other, _) = pairs[:2]
+    readiness.watch(ours.fileno(), lambda: served.append(1))
+    readiness.forget(ours.fileno())
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        theirs.send(b"x")
+        await trio.testing.wait_all_tasks_blocked()
+        readiness.watch(other.fileno(), lambda: served.append(2))
+        nursery.cancel_scope.cancel()
+    readiness.watch(ours.fileno(), lambda: served.append(3))  # the tasks of a cancelled server exit in any order
+    readiness.forget(other.fileno())
+    assert served == []
+
+
+@interpreted_only
+async def test_an_exception_while_reading_closes_only_that_connection(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with serving(Toy()) as server, await connect(server) as one, await connect(server) as two:
+        await two.send_all(GET)
+        await read_some(two, 1)
+        monkeypatch.setattr(type(next(iter(server.state.connections))), "data_received", lambda *_: 1 // 0)
+        await one.send_all(GET)
+        assert read_answers(await read_all(one)) == []
+        monkeypatch.undo()
+        await two.send_all(GET)
+        assert (await read_some(two, 1))[0].status == 200
+    assert "closing a connection after an unexpected error" in caplog.text
+
+
+@interpreted_only
+async def test_a_failed_registration_closes_only_that_connection(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "fs.epoll.max_user_watches")
+
+    async with serving(Toy()) as server, await connect(server) as one:
+        await one.send_all(GET)
+        await read_some(one, 1)
+        with monkeypatch.context() as full:
+            full.setattr(server.state.poller, "watch", refuse)
+            async with await connect(server) as two:
+                assert await read_all(two) == b""
+        await one.send_all(GET)
+        assert (await read_some(one, 1))[0].status == 200
+
+
+async def test_call_at_end_runs_once_before_iteration_ended(
+    pairs: list[tuple[socket.socket, socket.socket]],
+) -> None:
+    readiness, told = Poller(), []
+    readiness.iteration_ended = lambda: told.append("turn ended")
+
+    def read(ours: socket.socket) -> None:
+        ours.recv(1)
+        readiness.call_at_end(lambda: told.append("last"))
+        told.append("read")
+
+    for ours, theirs in pairs[:2]:
+        readiness.watch(ours.fileno(), partial(read, ours))
+        theirs.send(b"x")
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(readiness.run)
+        await trio.testing.wait_all_tasks_blocked()
+        assert told == ["read", "read", "last", "last", "turn ended"]
+        told.clear()
+        readiness.call_at_end(lambda: told.append("from outside"))
+        await trio.testing.wait_all_tasks_blocked()
+        assert told == ["from outside", "turn ended"]
+        nursery.cancel_scope.cancel()

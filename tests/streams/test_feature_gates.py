@@ -1,0 +1,47 @@
+"""During a rolling upgrade, a continuous query may use only features that the oldest member supports."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from ayder.streams.feature_gates import gated_features
+from tests.streams.stream_requests import produce, put
+from tests.support.in_process import running
+
+OLD: dict[str, Any] = {
+    "source": {"topic": "t", "partition": 0},
+    "filter": [{"field": "a", "op": "eq", "value": "items.*.sku"}, {"not": {"field": "b", "op": "exists"}}],
+    "window": {"type": "tumbling", "size_ms": 1000, "time_unit": None},
+    "aggregate": {"group_by": ["a"]},
+    "into": {"kv": "counts"},
+}
+PARTS: list[tuple[dict[str, Any], set[str]]] = [
+    ({}, set()),
+    ({"source": {"topic": "t", "decode": {"type": "avro", "field_aliases": {"each": "day"}}}}, set()),
+    ({"source": {"topic": "t", "decode": {"framing": "confluent"}}}, {"framing"}),
+    ({"window": {"type": "day", "time_zone": "Europe/Berlin"}}, {"day", "time_zone"}),
+    ({"filter": {"any": [{"field": "a", "op": "since", "value": "2026-01-01"}]}}, {"since"}),
+    ({"filter": {"field": "items.*.sku", "op": "contains", "value": "tea"}}, {"items.*.sku"}),
+    ({"aggregate": {"each": "items", "group_by": ["items.sku"]}}, {"each"}),
+]
+
+
+@pytest.mark.parametrize(("part", "words"), PARTS)
+def test_features_unknown_to_release_0_1_0_are_detected(part: dict[str, Any], words: set[str]) -> None:
+    assert set(gated_features(OLD | part)) == words
+
+
+async def test_new_features_are_rejected_until_every_member_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    by_day = OLD | {"window": {"type": "day"}}
+    async with running() as client:
+        await produce(client, "t", {"a": 1})
+        monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=2)})
+        refused = await put(client, "s", by_day, ok=400)
+        assert refused["error"] == "not_supported", refused
+        assert refused["nodes"] == ["n2"] and "using day" in refused["message"]
+        assert (await put(client, "s", OLD))["created"]
+        monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=3)})
+        assert (await put(client, "t", by_day))["created"]
