@@ -217,7 +217,8 @@ def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
 def _check_config(options: argparse.Namespace) -> int:
     config = _configured(options)
     if config.auth.skip_prefixes:  # A node logs the same warnings at start-up.
-        from ayder.http import exposure, routes  # noqa: PLC0415  (slow, and only needed here)
+        from ayder.http import routes  # noqa: PLC0415  (slow, and only needed here)
+        from ayder.http.access import exposure  # noqa: PLC0415  (slow, and only needed here)
 
         for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
             print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
