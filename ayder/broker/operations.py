@@ -70,8 +70,8 @@ class Operation(Protocol):
         ...
 
 
-def _failed(message: str, **facts: object) -> AyderError:
-    return AyderError(ErrorCode.CONDITION_FAILED, f"{message}; nothing happened", **facts)
+def _failed(message: str, **details: object) -> AyderError:
+    return AyderError(ErrorCode.CONDITION_FAILED, f"{message}; nothing happened", **details)
 
 
 @attrs.frozen(slots=True)
@@ -153,7 +153,7 @@ class Commit:
         end = view.end(uid) + view.own.get(uid, 0)
         if command.offset >= end:
             raise AyderError(
-                ErrorCode.OFFSET_BEYOND_END, f"offset {command.offset} is not below the end of the partition; nothing happened",
+                ErrorCode.OFFSET_BEYOND_END, f"offset {command.offset} is at or beyond the end of the partition; nothing happened",
                 offset=command.offset, high_watermark=end,
             )  # fmt: skip
         current = view.state.groups.get(command.group, uid)

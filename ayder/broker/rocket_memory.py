@@ -27,10 +27,6 @@ class RocketMemory:
         """Requests refused because memory was full."""
         self._reclaim = reclaim
 
-    def has_capacity(self, value_bytes: int) -> bool:
-        """Return whether one more value of this size is certain to fit."""
-        return self.used_bytes + value_bytes + VALUE_OVERHEAD_BYTES + CHUNK_OVERHEAD_BYTES <= self.limit_bytes
-
     def take(self, size_bytes: int) -> None:
         """Charge ``size_bytes``. Raises ``AyderError``: payload_too_large if it can never fit, otherwise memory_full."""
         if self.used_bytes + size_bytes > self.limit_bytes:

@@ -45,8 +45,8 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
         """The reason why the transaction was rejected, or ``None`` if it succeeded."""
         if self.refusal is None:
             return None
-        code, message, facts = self.refusal
-        return AyderError(ErrorCode[code], message, **facts)
+        code, message, details = self.refusal
+        return AyderError(ErrorCode[code], message, **details)
 
 
 _encode_outcome = msgspec.msgpack.Encoder().encode
@@ -80,8 +80,8 @@ class Transaction:
             try:
                 operation.evaluate(view)
             except AyderError as error:
-                facts = {"operation": number, **error.details}
-                return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", facts))
+                details = {"operation": number, **error.details}
+                return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", details))
         appends = [one for one in self.operations if isinstance(one, Append)]
         return Outcome(tuple((partition_of(one.uid), view.end(one.uid) + one.place) for one in appends))
 

@@ -156,7 +156,7 @@ MOVED_NAMES: Final = {
         "NodeFacts=NodeServices demand_ready=require_ready read_as_asked=read_with_consistency"
     ),
     ("ayder.http.fan_out", "ayder.http.fan_out.records"): "FanOut Hub",
-    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): "LendingSender=OffloadingSender",
+    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): "LendingSender=OffloadingSender Portion=FeedChunk",
     ("ayder.http.fan_out.keys", "ayder.http.fan_out.keys"): "Piece=EventBatch",
     ("ayder.http.fan_out.pacing", "ayder.http.fan_out.pacing"): "PieceCache=BatchCache",
     ("ayder.http.fan_out.places", "ayder.http.fan_out.limiter"): "Place=StreamSlot StreamPlaces=StreamLimiter",
@@ -240,6 +240,7 @@ MOVED_NAMES: Final = {
         "demand_founders=require_same_founders kept_addresses=saved_addresses located=with_known_addresses may_call=may_connect"
         " older_copy=stale_directory_message own_place=peer_endpoint"
     ),
+    ("ayder.node.restore_moment", "ayder.node.point_in_time"): "restore_moment=restore_from_archive",
     ("ayder.node.survivors", "ayder.runtime.gc_freeze"): "Survivors=SurvivorFreezer keep_survivors=freeze_survivors",
     ("ayder.node.traffic_history", "ayder.node.traffic_history"): "Figures=IntervalStats MOST_INTERVALS=MAX_INTERVALS",
     ("ayder.pending", "ayder.broker.ack_all"): "EveryCopy=AckAllWaiters",
@@ -267,7 +268,7 @@ MOVED_NAMES: Final = {
     ("ayder.schema_registry", "ayder.schemas.registry"): "Verdict=CompatibilityResult",
     ("ayder.schemas.avro.logical_types", "ayder.schemas.avro.logical_types"): "Present=Converter shape_of=converter_for",
     ("ayder.schemas.codecs", "ayder.schemas.codecs"): "made_from=run_schema_work",
-    ("ayder.schemas.errors", "ayder.schemas.errors"): "binary_fault=describe_binary_error",
+    ("ayder.schemas.errors", "ayder.schemas.errors"): "binary_fault=describe_binary_error demand_few_parts=check_json_complexity",
     ("ayder.schemas.protobuf_values", "ayder.schemas.protobuf_values"): "Present=Converter",
     ("ayder.schemas.registry", "ayder.schemas.registry"): "Verdict=CompatibilityResult",
     ("ayder.schemas.registry_codecs", "ayder.schemas.registry_codecs"): (
@@ -336,6 +337,7 @@ MOVED_NAMES: Final = {
     ("ayder.streams.registered", "ayder.schemas.registry_codecs"): "ById=CodecBySchemaId reasons_between=incompatibilities",
     ("ayder.streams.scheduler", "ayder.streams.scheduler"): "Turns=QueryScheduler node_turns=node_scheduler",
     ("ayder.streams.schema_directory", "ayder.schemas.subjects"): "VersionFacts=VersionEntry",
+    ("ayder.streams.schemas", "ayder.schemas.errors"): "demand_few_parts=check_json_complexity",
     ("ayder.streams.steps", "ayder.streams.continuous.steps"): "within=truncate_key",
     ("ayder.streams.windowed_join", "ayder.streams.windowed_join"): "AT_ONCE=PARTNERS_PER_CALL",
     ("ayder.wake_grid", "ayder.model.clocks"): "next_wake",

@@ -131,8 +131,8 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             await nursery.start(server.serve)
             served.add_server(server.state)
             if config.http.workers and not config.http.tls_certificate:
-                server.state.frontends = fronts = FrontendPool(server.state, config.http.workers)
-                nursery.start_soon(fronts.run)
+                server.state.frontends = frontends = FrontendPool(server.state, config.http.workers)
+                nursery.start_soon(frontends.run)
             await served.wait_ready()
             nursery.start_soon(freeze_survivors)
             task_status.started(server.urls)

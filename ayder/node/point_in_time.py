@@ -47,7 +47,7 @@ from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint
 from ayder.storage.snapshots.restore import RESTORING, restore_archive
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
-__all__ = ["restore_moment"]
+__all__ = ["restore_from_archive"]
 
 _APPEND_BYTES: Final = 16 << 20
 """Approximate number of bytes written per sync."""
@@ -67,7 +67,7 @@ class _RestoreRequest:
     point: RestorePoint
 
 
-def restore_moment(
+def restore_from_archive(
     url: str,
     config: Config,
     *,
@@ -109,7 +109,7 @@ def restore_moment(
         except _DamagedSnapshot as damage:
             damages[snapshot] = str(damage)
             continue
-        findings.facts[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
+        findings.report[:0] = [*point.notes, *(f"skipped a damaged snapshot: {damage}" for damage in damages.values())]
         return findings
 
 
@@ -149,15 +149,15 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
             _clear(directory, was_there=was_there)
     end = rest.end
     source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {snapshot.name.index}"
-    rest.findings.facts.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
+    rest.findings.report.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
     if count := len(request.erased.erasures):
-        rest.findings.facts.insert(
+        rest.findings.report.insert(
             1, f"applied {count} erasures that are still pending in the archive; their data was not restored"
         )
     if identity.damaged:
-        rest.findings.facts.append(MEMBER_NOTICE)
+        rest.findings.report.append(MEMBER_NOTICE)
     elif request.point.log_time_ms is not None:
-        rest.findings.facts.append(EXPIRY_NOTICE)
+        rest.findings.report.append(EXPIRY_NOTICE)
     return rest.findings
 
 
@@ -215,7 +215,7 @@ class _LogAppender:
         self.findings = verify_files(config.storage.data_dir)
         if self.findings.damages:
             raise CorruptLog("the archived data is damaged: " + "; ".join(self.findings.damages[:3]))
-        self.findings.facts += notes
+        self.findings.report += notes
 
     def _require_complete(self) -> None:
         end, point = self.end, self.request.point

@@ -62,7 +62,7 @@ def restore(path: str, config: Config, *, new_cluster: bool, incarnation: int) -
             raise CorruptLog(f"{path} is a backup of damaged data, so nothing was restored: " + "; ".join(findings.damages[:3]))
         identity = identity_for(archive.manifest, config, new_cluster, incarnation)
         restore_archive(archive, config.storage.data_dir, identity, without_membership if new_cluster else bytes)
-    findings.facts.append(MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE)
+    findings.report.append(MEMBER_NOTICE if identity.damaged else EXPIRY_NOTICE)
     return findings
 
 
@@ -75,7 +75,7 @@ def _restore_directory(path: str, config: Config, new_cluster: bool, incarnation
     if Path(config.storage.data_dir).resolve().is_relative_to(Path(path).resolve()):
         raise WrongIdentity(f"{path} is left unchanged, so the new data directory must be outside it: choose one with --data")
     findings = restore_directory(path, config, partial(_founder_identity, config, incarnation))
-    findings.facts.append(EXPIRY_NOTICE)
+    findings.report.append(EXPIRY_NOTICE)
     return findings
 
 

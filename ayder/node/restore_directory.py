@@ -88,7 +88,7 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) 
     names = [*_files_until(source, log, start.index), *_exports(source, log, findings)]
     parts = tuple(Part(name, os.path.getsize(f"{source}/{name}"), crc=0) for name in names)  # their contents were verified
     files = DirectorySet(source, Manifest(start.index, start.term, start.log_time_ms, log.meta.cluster_id, b"", parts))
-    findings.facts += _report(source, log, start)
+    findings.report += _report(source, log, start)
     append_rest = partial(_append_entries, log, start.index, config, identity)
     restore_archive(files, config.storage.data_dir, identity, without_membership, finish=append_rest)
     return findings
@@ -105,7 +105,7 @@ def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Pos
         if newest := checkpoints.newest():
             image = decode_image(newest[1])
             start = _Position(newest[0], image.applied_term, image.log_time_ms, Timestamps(image.timestamps).correction_ms)
-        findings.facts += checkpoints.damaged
+        findings.report += checkpoints.damaged
     first, last = log.view.complete_from, log.recovered.last_index
     if not first - 1 <= start.index <= last:
         raise CorruptLog(
@@ -139,7 +139,7 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
     # Entries that changed keys leave the log once the newest export covers them.
     if indexes and indexes[0] not in intact and log.view.complete_from > max(intact, default=0) + 1:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
-    findings.facts += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
+    findings.report += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
     return [f"{CHECKPOINTS}/{os.path.basename(exports.path(index))}" for index in intact]
 
 

@@ -34,9 +34,9 @@ __all__ = ["Findings", "verify", "verify_archive", "verify_directory", "verify_f
 
 @attrs.define(slots=True)
 class Findings:
-    """A report for the operator: ``facts`` describes the data that was read, and ``damages`` lists the problems found."""
+    """The result of a check: ``report`` describes the data that was read, and ``damages`` lists the problems found."""
 
-    facts: list[str] = attrs.field(factory=list)
+    report: list[str] = attrs.field(factory=list)
     damages: list[str] = attrs.field(factory=list)
 
 
@@ -58,7 +58,7 @@ def verify_archive(archive: Archive) -> Findings:
     archive.check()
     manifest, files = archive.set, ArchiveFiles(archive)
     findings = Findings()
-    findings.facts.append(
+    findings.report.append(
         f"backup of node {archive.manifest.node_id!r} at entry {manifest.index}, term {manifest.term}: "
         f"{len(manifest.parts)} parts, {archive.size_bytes} bytes"
     )
@@ -116,7 +116,7 @@ def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex |
         return None
     if image.applied_index != index:
         findings.damages.append(f"{path} is labelled as entry {index}, but contains the state at entry {image.applied_index}")
-    findings.facts.append(f"{path}: state at entry {index}, {len(image.topics)} topics, {len(image.groups)} groups")
+    findings.report.append(f"{path}: state at entry {index}, {len(image.topics)} topics, {len(image.groups)} groups")
     return index
 
 
@@ -130,7 +130,7 @@ def _check_export(files: Files, path: str, last: LogIndex, findings: Findings) -
         return
     if stats.applied_index > last:
         findings.damages.append(f"{path} is at entry {stats.applied_index}, but the log ends at entry {last}")
-    findings.facts.append(f"{path}: {stats.keys} keys (including internal keys) at entry {stats.applied_index}")
+    findings.report.append(f"{path}: {stats.keys} keys (including internal keys) at entry {stats.applied_index}")
 
 
 def _check_log(path: str, findings: Findings) -> LogIndex:
@@ -138,12 +138,12 @@ def _check_log(path: str, findings: Findings) -> LogIndex:
     with open_stopped_log(path) as stopped:
         findings.damages += stopped.damages()
     log, directory = stopped.recovered, f"{path}/{LOG}"
-    findings.facts.append(
+    findings.report.append(
         f"{directory}: node {stopped.meta.node_id!r}, {len(log.sealed)} sealed segments and {len(log.unsealed)} "
         f"unsealed, last entry {log.last_index}, term {log.hard_state.term}"
     )
     if log.report.torn_bytes:
-        findings.facts.append(
+        findings.report.append(
             f"{directory}: {log.report.torn_bytes} bytes after the last entry are an incomplete write that was never acknowledged"
         )
     return log.last_index
@@ -166,7 +166,7 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
     last = 0 if before is None else before.last_index or before.first_index - 1
     if last != manifest.index:
         findings.damages.append(f"the segments end at entry {last}, but the checkpoint is at entry {manifest.index}")
-    findings.facts.append(f"{LOG}: {len(manifest.segments)} sealed segments, last entry {last}")
+    findings.report.append(f"{LOG}: {len(manifest.segments)} sealed segments, last entry {last}")
 
 
 def _sealed_segments(reader: SegmentReader, manifest: Manifest, findings: Findings) -> Iterator[SealedSegment]:

@@ -280,8 +280,3 @@ class MembershipHistory:
     def at(self, index: LogIndex) -> Membership:
         """Return the configuration in effect at this entry, for a snapshot taken there."""
         return next(membership for at, membership in reversed(self._history) if at <= index or at == self._history[0][0])
-
-    def compact(self, index: LogIndex) -> None:
-        """Drop configurations superseded at or before ``index``. Entries up to that index are never truncated."""
-        while len(self._history) > 1 and self._history[1][0] <= index:
-            self._history.pop(0)

@@ -287,10 +287,6 @@ class NodeState:
         """Record the log time of an entry, so that later entries never get an earlier one."""
         self._last_time_ms = max(self._last_time_ms, log_time_ms)
 
-    def log_compacted(self, index: LogIndex) -> None:
-        """Drop the configurations superseded before ``index``, once a snapshot at that index is on disk."""
-        self._memberships.compact(index)
-
     # -- appends and truncation -----------------------------------------------------------------------------------
     def _appended(self, entries: Sequence[LogEntry]) -> None:
         """Adopt any configurations among newly appended entries. They take effect immediately."""

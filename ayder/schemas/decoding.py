@@ -16,7 +16,7 @@ from msgspec import Meta, Struct
 from ayder.formats.json_depth import MAX_JSON_DEPTH, TOO_DEEP, nests_too_deeply
 from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.records import NAME
-from ayder.schemas.errors import ALWAYS_READ_BYTES, MAY_BE_FRAMED, SchemaRefused, Undecodable, demand_few_parts
+from ayder.schemas.errors import ALWAYS_READ_BYTES, MAY_BE_FRAMED, SchemaRefused, Undecodable, check_json_complexity
 
 __all__ = ["MAX_VALUE_BYTES", "STRICT", "Codec", "Decode", "Encoding", "Framing", "JsonCodec", "ReadOptions"]
 
@@ -64,7 +64,7 @@ class JsonCodec:
         if len(value) > ALWAYS_READ_BYTES:
             if len(value) > MAX_VALUE_BYTES:
                 raise Undecodable(f"the value has {len(value)} bytes, but at most {MAX_VALUE_BYTES} can be decoded")
-            demand_few_parts(value)
+            check_json_complexity(value)
         if len(value) > MAX_JSON_DEPTH and nests_too_deeply(value):  # most values are shorter
             raise Undecodable(TOO_DEEP)
         try:

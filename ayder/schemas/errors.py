@@ -25,7 +25,7 @@ __all__ = [
     "SchemaRefused",
     "SpecRefused",
     "Undecodable",
-    "demand_few_parts",
+    "check_json_complexity",
     "describe_binary_error",
     "json_of",
 ]
@@ -40,7 +40,7 @@ _MAX_JSON_PARTS: Final = 50_000
 ALWAYS_READ_BYTES: Final = 64 << 10
 """JSON values up to this size are accepted without counting their parts."""
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
-"""All bytes except those that ``demand_few_parts`` counts."""
+"""All bytes except those that ``check_json_complexity`` counts."""
 _FRAME_BYTES: Final = 5
 """Size of the Confluent header. Schema ids are almost always below 2^24, so it starts with two zero bytes."""
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
@@ -80,7 +80,7 @@ def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool =
     return f'{reason}; it looks like JSON, which needs "encoding": "json"' if payload.lstrip()[:1] == b"{" else reason
 
 
-def demand_few_parts(value: bytes) -> None:
+def check_json_complexity(value: bytes) -> None:
     """Raise ``Undecodable`` for JSON with so many small values that decoding it would block the event loop.
 
     Commas, opening brackets and decimal points are counted. Those inside strings are ignored unless there are very many
@@ -103,7 +103,7 @@ def json_of(text: str | bytes) -> Any:
     The limits on depth and value count apply only to payloads, because stored schemas must remain readable.
     """
     if isinstance(text, bytes):
-        demand_few_parts(text)
+        check_json_complexity(text)
         if nests_too_deeply(text):
             raise Undecodable(TOO_DEEP)
     try:

@@ -7,7 +7,7 @@ from ayder.schemas.errors import (
     MAX_SCHEMA_BYTES,
     SchemaRefused,
     Undecodable,
-    demand_few_parts,
+    check_json_complexity,
     json_of,
 )
 
@@ -18,6 +18,6 @@ __all__ = [
     "MAX_SCHEMA_BYTES",
     "SchemaRefused",
     "Undecodable",
-    "demand_few_parts",
+    "check_json_complexity",
     "json_of",
 ]

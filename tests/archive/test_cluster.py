@@ -13,7 +13,7 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 from ayder.broker import erasure
 from ayder.config.loading import load_config
 from ayder.model.errors import CorruptLog
-from ayder.node.point_in_time import restore_moment
+from ayder.node.point_in_time import restore_from_archive
 from tests.archive.erasure.test_erasure import BODY, left_in
 from tests.archive.test_refusals import fill_table, rows_become
 from tests.broker.test_erasure import KEY, VALUE, fill
@@ -45,7 +45,7 @@ async def restored(
     settings = {"storage.data_dir": str(directory / name), "raft.node_id": name, "cluster.name": cluster}
     config = load_config(settings, {}, TOML)
     await trio.to_thread.run_sync(
-        lambda: restore_moment(
+        lambda: restore_from_archive(
             f"file://{source}",
             config,
             until_ms=until_ms,

@@ -15,7 +15,7 @@ from ayder.archive.bucket import Bucket, BucketError, MissingObject, bucket_of
 from ayder.archive.envelope import Envelope
 from ayder.broker import erasure
 from ayder.config.loading import load_config
-from ayder.node.point_in_time import restore_moment
+from ayder.node.point_in_time import restore_from_archive
 from tests.archive.erasure.test_erasure import BODY, filled
 from tests.archive.seaweed import BUCKET, PROGRAM, SETTINGS, running_seaweed
 from tests.archive.test_restore import archived
@@ -93,7 +93,7 @@ async def test_a_node_is_restored_from_a_bucket(service: str, tmp_path: Path) ->
     flags = {name.replace("__", "."): value for name, value in settings.items()}
     config = load_config({"storage.data_dir": str(tmp_path / "b"), **flags}, {}, "")
     found = await trio.to_thread.run_sync(
-        lambda: restore_moment(url, config, until_ms=None, new_cluster=False, incarnation=7, on_progress=lambda _size: None)
+        lambda: restore_from_archive(url, config, until_ms=None, new_cluster=False, incarnation=7, on_progress=lambda _size: None)
     )
     assert found.damages == []
     async with living(tmp_path / "b") as client:

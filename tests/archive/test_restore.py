@@ -17,7 +17,7 @@ from ayder.config.loading import load_config
 from ayder.formats.rfc3339 import parse_time
 from ayder.model.errors import CorruptLog
 from ayder.node import point_in_time as restore_module
-from ayder.node.point_in_time import restore_moment
+from ayder.node.point_in_time import restore_from_archive
 from ayder.node.verify import verify
 from ayder.storage.snapshots.restore import NotEmpty
 from tests.support.backups import everything, populate
@@ -43,7 +43,7 @@ async def archived(client: Client) -> None:
 def restored(source: Path, directory: Path, until_ms: int | None = None, *, new_cluster: bool = False, **settings: str) -> Path:
     config = load_config({"storage.data_dir": str(directory), **settings}, {}, "")
     read: list[int] = []
-    found = restore_moment(
+    found = restore_from_archive(
         f"file://{source}", config, until_ms=until_ms, new_cluster=new_cluster, incarnation=77, on_progress=read.append
     )
     assert found.damages == [] and sum(read) > 0

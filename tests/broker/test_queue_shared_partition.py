@@ -115,7 +115,7 @@ class Machine(RuleBasedStateMachine):
             self.ledger.finish(offset, 1)
             self.done.add(offset)
         else:
-            self.ledger.give_back(offset, self.now + 20)
+            self.ledger.release(offset, self.now + 20)
 
     @rule(ms=st.sampled_from([1, 10, 60]))
     def wait(self, ms: int) -> None:

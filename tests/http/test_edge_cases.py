@@ -48,9 +48,9 @@ async def test_an_etag_weakened_by_a_proxy_still_matches() -> None:
     [
         ("/broker/topics/t/produce?key=a+b%2Bc%zz", b"v", "key", "key: a % must be followed by two hexadecimal digits"),
         ("/broker/topics", b'{"name":"x","partitions":0}', "partitions", "partitions: must be an integer >= 1"),
-        ("/broker/topics", b'{"name":"x","nmae":1}', "nmae", "nmae: there is no such field; did you mean name?"),
-        ("/broker/topics", b'{"name":"x","colour":1}', "colour", "colour: there is no such field"),
-        ("/broker/commit", b'[{"ofset":1}]', "[0].ofset", "[0].ofset: there is no such field; did you mean offset?"),
+        ("/broker/topics", b'{"name":"x","nmae":1}', "nmae", "nmae: unknown field; did you mean name?"),
+        ("/broker/topics", b'{"name":"x","colour":1}', "colour", "colour: unknown field"),
+        ("/broker/commit", b'[{"ofset":1}]', "[0].ofset", "[0].ofset: unknown field; did you mean offset?"),
         ("/broker/topics", b'{"partitions":1}', "name", "name: is required"),
         ("/broker/topics", b"[]", "body", "body: must be an object, not an array"),
         (
@@ -59,7 +59,7 @@ async def test_an_etag_weakened_by_a_proxy_still_matches() -> None:
             "retention.ttl_ms",
             "retention.ttl_ms: must be an integer >= 0",
         ),
-        ("/broker/topics", b'{"name":"x","retention":{"ttl":1}}', "retention.ttl", "retention.ttl: there is no such field"),
+        ("/broker/topics", b'{"name":"x","retention":{"ttl":1}}', "retention.ttl", "retention.ttl: unknown field"),
         ("/broker/commit", b'[{"topic":"t"}]', "[0].group", "[0].group: is required"),
     ],
 )
@@ -80,7 +80,7 @@ async def test_a_missing_body_is_reported_as_empty(target: str) -> None:
     ("line", "said"),
     [
         (b'{"value":1}', "line 2: value: must be a string, not an integer"),
-        (b'{"valeu":"a"}', "line 2: valeu: there is no such field; did you mean value?"),
+        (b'{"valeu":"a"}', "line 2: valeu: unknown field; did you mean value?"),
         (b"nonsense", "line 2: JSON is malformed: invalid character (byte 4)"),
     ],
 )

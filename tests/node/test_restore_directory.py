@@ -27,7 +27,7 @@ def contents(directory):
 
 def recover(source, target, toml="", **settings):
     config = load_config({"storage.data_dir": str(target), **settings}, {}, toml)
-    return "\n".join(restore(str(source), config, new_cluster=True, incarnation=77).facts)
+    return "\n".join(restore(str(source), config, new_cluster=True, incarnation=77).report)
 
 
 def damage(path):

@@ -127,7 +127,6 @@ def test_configurations_roll_back_with_the_log() -> None:
     assert (history.current, history.at(4), history.at(5), history.at(8)) == (three, one, two, two)
     history.truncated(9)
     assert history.current == two
-    history.compact(7)
     assert history.at(7) == two and history.index == 5
     history.restored(20, three)
     assert (history.current, history.index) == (three, 20)

@@ -241,7 +241,6 @@ class Story:
         term = core.log.term_at(index)
         assert term is not None
         disk.checkpoint(Snapshot(SnapshotMeta(index, term, core.membership_at(index), 0), b""), 0)
-        core.log_compacted(index)
         core.log.cache_bytes = 0
         core.log._shrink()
 

@@ -1,6 +1,7 @@
-"""Import paths and logger names from release 0.1.0 keep working.
+"""Import paths and logger names from releases 0.1.0 and 0.2.0 keep working.
 
-``released_names.txt`` lists every public name of that release except those in ``ayder.spark``, which needs PySpark.
+``released_names.txt`` lists the exported names of both releases, except for internals that have been removed and for
+``ayder.spark``, which needs PySpark.
 """
 
 from __future__ import annotations

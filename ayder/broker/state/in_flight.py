@@ -335,7 +335,7 @@ class InFlightRecords:
         if self.watcher is not None:
             self.watcher.waits(first, count, until_ms)
 
-    def give_back(self, offset: int, until_ms: int) -> None:
+    def release(self, offset: int, until_ms: int) -> None:
         """Release a nacked record and delay its redelivery until ``until_ms``."""
         for number, at, _ in self.pieces(offset, 1):
             chunk = self._own(number)

@@ -401,7 +401,7 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
             delay_ms = op.ms
             if delay_ms == BACKOFF_MS:
                 delay_ms = backoff[min(attempt, len(backoff)) - 1] if backoff else 0
-            records.give_back(offset, now_ms + delay_ms)
+            records.release(offset, now_ms + delay_ms)
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)
     else:

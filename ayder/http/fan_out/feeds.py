@@ -24,7 +24,7 @@ from ayder.http.fan_out.pacing import HEARTBEAT_S, POLL_S, Pacer
 from ayder.http.messages import ChunkSender, Response
 from ayder.model.errors import AyderError
 
-__all__ = ["Feed", "OffloadingSender", "Portion", "event", "event_stream"]
+__all__ = ["Feed", "FeedChunk", "OffloadingSender", "event", "event_stream"]
 
 _RETRY: Final = b"retry: 1000\n\n"
 _HEADERS: Final = ((b"cache-control", b"no-store"), (b"x-accel-buffering", b"no"))
@@ -33,7 +33,7 @@ S = TypeVar("S")
 """The position of a subscriber."""
 
 
-class Portion(NamedTuple, Generic[S]):
+class FeedChunk(NamedTuple, Generic[S]):
     """The next bytes to send (possibly none), the position after them, and the number of records or changes in them."""
 
     data: bytes
@@ -66,7 +66,7 @@ class Feed(ABC, Generic[S]):
         """The reason to end the stream now; empty if there is none."""
 
     @abstractmethod
-    async def read(self) -> Portion[S] | None:
+    async def read(self) -> FeedChunk[S] | None:
         """Return the next portion, or ``None`` if there is nothing to read until the next wake-up.
 
         A portion without data only advances the position; this method yields to the event loop before it returns one. Raises
@@ -82,23 +82,23 @@ class Feed(ABC, Generic[S]):
         """Return the heartbeat that an idle stream sends at ``position``."""
 
     @abstractmethod
-    def count(self, portion: Portion[S], streams: int) -> None:
+    def count(self, chunk: FeedChunk[S], streams: int) -> None:
         """Update the metrics for a portion that is sent to ``streams`` streams."""
 
-    async def next(self) -> Portion[S] | None:
+    async def next(self) -> FeedChunk[S] | None:
         """Return the result of ``read``, or a heartbeat if there is no data and one is due. Raises ``AyderError``."""
-        portion = await self.read()
-        if (portion is None or not portion.data) and trio.current_time() - self.sent_at >= HEARTBEAT_S - POLL_S:
-            reached = self.position if portion is None else portion.reached
-            return Portion(self.heartbeat(reached), reached)
-        return portion
+        chunk = await self.read()
+        if (chunk is None or not chunk.data) and trio.current_time() - self.sent_at >= HEARTBEAT_S - POLL_S:
+            reached = self.position if chunk is None else chunk.reached
+            return FeedChunk(self.heartbeat(reached), reached)
+        return chunk
 
-    def take(self, portion: Portion[S], streams: int = 1) -> bytes:
+    def take(self, chunk: FeedChunk[S], streams: int = 1) -> bytes:
         """Advance past a portion that is about to be sent to ``streams`` streams, and return its bytes (possibly empty)."""
-        self.position = portion.reached
-        if portion.items:
-            self.count(portion, streams)
-        return portion.data
+        self.position = chunk.reached
+        if chunk.items:
+            self.count(chunk, streams)
+        return chunk.data
 
 
 @runtime_checkable
@@ -118,9 +118,9 @@ class OffloadingSender(Protocol):
         ...
 
 
-def event(kind: str, facts: Mapping[str, object]) -> bytes:
+def event(kind: str, details: Mapping[str, object]) -> bytes:
     """Encode a control event, that is, an event other than a record or a KV change."""
-    return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(facts))
+    return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(details))
 
 
 def event_stream(feed: Feed[Any], slot: StreamSlot) -> Response:
@@ -143,9 +143,9 @@ class _Subscriber:
         try:
             await self._send(send, _RETRY)
             while not (reason := feed.end_reason):
-                portion = await feed.next()
-                if portion is not None:
-                    if data := feed.take(portion):
+                chunk = await feed.next()
+                if chunk is not None:
+                    if data := feed.take(chunk):
                         await self._send(send, data)
                 elif offload is None or not await offload(feed):
                     await feed.wait()

@@ -46,7 +46,7 @@ class Skip(NamedTuple, Generic[S]):
 
     reached: S
     event_id: bytes
-    facts: dict[str, int]
+    details: dict[str, int]
 
 
 class Unencoded(NamedTuple, Generic[S]):

@@ -34,10 +34,10 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
         for number, partition in enumerate(self._cursors.partitions):
             start = partition.log_start_offset
             if offsets[number] < start:
-                facts = {"partition": number, "from": offsets[number], "log_start_offset": start}
+                details = {"partition": number, "from": offsets[number], "log_start_offset": start}
                 offsets[number] = start
                 reached = TopicPosition(tuple(offsets), position.turn)
-                return Skip(reached, self._cursors.cursor(reached), facts)
+                return Skip(reached, self._cursors.cursor(reached), details)
         return None
 
     def from_memory(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition] | None:

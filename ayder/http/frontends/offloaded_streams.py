@@ -166,12 +166,12 @@ class _SubscriberGroup:
         with self._scope:
             try:
                 while not feed.end_reason:
-                    portion = await feed.next()
-                    if portion is None:
+                    feed_chunk = await feed.next()
+                    if feed_chunk is None:
                         await feed.wait()
-                    elif len(portion.data) > _MAX_PIECE_BYTES:
+                    elif len(feed_chunk.data) > _MAX_PIECE_BYTES:
                         break
-                    elif data := feed.take(portion, len(self.streams)):
+                    elif data := feed.take(feed_chunk, len(self.streams)):
                         await self._write(chunk(data))
                         feed.sent_at = trio.current_time()
             except AyderError:

@@ -250,7 +250,7 @@ def refused_field(message: str, kind: Any = None) -> AyderError:
     path = f"{path}.{field[2]}" if path else field[2]
     if field[1] == "contains unknown":
         meant = next((name for name in known if is_typo(field[2].encode(), name.encode())), None)
-        return invalid(path, "there is no such field" + (f"; did you mean {meant}?" if meant else ""))
+        return invalid(path, "unknown field" + (f"; did you mean {meant}?" if meant else ""))
     return AyderError(ErrorCode.MISSING_FIELDS, f"{path}: is required", parameter=path)
 
 

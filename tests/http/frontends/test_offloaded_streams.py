@@ -14,7 +14,7 @@ import trio.testing
 from ayder.http.auth import TokenValidity
 from ayder.http.connection import streamed_body
 from ayder.http.connection.streamed_body import StreamedBody
-from ayder.http.fan_out.feeds import Feed, Portion, event_stream
+from ayder.http.fan_out.feeds import Feed, FeedChunk, event_stream
 from ayder.http.fan_out.limiter import StreamLimiter
 from ayder.http.fan_out.pacing import Pacer
 from ayder.http.frontends import offloaded_streams, wire
@@ -60,12 +60,12 @@ class Numbers(Feed[int]):
     def end_reason(self) -> str:
         return "over" if self._log.is_over else ""
 
-    async def read(self) -> Portion[int] | None:
+    async def read(self) -> FeedChunk[int] | None:
         if self.position % 5 == 0:
             await trio.sleep(0.001)  # simulates a disk read
         reached = min(self.position + 7, self.pacer.frontier)
         data = b"".join([b"%d\n" % number for number in range(self.position, reached)])
-        return Portion(data, reached, reached - self.position) if data else None
+        return FeedChunk(data, reached, reached - self.position) if data else None
 
     async def wait(self) -> None:
         await self.pacer.wait()
@@ -73,7 +73,7 @@ class Numbers(Feed[int]):
     def heartbeat(self, position: int) -> bytes:
         return b"still there\n"
 
-    def count(self, portion: Portion[int], streams: int) -> None:
+    def count(self, portion: FeedChunk[int], streams: int) -> None:
         self._log.hub.counted = getattr(self._log.hub, "counted", 0) + portion.items * streams  # type: ignore[attr-defined]
 
 

@@ -309,10 +309,10 @@ async def test_each_operation_needs_the_scope_of_its_standalone_endpoint() -> No
         ({"operations": [produce(topic="none")]}, 404, "operation 0: there is no topic"),
         ({"operations": [produce(partition=99)]}, 404, "operation 0: topic 't' has partitions"),
         ({"operations": [produce(topic="rocket")]}, 400, "operation 0: a rocket topic"),
-        ({"operations": [commit(9)]}, 409, "operation 0: offset 9 is not below the end"),
+        ({"operations": [commit(9)]}, 409, "operation 0: offset 9 is at or beyond the end"),
         ({"operations": [commit(0, next_offset=1)]}, 400, "operation 0: next_offset: cannot be combined"),
         ({"operations": [put(cas=-1)]}, 400, "operations[0].put.cas"),
-        ({"operations": [put(expected_offset=1)]}, 400, "expected_offset: there is no such field"),
+        ({"operations": [put(expected_offset=1)]}, 400, "expected_offset: unknown field"),
         ({"operations": [put()], "idempotency_key": "undefined"}, 400, "looks like an unset variable"),
     ],
 )

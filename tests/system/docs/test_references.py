@@ -66,7 +66,7 @@ def test_referenced_modules_and_functions_exist(page: pathlib.Path) -> None:
 
 
 def test_the_package_table_follows_the_layers_contract() -> None:
-    table = text_of("internals/architecture.md").partition("\n## Rooms\n")[2].partition("\n## ")[0]
+    table = text_of("internals/architecture.md").partition("\n## Packages\n")[2].partition("\n## ")[0]
     shown = re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)
     tool: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"]["importlinter"]
     (contract,) = [one for one in tool["contracts"] if one["name"] == "Layers"]

@@ -75,7 +75,6 @@ class Applying:
         data = self._capture()
         node.world.oracle.captured(node, meta.index, data)
         node.disk.checkpoint(Snapshot(meta, data), node.world.knobs.keep_behind)
-        core.log_compacted(meta.index)
 
     def _capture(self) -> bytes:
         """State, and keys where there are any. Keys that are not what was written end the node."""

@@ -100,7 +100,7 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
     reader = type(source).read(source, *where, **about)  # Called through the class, `read` returns the page reader.
-    while (page := client.world.run(reader.next_page())) is not None:
+    while (page := client.backend.run(reader.next_page())) is not None:
         if page:
             yield page
 

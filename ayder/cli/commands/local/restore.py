@@ -46,7 +46,7 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
     """
     incarnation = time.time_ns() // 1000
     if "://" in options.source:
-        return _restore_moment(options, config, incarnation)
+        return _restore_archive(options, config, incarnation)
     if options.until is not None:
         raise ConfigError(
             ["flag --until applies only to an archive (s3://… or file:///…); a backup holds a single point in time"]
@@ -55,16 +55,16 @@ def restore(options: argparse.Namespace, config: Config) -> list[str]:
         raise ConfigError(["flags --history and --allow-unencrypted apply only to an archive (s3://… or file:///…)"])
     from ayder.node import restore as backups  # noqa: PLC0415  (slow, and only needed here)
 
-    return backups.restore(options.source, config, new_cluster=options.new_cluster, incarnation=incarnation).facts
+    return backups.restore(options.source, config, new_cluster=options.new_cluster, incarnation=incarnation).report
 
 
-def _restore_moment(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
+def _restore_archive(options: argparse.Namespace, config: Config, incarnation: int) -> list[str]:
     from ayder.node import point_in_time  # noqa: PLC0415  (slow, and only needed here)
 
     until_ms = None if options.until is None else _time(options.until)
     progress = Progress("pieces", quiet=False)
     try:
-        found = point_in_time.restore_moment(
+        found = point_in_time.restore_from_archive(
             options.source,
             config,
             until_ms=until_ms,
@@ -76,7 +76,7 @@ def _restore_moment(options: argparse.Namespace, config: Config, incarnation: in
         )
     finally:
         progress.clear()
-    return found.facts
+    return found.report
 
 
 def _time(text: str) -> int:

@@ -232,13 +232,13 @@ def _check_config(options: argparse.Namespace) -> int:
 def _restore(options: argparse.Namespace) -> int:
     config = _configured(options)
     try:
-        facts = restoring.restore(options, config)
+        lines = restoring.restore(options, config)
     except ConfigError:
         raise
     except Exception as exc:
         _print_causes([exc], config)
         return EXIT_FAILED
-    print("\n".join((*facts, f"restored into {config.storage.data_dir}")), flush=True)
+    print("\n".join((*lines, f"restored into {config.storage.data_dir}")), flush=True)
     return 0
 
 
@@ -250,7 +250,7 @@ def _verify(options: argparse.Namespace) -> int:
     except Exception as exc:
         _print_causes([exc], None)
         return EXIT_FAILED
-    print("\n".join(found.facts), flush=True)
+    print("\n".join(found.report), flush=True)
     for damage in found.damages:
         print(f"ayder: {damage}", file=sys.stderr)
     if found.damages:

@@ -15,7 +15,7 @@ from typing import Any, Final, Generic
 import trio
 
 from ayder.http.context import Context
-from ayder.http.fan_out.feeds import Feed, Portion, event, event_stream
+from ayder.http.fan_out.feeds import Feed, FeedChunk, event, event_stream
 from ayder.http.fan_out.records import Hub, S
 from ayder.http.messages import Request, Response
 from ayder.http.parsing.params import invalid
@@ -72,16 +72,16 @@ class _Records(Feed[S], Generic[S]):
     def end_reason(self) -> str:
         return self._hub.end_reason
 
-    async def read(self) -> Portion[S] | None:
+    async def read(self) -> FeedChunk[S] | None:
         hub, position = self._hub, self.position
         if (skip := hub.skip(position)) is not None:
-            return Portion(b"id: %b\n" % skip.event_id + event("skipped", skip.facts), skip.reached)
+            return FeedChunk(b"id: %b\n" % skip.event_id + event("skipped", skip.details), skip.reached)
         if not hub.has_more(position):
             return None
         piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
         if not piece.count:
             await trio.lowlevel.checkpoint()  # the next ``skip`` reports the records that retention has just deleted
-        return Portion(piece.data, piece.reached, piece.count)
+        return FeedChunk(piece.data, piece.reached, piece.count)
 
     async def wait(self) -> None:
         await self._hub.wait()
@@ -89,5 +89,5 @@ class _Records(Feed[S], Generic[S]):
     def heartbeat(self, position: S) -> bytes:
         return b": heartbeat\n\n"
 
-    def count(self, portion: Portion[S], streams: int) -> None:
-        self._context.metrics.records_out(topic_of(self._hub.uid), portion.items * streams, len(portion.data) * streams)
+    def count(self, chunk: FeedChunk[S], streams: int) -> None:
+        self._context.metrics.records_out(topic_of(self._hub.uid), chunk.items * streams, len(chunk.data) * streams)

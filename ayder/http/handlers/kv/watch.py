@@ -19,7 +19,7 @@ import attrs
 import trio
 
 from ayder.http.context import Context
-from ayder.http.fan_out.feeds import Feed, Portion, event_stream
+from ayder.http.fan_out.feeds import Feed, FeedChunk, event_stream
 from ayder.http.fan_out.keys import Hub, change_json
 from ayder.http.messages import Request, Response, Work
 from ayder.http.parsing.params import Query, invalid, wants_stream
@@ -141,13 +141,13 @@ class _Changes(Feed[int]):
         """The reason to end the stream, or an empty string. A leader change does not end a watch."""
         return "shutting_down" if self._context.broker.shutting_down else ""
 
-    async def read(self) -> Portion[int] | None:
+    async def read(self) -> FeedChunk[int] | None:
         if self.position >= self.pacer.frontier:
             return None
         piece = self._context.watchers.batch(self.pacer, self.position)
         if not piece.count:
             await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
-        return Portion(piece.data, piece.reached, piece.count)
+        return FeedChunk(piece.data, piece.reached, piece.count)
 
     async def wait(self) -> None:
         await self.pacer.wait()
@@ -157,5 +157,5 @@ class _Changes(Feed[int]):
         """Return a heartbeat with an event id, so that a resumed stream starts here instead of at the last change."""
         return b": heartbeat\nid: %d\n\n" % position
 
-    def count(self, portion: Portion[int], streams: int) -> None:
-        self._context.watchers.changes_sent += portion.items * streams
+    def count(self, chunk: FeedChunk[int], streams: int) -> None:
+        self._context.watchers.changes_sent += chunk.items * streams

@@ -24,7 +24,7 @@ from ayder.http.parsing.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets, QueueSettings
 from ayder.model.records import check_name
-from ayder.schemas.errors import Undecodable, demand_few_parts
+from ayder.schemas.errors import Undecodable, check_json_complexity
 from ayder.streams.expressions import predicate
 from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_mistakes, refuse
 
@@ -169,7 +169,7 @@ def _letter_filter(conditions: list[Condition]) -> Callable[[LeasedRecord], bool
 def _as_object(letter: LeasedRecord) -> dict[str, Any]:
     """Return the object against which a redrive filter is evaluated for a dead letter."""
     try:
-        demand_few_parts(letter.value)
+        check_json_complexity(letter.value)
         value = msgspec.json.decode(letter.value)
     except (Undecodable, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         value = letter.value.decode("utf-8", "replace")
@@ -192,8 +192,8 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
     async def run() -> Response:
         purged, commits = 0, []
         for number, partition in enumerate(topic.partitions):
-            ledger = queue.in_flight[partition.uid]
-            purged += partition.next_offset - ledger.frontier + ledger.size
+            in_flight = queue.in_flight[partition.uid]
+            purged += partition.next_offset - in_flight.frontier + in_flight.size
             if partition.next_offset > 0:
                 commits.append(CommitOffset(topic.topic_id, number, group, partition.next_offset - 1, True))
         if commits:
