@@ -153,7 +153,8 @@ class Commit:
         end = view.end(uid) + view.own.get(uid, 0)
         if command.offset >= end:
             raise AyderError(
-                ErrorCode.OFFSET_BEYOND_END, f"offset {command.offset} is at or beyond the end of the partition; nothing happened",
+                ErrorCode.OFFSET_BEYOND_END,
+                f"offset {command.offset} is at or beyond the end of the partition; nothing happened",
                 offset=command.offset, high_watermark=end,
             )  # fmt: skip
         current = view.state.groups.get(command.group, uid)
