@@ -1,7 +1,7 @@
-"""The long run: every edge of every case, then random combinations of limits until the time is over.
+"""The long limits test, which probes every boundary of every case and then random combinations until time is up.
 
 python -m tests.system.limits --minutes 10 --seed 7
-python -m tests.system.limits --minutes 0 --only csv    # the edges of the cases with this in their name
+python -m tests.system.limits --minutes 0 --only csv    # boundaries of the cases with "csv" in their name
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The client that cases use to prepare their requests, and that sends them."""
+"""The HTTP client that cases use to set up and send their requests."""
 
 from __future__ import annotations
 
@@ -43,7 +43,10 @@ class Api:
         self._connection.close()
 
     def send(self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] | None = None) -> Reply:
-        """Follows redirects and retries after 503, which means that nothing happened. Raises ``OSError``, ``HTTPException``."""
+        """Send a request, following redirects and retrying after 503. May raise ``OSError`` or ``HTTPException``.
+
+        Retrying is safe because 503 means that the request had no effect.
+        """
         deadline = time.monotonic() + TIMEOUT_S
         while True:
             reply = self._send_once(method, target, body, headers or {})
@@ -59,13 +62,13 @@ class Api:
         connection.putrequest(method, target, skip_host=True, skip_accept_encoding=True)
         for name, value in all_headers(body, headers).items():
             connection.putheader(name, value)
-        with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the node may refuse a body before it has all of it
+        with contextlib.suppress(BrokenPipeError, ConnectionResetError):  # the node may reject a body before it is fully sent
             connection.endheaders(body)
         response = connection.getresponse()
         return Reply(response.status, {name.lower(): value for name, value in response.getheaders()}, response.read())
 
     def ok(self, method: str, target: str, body: Any = b"", headers: Mapping[str, str] | None = None) -> Any:
-        """The JSON response to a request that must succeed."""
+        """Send a request that must succeed, and return its JSON response."""
         reply = self.send(method, target, body if isinstance(body, bytes) else compact(body), headers)
         assert reply.status == 200, f"{method} {target[:200]}: {reply.status} {reply.body[:300]!r}"
         return reply.json
@@ -74,22 +77,22 @@ class Api:
         return self.ok("GET", target)
 
     def visible_state(self, more: Iterable[str]) -> dict[str, Any]:
-        """What clients can see of the cluster, without the fields that change by themselves."""
+        """Return the state that clients can see, without the fields that change in the background."""
         return {target: _without_volatile(self.send("GET", target).json) for target in (*_LISTINGS, *more)}
 
     # -- fixtures ---------------------------------------------------------------------------------------------------
     def name(self, length: int = 8) -> str:
-        """A name that was not used before, if the length has room for that."""
+        """Return a name of the given length, which is unique unless the length is too short."""
         return f"{next(self._numbers):x}".ljust(length, "_")[:length] if length > 0 else ""
 
     def topic(self, partitions: int = 1, *, name_length: int = 8, **fields: Any) -> str:
-        """A new topic."""
+        """Create a topic and return its name."""
         name = self.name(name_length)
         self.ok("POST", "/broker/topics", {"name": name, "partitions": partitions, **fields})
         return name
 
     def shared_topic(self, partitions: int = 1, *, records: int = 0, storage: str = "sealed") -> str:
-        """A topic that the probes of one case share, with at least ``records`` records in each partition."""
+        """Return a topic that the probes of one case share, with at least ``records`` records in each partition."""
         key = partitions, records, storage
         if key not in self._shared:
             self._shared[key] = self.topic(partitions, storage=storage)
@@ -117,7 +120,7 @@ class Api:
             self.ok("DELETE", f"/streams/{one['stream']}")
 
     def clean_up(self) -> None:
-        """Delete what a case has left, so that listings stay short and a long run does not fill the disk."""
+        """Delete the resources that a case created, so that listings stay short and a long run does not fill the disk."""
         self._shared.clear()
         self.delete_streams()
         for one in self.get("/broker/topics?limit=1000")["topics"]:
@@ -127,7 +130,7 @@ class Api:
 
 
 def all_headers(body: bytes, headers: Mapping[str, str]) -> dict[str, str]:
-    """Exactly the headers that are sent."""
+    """Return the complete set of headers that is sent with a request."""
     return {"Host": "localhost", "Authorization": "Bearer dev", "Content-Length": str(len(body)), **headers}
 
 

@@ -14,7 +14,7 @@ GROUP = Range(NAME, 8)
 
 
 def long_enough(limit):
-    """Retention must not remove records while a later probe compares states."""
+    """Raise a positive retention limit so high that it cannot remove records while a later probe compares states."""
     return max(limit, 1 << 40) if limit > 0 else limit
 
 
@@ -29,7 +29,7 @@ def create_topic(api, name, partitions, ttl_ms, max_bytes, storage):
 @case("POST /broker/topics", "POST /broker/topics/{topic}/produce", "PUT /broker/queue/{topic}/{group}", "PUT /streams/{name}",
       heavy=True, topics=Range(MAX_TOPICS, MAX_TOPICS))  # fmt: skip
 def last_topic(api, topics):
-    """Every endpoint that creates topics, when its topic would be number ``topics``."""
+    """Probe the topic count limit on each endpoint that creates topics. The new topic would be number ``topics``."""
     source, name = api.shared_topic(), api.name()
     others = [one["topic"] for one in api.get("/broker/topics?limit=1000")["topics"] if one["topic"] != source]
     api.delete_streams()
@@ -78,7 +78,7 @@ def commit(api, group, partition, offset):
 
 @case("POST /broker/commit", form=OneOf("one cursor", "cursors", "offsets"), group=OneOf(8, NAME))
 def commit_many_partitions(api, form, group):
-    """As many commits as fit into the body."""
+    """Send as many commits as fit in the body."""
     topic = api.shared_topic(1024, records=1)
     cursor = api.get(f"/broker/topics/{topic}/records?limit=10000")["next_cursor"]
     position = {"partition": 1023, "offset": 0} if form == "offsets" else {"cursor": cursor}
@@ -147,7 +147,7 @@ def without_parameters(api):
 
 @case("POST /ha/transfer", known=OneOf(True, False))
 def transfer_leadership(api, known):
-    """To the present leader, because the other probes rely on rocket topics keeping their records."""
+    """Transfer to the current leader, because the other probes rely on rocket topics keeping their records."""
     return Request("/ha/transfer", {"node_id": api.leader if known else "n" * 60_000}, beyond=not known)
 
 

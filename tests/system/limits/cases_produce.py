@@ -24,7 +24,7 @@ def idempotency(api, length):
 
 
 def appends(api, topic, count):
-    """A check that the topic has grown by ``count`` records."""
+    """Return a check that the topic has grown by ``count`` records."""
     before = api.records_in(topic)
 
     def verify(_response):
@@ -94,7 +94,7 @@ def typed_record(key, headers, **fields):
 @case(BATCH, body_limit=PRODUCE_BODY, key=KEY, headers=HEADERS, timestamp=Range((1 << 53) - 1, 1, minimum=0),
       partition=Range(1023, 0), storage=STORAGE)  # fmt: skip
 def typed_record_fields(api, key, headers, timestamp, partition, storage):
-    """The record at the limits comes last, so a refusal must also drop the valid one before it."""
+    """Put the record at the limits last, so that a rejection must also drop the valid record before it."""
     last = typed_record(key, headers, timestamp_ms=timestamp, partition=partition)
     target = f"/broker/topics/{api.shared_topic(1024, storage=storage)}/produce-ndjson"
     return Request(target, b'{"value":"first"}\n' + compact(last), TYPED, verify=stores(2))
@@ -103,7 +103,7 @@ def typed_record_fields(api, key, headers, timestamp, partition, storage):
 @case(BATCH, body_limit=PRODUCE_BODY, heavy=True, records=Range(RECORDS, 1000), key=KEY, headers=HEADERS,
       partitions=OneOf(1, 1024), storage=STORAGE, idempotency_key=IDEMPOTENCY_KEY)  # fmt: skip
 def many_typed_records(api, records, key, headers, partitions, storage, idempotency_key):
-    """As many of the records as fit into the body."""
+    """Send as many of the records as fit in the body."""
     count = min(records, PRODUCE_BODY // (len(compact(typed_record(key, headers, partition=1023))) + 1))
     body = b"\n".join(compact(typed_record(key, headers, partition=at % partitions)) for at in range(count))
     target = f"/broker/topics/{api.shared_topic(partitions, storage=storage)}/produce-ndjson"
@@ -120,7 +120,7 @@ def typed_record_with_a_long_header(api, headers, header_name, header_value):
 
 @case(BATCH, TRANSACTION, body_limit=PRODUCE_BODY, levels=Range(900, 5))
 def nested_json(api, levels):
-    """The levels of the request around the value count too."""
+    """The depth limit includes the levels of the request that enclose the value."""
     topic = api.shared_topic()
     if api.route == BATCH:
         body = b'{"json":%b}' % (b"[" * (levels - 1) + b"]" * (levels - 1))
@@ -144,7 +144,7 @@ def csv_rows(api, rows):
 
 @case(BATCH, body_limit=PRODUCE_BODY, stored=OneOf(7 * MIB, 17 * MIB, 2048 * MIB))
 def csv_with_long_column_names(api, stored):
-    """Every record repeats the names, so a small body becomes ``stored`` bytes."""
+    """Every record repeats the column names, so a small body expands to ``stored`` bytes."""
     return csv_request(api, 2000, 16, stored // 32_000, "")
 
 
@@ -217,6 +217,6 @@ def transaction_of_cursors(api, cursors, group, idempotency_key):
 
 @case(TRANSACTION, body_limit=PRODUCE_BODY, expected=Range(INT64, 1, minimum=0))
 def transaction_with_a_large_version(api, expected):
-    """The condition fails for every version but 0, and that is a refusal too."""
+    """The condition fails for every version except 0, which also counts as a rejection."""
     body = {"operations": [{"put": {"namespace": "n", "key": api.name(), "value": "", "cas": expected}}]}
     return Request("/broker/transaction", body, beyond=expected != 0, watch=("/kv/n",))

@@ -28,7 +28,7 @@ def receive(api, queue, count):
 
 
 def leased(api, count, partitions=1):
-    """A new queue, and the receipts of ``count`` of its records."""
+    """Create a queue, and return it with the receipts of ``count`` leased records."""
     queue = new_queue(api, api.shared_topic(partitions, records=1 + (RECEIPTS if count > 9 else 9) // partitions))
     return queue, receive(api, queue, count)
 
@@ -112,11 +112,11 @@ SHAPES = {
     "many": (RECEIPTS, 1, 1, 0),
     "many with long keys": (RECEIPTS, 1, 4 * KIB, 8),
 }
-"""Records, and the value size, key size and header count of each."""
+"""The record count, value size, key size and header count of each shape."""
 
 
 def last_attempts(api, shape):
-    """A queue whose records are all on their last attempt: the queue, its topic, its dead-letter topic, the receipts."""
+    """Create a queue with all records on their last attempt. Return (queue, topic, dead-letter topic, receipts)."""
     count, size, key, headers = SHAPES[shape]
     topic, dead = api.topic(name_length=NAME), api.name()
     api.fill(topic, [typed_record(key, headers, value="v" * size)] * count)

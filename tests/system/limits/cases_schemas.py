@@ -10,7 +10,7 @@ STRING = {"type": "avro", "schema": '"string"'}
 
 
 def registration(api, kind, text, name=8, **fields):
-    """After a registration, the schema must be usable by a topic and by a query."""
+    """Build a registration request, with a check that a topic and a query can then use the schema."""
     schema = api.name(name)
 
     def use(_response):
@@ -56,7 +56,7 @@ def nested_protobuf(api, levels):
 
 @case(REGISTER[0], body_limit=KV_BODY, levels=Range(1000, 65))
 def protobuf_references(api, levels):
-    """References have no limit of their own, but each level takes a message and a field of the 2,000 parts."""
+    """References have no depth limit, but each level uses two of the 2,000 allowed parts: a message and a field."""
     return registration(api, "proto", proto_chain(levels), message="M0")
 
 
@@ -94,7 +94,7 @@ def checked_value(api, size):
 
 @case("POST /broker/topics/{topic}/produce", body_limit=PRODUCE_BODY, messages=Range(100, 0), encoding=OneOf("json", "binary"))
 def nested_protobuf_value(api, messages, encoding):
-    """``messages`` within the outermost one."""
+    """Nest ``messages`` messages inside the outermost one."""
     api.ok("PUT", "/schemas/chain", {"type": "proto", "schema": proto_chain(200), "message": "M0"})
     value = b'{"n":' * messages + b"{}" + b"}" * messages if encoding == "json" else nested_message(messages)
     return Request(f"/broker/topics/{api.topic(schema={'name': 'chain', 'encoding': encoding})}/produce", value)

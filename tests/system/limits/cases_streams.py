@@ -48,9 +48,10 @@ def join(api, keys, fields, rows, size_ms):
 
 
 def drains(api, name, rows, *, may_fail=False, steps=1):
-    """A check that the query writes ``rows`` rows. ``may_fail``: it may stop instead, as it does when its state is too large.
+    """Return a check that a continuous query writes ``rows`` rows.
 
-    ``steps``: how often it may write them. Groups without a window are written by every step that changes them.
+    With ``may_fail``, the query may fail instead, as it does when its state is too large. It may write the rows up to
+    ``steps`` times, because a group without a window is written by every step that changes it.
     """
 
     def finished():
@@ -89,7 +90,7 @@ def many_streams(api, streams):
 
 @case(STREAM, heavy=True, shape=OneOf("copy", "table", "fields", "join", "windows", "elements"), size=OneOf(KIB, 200 * KIB, MIB))
 def stream_with_large_output(api, shape, size):
-    """Five records of ``size`` bytes, of which most shapes make many rows."""
+    """Process five records of ``size`` bytes, which most query shapes expand to many rows."""
     topic, name, count = api.topic(), api.name(), 5
     text = "v" * (size - 300)
     api.fill(
@@ -116,7 +117,7 @@ def stream_with_large_output(api, shape, size):
 
 @case("POST /broker/query", STREAM, heavy=True, elements=OneOf(700, 10), measures=OneOf(1, 8))
 def one_value_in_many_groups(api, elements, measures):
-    """A single record of 100 KiB, of which ``last`` keeps a copy for each element and measure."""
+    """Aggregate one 100 KiB record, of which ``last`` keeps a copy for each element and measure."""
     topic, name = api.topic(), api.name()
     api.fill(topic, [{"json": {"list": list(range(elements)), "v": "v" * 100 * KIB}}])
     last = [{"op": "last", "field": "v", "as": f"m{at}"} for at in range(measures)]

@@ -34,13 +34,13 @@ class Expect(enum.Enum):
 
 @attrs.frozen
 class Range:
-    """An integer parameter. ``minimum=None``: there is no lower limit to probe."""
+    """An integer parameter and its documented range. ``minimum`` is ``None`` if there is no lower limit to probe."""
 
     maximum: int
     usual: int = 1
     minimum: int | None = None
     clamped: bool = False
-    """A value outside the range is documented to count as the nearest one inside it."""
+    """Whether the manual says that values outside the range are clamped instead of rejected."""
 
     def edges(self, *, thorough: bool) -> list[int]:
         upper = [self.maximum - 1, self.maximum, self.maximum + 1]
@@ -56,7 +56,7 @@ class Range:
 
 
 class OneOf:
-    """A parameter whose values are all valid. The first is the usual one."""
+    """A parameter whose values are all valid. The first value is the default."""
 
     def __init__(self, *values: Any) -> None:
         self.values, self.usual = values, values[0]
@@ -73,30 +73,30 @@ class OneOf:
 
 @attrs.frozen
 class Request:
-    """What a case builds. A body that is not ``bytes`` is sent as JSON."""
+    """The request that a case builds. A body that is not ``bytes`` is sent as JSON."""
 
     target: str
     body: Any = b""
     headers: Mapping[str, str] = attrs.field(factory=dict)
     beyond: bool = False
-    """The parameters together exceed a limit, although each is within its range."""
+    """Whether the parameters together exceed a limit, although each is within its range."""
     expands: bool = False
-    """The stored form may be larger than a log entry can be, in which case the manual promises 413."""
+    """Whether the stored form may exceed the maximum log entry size, in which case the manual promises 413."""
     watch: tuple[str, ...] = ()
     """Further GET targets whose responses must not change if the request is refused."""
     verify: Callable[[Any], None] | None = None
-    """Checks the effect of an accepted request. Gets the JSON response."""
+    """A function that receives the JSON response to an accepted request and checks the request's effect."""
 
 
 @attrs.frozen
 class Case:
     route: str
-    """Method and template, as in the route table."""
+    """The HTTP method and path template, as in the route table."""
     build: Callable[..., Request]
     parameters: Mapping[str, Range | OneOf]
     body_limit: int
     heavy: bool
-    """Too expensive for ``make test``."""
+    """Whether the case is too expensive for ``make test``."""
 
     @property
     def name(self) -> str:
@@ -121,7 +121,7 @@ class Probe:
     case: Case
     values: Mapping[str, Any]
     pad_to: int = 0
-    """A JSON body is padded with spaces to this size."""
+    """Size, in bytes, to which a JSON body is padded with spaces."""
     coding: str = ""
 
     def __str__(self) -> str:
@@ -129,7 +129,7 @@ class Probe:
         return f"{self.case.route} {self.case.name}({', '.join(f'{k}={v!r}' for k, v in shown.items() if v is not None)})"
 
     def encode(self, request: Request) -> tuple[bytes, dict[str, str], Expect]:
-        """The body and headers to send, and the response that the manual promises."""
+        """Return the body and headers to send, and the response that the manual promises."""
         body, headers = request.body, dict(request.headers)
         if not isinstance(body, bytes):
             body = compact(body).ljust(self.pad_to)
@@ -148,7 +148,10 @@ def compact(value: Any) -> bytes:
 
 
 def edge_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
-    """One parameter at a time at each of its edges, then all at their maximum, and if thorough in every variant."""
+    """Yield probes with each parameter in turn at its boundaries, and then with all parameters at their maximum.
+
+    If ``thorough``, also combine the maximums with every combination of the ``OneOf`` values, unless there are too many.
+    """
     usual = {name: one.usual for name, one in case.parameters.items()}
     yield Probe(case, usual)
     for name, one in case.parameters.items():
@@ -165,7 +168,7 @@ def edge_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
 
 
 def body_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
-    """The usual request of a case with a JSON body, padded to the edges of the body limit."""
+    """Yield probes that pad a case's default JSON request to sizes around the body limit."""
     usual = {name: one.usual for name, one in case.parameters.items()}
     for size in Range(case.body_limit).edges(thorough=thorough):
         for coding in ("", "gzip", "deflate") if thorough else ("gzip" if size > case.body_limit else "",):
@@ -173,7 +176,7 @@ def body_probes(case: Case, *, thorough: bool) -> Iterator[Probe]:
 
 
 def random_probe(case: Case, chance: random.Random) -> Probe:
-    """Several limits at once. One probe in four has a parameter at an edge, which may be outside its range."""
+    """Return a probe that approaches several limits at once. One in four may have a parameter outside its range."""
     values = {name: one.draw(chance) for name, one in case.parameters.items()}
     if values and chance.random() < 0.25:
         name = chance.choice(list(values))

@@ -30,7 +30,7 @@ SETTINGS = {
 }
 _ELECTION_TIMEOUT_MS = 4000
 _EXIT_S = 3.0
-"""A node that dropped a connection may be on its way out."""
+"""Seconds to wait after a dropped connection, in case the node is exiting."""
 
 
 class NodeFailed(Exception):
@@ -38,7 +38,7 @@ class NodeFailed(Exception):
 
 
 class Runner:
-    """Collects ``findings``: probes whose outcome contradicts the manual."""
+    """Runs probes, and collects those whose outcome contradicts the manual in ``findings``."""
 
     def __init__(self, cluster: Cluster, chance: random.Random) -> None:
         self.cluster = cluster
@@ -58,7 +58,7 @@ class Runner:
         self.api.clean_up()
 
     def run(self, probe: Probe) -> None:
-        """Raises ``NodeFailed``."""
+        """Send a probe and check the response. Raise ``NodeFailed`` if a node has exited or logged a traceback."""
         try:
             self._send_and_check(probe)
         except (AssertionError, OSError, http.client.HTTPException) as error:
@@ -94,7 +94,7 @@ class Runner:
                 raise NodeFailed(f"{name} (exit code {node.exit_code}) {when}:\n{node.stderr[-3000:]}")
 
     def state_hashes(self) -> set[str]:
-        """The state hashes of the nodes, once they have applied the same entries."""
+        """Return the nodes' state hashes, once all nodes have applied the same entries."""
 
         def at_one_index() -> set[str] | None:
             states = [self.cluster.client(name).get("/ha/membership")["membership"] for name in self.cluster.names]
@@ -103,7 +103,7 @@ class Runner:
         return wait_for(at_one_index, "a follower does not catch up", TIMEOUT_S)
 
     def peak_memory(self) -> int:
-        """The largest resident size that any node has had."""
+        """Return the highest peak resident memory of any node, in bytes."""
         statuses = [Path(f"/proc/{node.pid}/status").read_text() for node in self.cluster.nodes.values()]
         return max(int(re.findall(r"VmHWM:\s+(\d+) kB", status)[0]) for status in statuses) << 10
 

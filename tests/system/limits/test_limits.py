@@ -1,4 +1,4 @@
-"""The quick run of the limit generator. ``python -m tests.system.limits`` is the long one."""
+"""The quick limits test. Run ``python -m tests.system.limits`` for the long one."""
 
 from __future__ import annotations
 

@@ -1,9 +1,11 @@
-"""Run the simulator for as long as you like: ``python -m tests.system.sim --seed N --minutes M [--mutants]``.
+"""Run the deterministic simulator: ``python -m tests.system.sim --seed N --minutes M [--mutants]``.
 
-Seeds go up from N. A failing seed is printed with its knobs; ``--seed N --minutes 0`` runs that one again, ``--keep NAME`` makes
-it small and writes it to ``tests/system/sim/corpus``. ``--mutants`` breaks the code in every way of the list instead, says how
-many seeds each took, and with ``--keep all`` writes a small run for each that has none (or none that still finds it).
-``--founding`` runs the scenarios of ``founding.py`` instead of the general ones.
+Seeds count up from N, and a failing seed is printed with its knobs. ``--seed N --minutes 0`` replays that one seed, and
+``--keep NAME`` shrinks the failure and saves it in ``tests/system/sim/kept_runs`` as a regression test.
+
+``--mutants`` runs mutation testing instead and reports how many seeds it took to detect each mutant. With ``--keep all``, it
+also saves a shrunk run for every mutant that no saved run detects. ``--founding`` simulates faults during cluster bootstrap
+instead of the general scenarios.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ CHUNK = 5
 
 
 def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = run_seed) -> int:
-    """Seeds from ``first`` until the time is over; the number of failures."""
+    """Run consecutive seeds from ``first`` for ``minutes`` (at least one seed), and return the number of failures."""
     began, spent, seed, failures = time.perf_counter(), time.process_time(), first, 0
     totals: collections.Counter[str] = collections.Counter()
     while True:
@@ -47,8 +49,8 @@ def soak(first: int, minutes: float, keep: str, run: Callable[[int], Outcome] = 
     return failures
 
 
-def hunt_mutants(seconds: float, keep: str) -> int:
-    """How many seeds every mutant takes, and which stories notice it; the number that nothing noticed."""
+def run_mutation_tests(seconds: float, keep: str) -> int:
+    """Print which seed and which golden transcripts detect each mutant, and return the number of survivors."""
     escaped = 0
     scripts = [script for script in corpus.load().values() if script.mutant]
     for mutant in MUTANTS:
@@ -57,8 +59,8 @@ def hunt_mutants(seconds: float, keep: str) -> int:
             found = kill(mutant, range(seed, seed + CHUNK))
             seed += CHUNK
         kept = next((script for script in scripts if script.mutant == mutant.name), None)
-        if keep and found and (kept is None or not still_finds(kept, mutant)):
-            kept = keep_killer(mutant, found[0])
+        if keep and found and (kept is None or not detects_mutant(kept, mutant)):
+            kept = save_killer(mutant, found[0])
         stories = stories_that_notice(mutant)
         escaped += found is None and kept is None and not stories and not mutant.directed
         simulated = f"seed {found[0] + 1}" if found else f"none in {seed}"
@@ -67,36 +69,35 @@ def hunt_mutants(seconds: float, keep: str) -> int:
     return escaped
 
 
-def still_finds(script: Script, mutant: Mutant) -> bool:
-    """Whether a kept run passes without its mistake and fails with it."""
+def detects_mutant(script: Script, mutant: Mutant) -> bool:
+    """Return whether a saved run fails with the mutant applied and passes without it."""
     with applied(mutant):
         fails = failure_of(script) is not None
     return fails and failure_of(script) is None
 
 
-def keep_killer(mutant: Mutant, seed: int) -> Script | None:
-    """Make the run that found a mistake small and keep it."""
+def save_killer(mutant: Mutant, seed: int) -> Script | None:
+    """Shrink and save the run that detected a mutant. Return ``None`` if the shrunk run does not isolate the mutant."""
     with applied(mutant):
         small = attrs.evolve(shrink(Script.of_seed(seed), budget=80), mutant=mutant.name)
-    if not still_finds(small, mutant):
+    if not detects_mutant(small, mutant):
         return None
     corpus.save(mutant.slug, small)
     return small
 
 
 def main() -> int:
-    """The command line."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.sim", description=__doc__)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000_000, help="the first seed (default: random)")
     parser.add_argument("--minutes", type=float, default=1.0)
     either = parser.add_mutually_exclusive_group()
-    either.add_argument("--keep", default="", help="name under which a failing seed is kept")
-    either.add_argument("--founding", action="store_true", help="faults during and right after the founding")
+    either.add_argument("--keep", default="", help="shrink a failing seed and save it under this name")
+    either.add_argument("--founding", action="store_true", help="inject faults during and right after cluster bootstrap")
     parser.add_argument("--mutants", action="store_true")
     parser.add_argument("--mutant-seconds", type=float, default=20.0)
     options = parser.parse_args()
     if options.mutants:
-        return hunt_mutants(options.mutant_seconds, options.keep)
+        return run_mutation_tests(options.mutant_seconds, options.keep)
     return soak(options.seed, options.minutes, options.keep, founding.run if options.founding else run_seed)
 
 

@@ -1,11 +1,12 @@
-"""The real log store, recovery and checkpoints of a simulated node, over a file system that forgets.
+"""A simulated disk that runs the real log store, recovery and checkpoint code on a fault-injecting file system.
 
-Owns: opening, appending, sealing and dying between any two file operations, and the judgement of what recovery found. Must not
-know: the cluster. It has the methods of ``tests.system.sim.disk.Disk``, so a node does not see which of the two it has.
+``AofDisk`` has the same methods as the simpler model in ``disk.py``, so a node can use either. A crash can be injected
+between any two file operations. The disk checks these invariants:
 
-Judgement: what recovery finds is what was acknowledged, or that plus a beginning of the one append that was under way (S-1, S-3);
-it cuts the log and says that it is damaged if synced bytes rotted or the disk was replaced, and only then; entries read back are
-those that were written. The disk of a group of one refuses to start instead.
+* Recovery finds exactly the acknowledged entries, possibly followed by a prefix of the append in progress (S-1, S-3).
+* Recovery truncates the log and reports damage if and only if synced bytes were corrupted or the disk was replaced. A
+  standalone node refuses to start instead.
+* Entries that are read back equal the entries that were written.
 """
 
 from __future__ import annotations
@@ -41,16 +42,19 @@ if TYPE_CHECKING:
 
 __all__ = ["AofDisk", "options_for"]
 
-logging.getLogger("ayder").addHandler(logging.NullHandler())  # what a node says of its damage is no news here
+logging.getLogger("ayder").addHandler(logging.NullHandler())  # injected damage would flood the output with warnings
 CLUSTER = "5a" * 16
 MEMBER: Any = SimpleNamespace(cluster=SimpleNamespace(nodes=("some",), name="sim"))
-"""As much of a configuration as says that a node is one of a cluster."""
+"""The minimal configuration that marks a node as a cluster member."""
 _ALL = 1 << 40
 _Result = TypeVar("_Result")
 
 
 class AofDisk:
-    """See the module header. ``monotonic_ns`` spaces the watermark."""
+    """The real log store on ``VolatileFiles``, with a record of the entries it must hold.
+
+    ``monotonic_ns`` is the clock that the store uses to space out its watermark updates.
+    """
 
     def __init__(
         self, name: NodeId, options: AofOptions, monotonic_ns: Callable[[], int], choose: random.Random, *, alone: bool
@@ -69,23 +73,23 @@ class AofDisk:
         self._store: AofLogStore | None = None
         self._checkpoints: FileCheckpointStore | None = None
         self.entries: list[LogEntry] = []
-        """What was acknowledged behind ``base``, or found by the last recovery."""
+        """The entries after ``base`` that were acknowledged, or found by the last recovery."""
         self.hard_state = HardState()
         self._writing: Ready | None = None
         self._placements: dict[LogIndex, Placement] = {}
         self.base: tuple[LogIndex, Term] = (0, 0)
-        """Where a snapshot of another node took the place of the log."""
+        """Index and term that precede ``entries``, for example where an installed snapshot replaced the log."""
         self.snapshot: Snapshot | None = None
         self.rotten = self.damaged = self.failed = False
         self._replaced = not alone
         self.keys_rotten = False
-        """The store of keys was damaged: a reader may be told so."""
+        """Whether corruption was injected into the KV store, in which case reads may report damage."""
         self.recoveries = self.seals = self.torn_tails = self.checkpoints_used = 0
 
-    # -- facts --------------------------------------------------------------------------------------------------------
+    # -- queries ------------------------------------------------------------------------------------------------------
     @property
     def index(self) -> AofLogStore:
-        """The store, for broker and consensus."""
+        """The open log store, as used by the broker and the consensus core."""
         assert self._store is not None
         return self._store
 
@@ -94,30 +98,30 @@ class AofDisk:
         return self.base[0] + len(self.entries)
 
     def holds(self, index: LogIndex, term: Term) -> bool:
-        """Whether a synced copy of this entry is here."""
+        """Return whether the disk holds a synced copy of the entry with this index and term."""
         if index <= self.base[0]:
             return True
         return index <= self.last_index and self.entries[index - self.base[0] - 1].term == term
 
     def read(self, first: LogIndex, last: LogIndex, max_bytes: int = _ALL) -> list[LogEntry]:
-        """Entries as the store reads them back."""
+        """Read entries through the real store, and check that they equal the entries that were written."""
         found = self._alive(lambda: self.index.read_entries(first, last, max_bytes))
         known = [entry for entry in found if entry.index > self.base[0]]
         at = max(first - self.base[0] - 1, 0)
-        assert found and known == self.entries[at : at + len(known)], ("S-1: read back something else", self.name)
+        assert found and known == self.entries[at : at + len(known)], ("S-1: read returned different entries", self.name)
         return found
 
     def peek(self, index: LogIndex) -> LogEntry:
-        """An acknowledged entry, for those who judge."""
+        """Return an acknowledged entry to the oracle, without any file I/O."""
         return self.entries[index - self.base[0] - 1]
 
     def placement(self, index: LogIndex) -> Placement:
-        """As the driver finds it: known from the append, or asked of the store."""
+        """Return an entry's location as the driver would: remembered from the append, or looked up in the store."""
         known = self._placements.pop(index, None)
         return known or placement(self.index, index)
 
     def record(self, uid: int, offset: int) -> bytes | None:
-        """The value at an offset, through the offset index; ``None`` when there is none."""
+        """Read the record value at an offset through the offset index. Return ``None`` if there is no such record."""
         reads = self.index.read_runs(uid, offset, max_records=1, max_bytes=1)
         if not reads or not reads[0].entry.base_offset <= offset < reads[0].entry.base_offset + reads[0].entry.count:
             return None
@@ -125,15 +129,18 @@ class AofDisk:
         run.verify()
         return bytes(run.values(0, run.count)[offset - reads[0].entry.base_offset])
 
-    # -- life ---------------------------------------------------------------------------------------------------------
+    # -- start and crash ----------------------------------------------------------------------------------------------
     def open(self, kill_after: int = -1) -> None:
-        """Recover. Raises ``Crash`` (after ``kill_after`` file operations), ``Refused`` (rot)."""
+        """Run recovery and check its result.
+
+        Raise ``Crash`` after ``kill_after`` file operations, or ``Refused`` if corruption prevents the node from starting.
+        """
         self.switch = KillSwitch(self.files)
         self.switch.countdown = kill_after
         try:
             self._alive(self._open)
         except Crash:
-            self._store = None  # what was being written was written by the process before: this one does not go on with it
+            self._store = None  # the pending write belongs to the previous process and must not be resumed
             raise
         except CorruptLog as damage:
             assert self.may_refuse, ("S-1: a crash alone made the log unreadable", self.name, damage)
@@ -147,7 +154,7 @@ class AofDisk:
         self.switch.countdown = -1
         if self._writing is not None and self._writing.repaired and not self.index.damaged:
             self.rotten = False
-        assert not self.rotten or self.index.damaged, ("S-1: rot of synced bytes went unnoticed", self.name)
+        assert not self.rotten or self.index.damaged, ("S-1: corruption of synced bytes was not detected", self.name)
         self.damaged = self.index.damaged
         self.recoveries += 1
         self.torn_tails += bool(self.index.report.torn_bytes)
@@ -155,7 +162,7 @@ class AofDisk:
 
     @property
     def may_refuse(self) -> bool:
-        """Whether so much was done to this disk that a node may say it cannot start."""
+        """Whether the injected faults are severe enough that the node may refuse to start."""
         return self.rotten and self._alone
 
     def _open(self) -> None:
@@ -180,7 +187,7 @@ class AofDisk:
                 break
         else:
             allowed = [(held[0], len(held[1]), held[2]) for held in self._allowed()]
-            problem = "S-1: recovery found what was neither acknowledged nor being written"
+            problem = "S-1: recovered a log that was neither acknowledged nor being written"
             raise AssertionError(problem, self.name, store.hard_state, store.last_index, allowed)
         self.base, self.entries, self.hard_state = base, entries, store.hard_state
         self._writing = None
@@ -191,7 +198,7 @@ class AofDisk:
         return store.read_entries(store.first_index, store.last_index, _ALL) if store.last_index >= store.first_index else []
 
     def _allowed(self) -> Iterator[tuple[tuple[LogIndex, Term], list[LogEntry], HardState]]:
-        """What a crash may leave: base, entries behind it, term and vote."""
+        """Yield each state that a crash may legally leave, as (base, entries after the base, term and vote)."""
         base, entries, state = self.base, self.entries, self.hard_state
         yield base, entries, state
         if self._writing is None:
@@ -206,7 +213,7 @@ class AofDisk:
             yield base, entries[: new[0].index - base[0] - 1] + new[:count], later or state
 
     def _adopt(self) -> None:
-        """After damage: what is left is a log, of which nobody says that it is what was acknowledged."""
+        """Accept whatever recovery found as the new expected log. After damage, acknowledged entries may be missing."""
         store = self.index
         self.base = (store.first_index - 1, 0)
         self.entries = self._all_entries()
@@ -215,15 +222,15 @@ class AofDisk:
         self._placements.clear()
 
     def wipe(self) -> None:
-        """Another disk, with nothing on it."""
+        """Replace the disk with an empty one."""
         self.files = VolatileFiles()
         self.rotten = self.damaged = self._replaced = True
 
     def restore(self, broker: Broker, founders: tuple[NodeId, ...]) -> dict[str, Any]:
-        """The way ``ayder.node.node`` goes at start: state from the newest checkpoint, configurations from the log behind it."""
+        """Restore the state from the newest checkpoint, as a real node does, and return the arguments for ``Consensus``."""
         store, state = self.index, broker.state
         if store.damaged:
-            assert self._alive(lambda: reconcile_log(store, self._checkpoints)), ("no state goes with the log", self.name)
+            assert self._alive(lambda: reconcile_log(store, self._checkpoints)), ("no checkpoint matches the log", self.name)
         checkpoint_index = load_checkpoint(state, store, self._checkpoints)
         self.checkpoints_used += bool(checkpoint_index)
         meta = SnapshotMeta(state.applied_index, state.applied_term, membership_at(state.membership, founders), state.log_time_ms)
@@ -236,11 +243,11 @@ class AofDisk:
         }
 
     def log_times(self) -> list[int]:
-        """What consensus must observe before it stamps an entry."""
+        """Return the log times that the consensus core must observe before it timestamps a new entry."""
         return [info.last_time_ms for info in self.index.segments()]
 
     def power_cut(self, choose: random.Random, *, torn: bool, rot: bool) -> None:
-        """Process or power is gone, in the middle of what was under way. With ``rot`` a synced bit is turned over."""
+        """Simulate a process kill or power cut, possibly in the middle of a write. ``rot`` also flips a synced bit."""
         if self._store is not None and self._writing is not None and choose.random() < 0.8:
             self.switch.countdown = choose.choice((0, 1, 1, 2, 2, 3, 4))
             try:
@@ -253,13 +260,13 @@ class AofDisk:
         else:
             self.files = self.files.power_cut(choose, torn=torn)
         self.failed = False
-        self.files.failing = None  # an injected failure is meant for one append, which may not have synced anything
+        self.files.failing = None  # an injected sync failure applies to one append, which may not have reached a sync
         if rot:
             self._rot(choose)
             self.damaged = self.rotten
 
     def _rot(self, choose: random.Random) -> None:
-        """In the segment that the synced watermark speaks of, or in both copies of the meta file."""
+        """Flip a bit below the synced watermark of the log, or in both copies of the meta file."""
         names = self.files.listdir(self.log_directory)
         if META_FILE not in names:
             return
@@ -284,12 +291,12 @@ class AofDisk:
     def write(
         self, entries: tuple[LogEntry, ...], hard_state: HardState | None, snapshot: Snapshot | None, repaired: bool
     ) -> None:
-        """The append begins; ``sync`` ends it."""
+        """Start an append, which ``sync`` completes."""
         assert self._writing is None and snapshot is None, snapshot
         self._writing = Ready(entries, hard_state, repaired=repaired)
 
     def sync(self, *, frees_disk: bool = False) -> None:
-        """Raises ``StorageFull`` (nothing was written), ``Crash`` (the store is poisoned)."""
+        """Complete the append. Raise ``StorageFull`` if nothing was written, or ``Crash`` if the store is poisoned."""
         ready = self._writing
         assert ready is not None
         try:
@@ -319,7 +326,7 @@ class AofDisk:
         return placements
 
     def _append_or_use_the_ballast(self, ready: Ready, frees_disk: bool) -> list[Placement]:
-        """The rule of ``Driver._may_use_reserve``."""
+        """Append, and retry with the reserved disk space where ``Driver._may_use_reserve`` would allow it."""
         try:
             return self._append(ready)
         except StorageFull:
@@ -329,16 +336,16 @@ class AofDisk:
             return self._append(ready)
 
     def fail_sync(self, choose: random.Random) -> None:
-        """The sync that ends this append fails; ``sync`` will raise."""
+        """Inject an I/O error into the sync that completes the current append, so that ``sync`` raises."""
         self.files.failing = choose
 
     def idle(self) -> None:
-        """What the driver does when a tick finds nothing to write."""
+        """Run the store's idle work, as the driver does on a tick with nothing to write."""
         if self._writing is None:
             self._alive(self.index.idle)
 
     def seal(self, end: SegmentEnd, state: bytes | None, kill_after: int) -> bool:
-        """What the log cleaner does with a segment whose end was applied. Raises ``Crash``; false: no room."""
+        """Seal a fully applied segment, as the log cleaner does. Return ``False`` if the disk is full; may raise ``Crash``."""
         self.switch.countdown = kill_after
         try:
             self._alive(lambda: self._seal(end, state))
@@ -358,7 +365,7 @@ class AofDisk:
             self._checkpoints.write(end.applied_index, state, end.keys_mark)
 
     def checkpoint(self, snapshot: Snapshot, keep_behind: int) -> None:
-        """Checkpoints of this disk are written at segment ends."""
+        """Do nothing, because this disk writes its checkpoints when it seals a segment."""
 
     def _alive(self, call: Callable[[], _Result]) -> _Result:
         try:
@@ -368,21 +375,21 @@ class AofDisk:
             raise Crash from death
 
     def may_die_within(self, world: World) -> None:
-        """A worker begins: the node may die between any two of its file operations."""
+        """Randomly arm a crash between two file operations of the worker-thread call that is about to run."""
         if not world.nemesis.over and world.rng.random() < 0.1 * world.knobs.mid_step:
             self.switch.countdown = world.rng.randrange(40)
 
     def lives_on(self) -> None:
-        """It ended."""
+        """Disarm the crash after the worker-thread call has returned."""
         self.switch.countdown = -1
 
     def set_full(self, full: bool) -> None:
-        """No room any more, or room again."""
+        """Start or stop simulating a full disk."""
         self.files.full, self.files.room = full, 0
 
 
 def options_for(choose: random.Random, segment_bytes: int) -> AofOptions:
-    """Small segments; the watermark after every sync, now and then or hardly ever."""
+    """Generate store options with small segments and a watermark that is written always, sometimes or almost never."""
     return AofOptions(
         segment_bytes=segment_bytes,
         segment_blocks=choose.choice((5, 10_000)),

@@ -1,7 +1,7 @@
-"""What a simulated node does with committed entries: applies them, answers, takes snapshots, has segments sealed.
+"""Applies committed entries on a simulated node, responds to clients, takes snapshots and seals segments.
 
-Owns: how far it may apply, when a snapshot is due, that one segment is sealed at a time. Must not know: how entries come to be
-committed, who waits for them. It follows the apply half of ``ayder.raft.driver`` and, where no log cleaner runs, its sealing.
+This mirrors the apply side of ``ayder.raft.driver``. In runs without the real log cleaner, it also seals segments, one at a
+time.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ __all__ = ["Applying"]
 
 
 class Applying:
-    """Of one life of a node."""
+    """Applies committed entries for one node, from its start until its next crash."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._sealing = False
 
     def _limit(self, core: Consensus) -> LogIndex:
-        """Apply what is committed and on this disk."""
+        """Return the highest index that may be applied, which must be both committed and on the local disk."""
         return min(core.commit_index, core.persisted_index)
 
     def apply(self, core: Consensus) -> None:
-        """Apply, answer, and now and then take a snapshot."""
+        """Apply all eligible entries, take snapshots when they are due, and serve the reads that were waiting."""
         node = self._node
         state, limit = node.state, self._limit(core)
         while state.applied_index < limit:
@@ -58,16 +58,16 @@ class Applying:
         node.world.key_clients.applied(node)
 
     def _apply_one(self, entry: LogEntry, placement: Placement) -> None:
-        """Apply one entry and answer who waits for it. A store of keys that is not what was written ends the node (S-7)."""
+        """Apply one entry and complete its waiters. A corrupt KV store crashes the node (S-7)."""
         node = self._node
         try:
             node.broker.apply(entry, placement)
-        except (KvDamaged, StorageFull) as damage:  # the latter: there is no room to repair them
-            assert node.disk.keys_rotten, ("S-6: keys are damaged and nobody damaged them", node, damage)
+        except (KvDamaged, StorageFull) as damage:  # StorageFull: no space to repair the KV store
+            assert node.disk.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", node, damage)
             raise Crash from damage
 
     def _take_snapshot(self, core: Consensus) -> None:
-        """The state as it is, and the configuration that held there."""
+        """Snapshot the current state, together with the membership at the applied index."""
         node = self._node
         node.effect()
         state = node.state
@@ -78,26 +78,26 @@ class Applying:
         core.log_compacted(meta.index)
 
     def _capture(self) -> bytes:
-        """State, and keys where there are any. Keys that are not what was written end the node."""
+        """Serialise the state, including the KV store if there is one. A corrupt KV store crashes the node."""
         node = self._node
         if not isinstance(node.disk, KeyedDisk):
             return node.state.capture()
         try:
             return KeyedDisk.capture(node.broker)
         except KvDamaged as damage:
-            assert node.disk.keys_rotten, ("S-6: keys are damaged and nobody damaged them", node, damage)
+            assert node.disk.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", node, damage)
             node.disk.store.condemn(str(damage))
             raise Crash from damage
 
     def _seal_later(self) -> None:
-        """A worker seals what has ended, oldest first; meanwhile the log goes on."""
+        """Schedule the sealing of the oldest finished segment, which runs concurrently with appends."""
         node = self._node
         if node.broker.segment_ends and not self._sealing:
             self._sealing = True
             node.world.schedule(node.world.disk_latency(), self._seal)
 
     def _seal(self) -> None:
-        """Seal and checkpoint; the node may die in between. Without room it is tried again."""
+        """Seal a segment and write its checkpoint, possibly crashing in between. Retried if the disk is full."""
         node = self._node
         if node.applying is not self or node.core is None:
             return
@@ -106,7 +106,7 @@ class Applying:
         world.act(node, self._seal_oldest, world.rng.randrange(12) if dies else -1)
 
     def _seal_oldest(self, kill_after: int) -> None:
-        """As ``LogCleaner._seal_oldest``: the checkpoint of a state that is about to be overtaken is not written."""
+        """Seal the oldest segment. As in ``LogCleaner._seal_oldest``, skip the checkpoint if a newer one is pending."""
         node = self._node
         assert isinstance(node.disk, AofDisk)
         ends = node.broker.segment_ends

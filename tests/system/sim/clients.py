@@ -1,9 +1,9 @@
-"""Clients of the simulated cluster: what they send, when they repeat it, and what they were told.
+"""Simulated log clients, which send requests, retry them and record the responses.
 
-Everything goes through the real broker of the node that leads: single records, runs and batches over two partitions, with an
-idempotency key or without, a key used again for other records, commits of a group, delete-before, a topic that is deleted and
-made anew, and linearizable reads, which also look at one record. Who has no key does not repeat what may have happened. Must not
-know: what is right (``operations.py``, ``reference.py``).
+All requests go through the leader's real broker. The workload consists of single records, runs and two-partition batches
+(with or without an idempotency key), reuse of a key for different records, offset commits, delete-before, deleting and
+recreating a topic, and linearizable reads that also verify one record. A client never retries an append with an unknown
+outcome unless it has an idempotency key. ``operations.py`` and ``reference.py`` check the results.
 """
 
 from __future__ import annotations
@@ -39,12 +39,12 @@ FAR_NS = 1 << 62
 WINDOW_MS = 10**9
 GROUP = "g"
 SECOND_RATE = 0.12
-"""Share of the appends that go to the topic which comes and goes."""
+"""Fraction of the appends that go to the topic that is repeatedly deleted and recreated."""
 KINDS = ("append", "append", "append", "append", "batch", "batch", "clash", "commit", "commit", "trim", "recreate")
 
 
 class _Waiter:
-    """One attempt, as the broker sees it; a batch has one a part."""
+    """Receives the broker's result for one attempt. For a batch, it is called once per partition."""
 
     early = False
     deadline_ns = FAR_NS
@@ -56,13 +56,13 @@ class _Waiter:
         self._told = False
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        raise AssertionError("nobody asked for that")
+        raise AssertionError("unexpected early acknowledgement")
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        self.done = False  # there may be another part
+        self.done = False  # more parts of the batch may follow
         self._places.append((self._uids[len(self._places)], base_offset))
         part = self._operation.parts[len(self._places) - 1]
-        assert count == len(part), ("L10: told another number of records", self._operation, count)
+        assert count == len(part), ("L10: wrong record count in the response", self._operation, count)
         if len(self._places) == len(self._uids):
             self.done = True
             facts = tuple(
@@ -87,7 +87,7 @@ class _Waiter:
 
 
 class Clients:
-    """All clients of a run."""
+    """The log clients of one run, and the history of their operations."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -100,16 +100,16 @@ class Clients:
         self._created = False
         self.last_append_acked = -1.0
         self.silent: frozenset[int] = frozenset()
-        """Clients that say nothing (a failing run is made smaller by them)."""
+        """Clients that send no requests. Shrinking uses this to simplify a failing run."""
 
     def start(self, count: int) -> None:
-        """Let them come one after the other; the first thing is a topic."""
+        """Start ``count`` clients at random times. Their first operation creates the topic."""
         for client in range(count):
             delay = self._rng.uniform(0, 200)
             if client not in self.silent:
                 self._world.schedule(delay, self._begin, client)
 
-    # -- what they want -----------------------------------------------------------------------------------------------
+    # -- generating requests ------------------------------------------------------------------------------------------
     def _begin(self, client: int) -> None:
         rng, knobs = random.Random(f"{self._world.seed} {client} {len(self.history)}"), self._world.knobs
         number = len(self.history)
@@ -128,7 +128,7 @@ class Clients:
         self._try(operation, 0)
 
     def _fill(self, operation: Operation, rng: random.Random) -> None:
-        """The records it sends."""
+        """Generate the records and the idempotency key of an append."""
         if operation.kind == "clash" and self._acked:
             one = rng.choice(self._acked[-5:])
             operation.key, operation.number_of = one.key, one.number_of
@@ -146,7 +146,7 @@ class Clients:
             operation.number_of = (operation.number_of[0], 1)
 
     def _aim(self, operation: Operation, rng: random.Random) -> None:
-        """An offset it knows to be there."""
+        """Choose an acknowledged offset to commit or trim to, or turn the operation into an append if there is none."""
         known = [one for one in self._acked[-10:] if one.number_of[1] < 0]
         if not known:
             operation.kind = "append"
@@ -156,9 +156,9 @@ class Clients:
         back = rng.randrange(30) if operation.kind == "trim" else rng.randrange(3)
         operation.number_of = (uid & 0xFFFF, max(0, base - back))
 
-    # -- calling ------------------------------------------------------------------------------------------------------
+    # -- sending requests ---------------------------------------------------------------------------------------------
     def _try(self, operation: Operation, attempt: int) -> None:
-        """Send the call to whom the client takes for the leader; try again when nothing came back in time."""
+        """Send the request to the presumed leader, and schedule its timeout."""
         if operation.over or operation.ended >= 0 or operation.attempt != attempt:
             return
         world, rng = self._world, self._rng
@@ -174,7 +174,7 @@ class Clients:
             return
         self._leader_hint.pop(operation.client, None)
         unrepeatable = bool(operation.parts) and operation.key is None
-        if unrepeatable or (operation.kind != "create" and self._rng.random() < 0.15):  # outcome unknown for ever
+        if unrepeatable or (operation.kind != "create" and self._rng.random() < 0.15):  # outcome stays unknown
             self._next(operation, 0.0)
             return
         self._try(operation, attempt)
@@ -213,10 +213,10 @@ class Clients:
         except AyderError as error:
             self.failed(operation, error)
         if self._world.knobs.eager and len(node.core.membership.members) > 1:
-            node.propose(node.core)  # alone, a driver must not: what is refused is forgotten
+            node.propose(node.core)  # not on a single node, which discards entries it cannot write
 
     def read(self, node: SimNode, operation: Operation, attempt: int) -> None:
-        """Ask for a linearizable read."""
+        """Request a linearizable read."""
         assert node.core is not None
         node.core.read_index((operation, attempt))
 
@@ -261,13 +261,13 @@ class Clients:
     def _creation(self, name: str) -> CreateTopic:
         return CreateTopic(name, 2, "sealed", Retention(), None, self._world.knobs.window, WINDOW_MS)
 
-    # -- answers ------------------------------------------------------------------------------------------------------
+    # -- responses ----------------------------------------------------------------------------------------------------
     def answer(self, operation: Operation, facts: tuple[Fact, ...], places: tuple[tuple[int, int], ...]) -> None:
-        """The call succeeded; the client learns it in a while."""
+        """Deliver a successful response to the client after a network delay."""
         self._world.schedule(self._world.network_delay(), self._answered, operation, facts, places)
 
     def failed(self, operation: Operation, error: AyderError) -> None:
-        """The call failed: surely, or nobody knows."""
+        """Handle an error. After a definite rejection, retry or move on; after an unknown outcome, wait for the timeout."""
         if error.code.outcome is Outcome.NOT_APPLIED:
             operation.refusals += 1
             if error.code is ErrorCode.IDEMPOTENCY_KEY_REUSED:
@@ -283,7 +283,7 @@ class Clients:
         return self._rng.expovariate(1 / self._world.knobs.think_ms)
 
     def read_released(self, node: SimNode, read: ReadReady) -> None:
-        """A read may be served when its index is applied."""
+        """Queue a read that the leader has confirmed, until its read index is applied."""
         token: Any = read.token
         operation, attempt = token
         if read.index is not None:
@@ -291,7 +291,7 @@ class Clients:
             self.applied(node)
 
     def applied(self, node: SimNode) -> None:
-        """Serve the reads whose index is applied."""
+        """Serve the queued reads whose read index has been applied."""
         waiting = self._reads.get(node.name)
         if not waiting:
             return
@@ -302,7 +302,7 @@ class Clients:
                 self.answer(operation, self._look(node, operation.number_of[0]), ())
 
     def _look(self, node: SimNode, number: int) -> tuple[Fact, ...]:
-        """What a reader sees of one partition; one record of it is compared at once."""
+        """Return a partition's offsets as a reader sees them, and have the oracle verify one random record."""
         topic = node.state.catalogue.by_name.get("t")
         if topic is None:
             return ()
@@ -329,7 +329,7 @@ class Clients:
 
 
 def registers(state: StateMachine) -> dict[tuple[str, int], int]:
-    """The registers of ``operations.Fact`` as a state has them; deleted topics have none."""
+    """Return the value of every register (see ``operations.Fact``) in a state. Deleted topics have no registers."""
     found: dict[tuple[str, int], int] = {}
     for _, partition in state.catalogue.partitions():
         found["end", partition.uid] = partition.next_offset

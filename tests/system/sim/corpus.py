@@ -1,8 +1,9 @@
-"""Runs kept for ever, and how a failing run is made small enough to keep.
+"""The regression corpus of saved runs, and the shrinking of failing runs.
 
-A ``Script`` is a seed, its knobs, and what was left out of it: strikes of the nemesis by number, clients. Shrinking leaves out
-more and turns knobs off as long as the same rule is broken (ddmin, Zeller 2002). ``kept_runs/*.json`` holds scripts that broke
-something once: those of real faults, and for each mutant the one that finds it. They run first in CI (``test_sim.py``).
+A ``Script`` consists of a seed, its knobs, and the faults ("strikes", by number) and clients that are disabled. Shrinking
+disables more of them and turns knobs off for as long as the same invariant is violated (ddmin, Zeller 2002).
+``kept_runs/*.json`` holds the scripts that exposed real bugs, and those that detect mutants. ``test_sim.py`` replays them
+all.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from tests.system.sim.world import Failure, Outcome, World
 __all__ = ["CORPUS", "Script", "ddmin", "load", "run_script", "save", "shrink"]
 
 CORPUS = Path(__file__).parent / "kept_runs"
-QUIET = Knobs()
+DEFAULT_KNOBS = Knobs()
 _OFF = (
     "loss", "duplicate", "ghosts", "stall", "fsync_error", "rot", "crash_every_ms", "crash_all", "mid_step", "partition_every_ms",
     "pause_every_ms", "hunt", "membership_every_ms", "transfer_every_ms", "clock_jumps", "full_every_ms", "lose", "fifo", "torn",
@@ -29,7 +30,7 @@ _OFF = (
 
 @attrs.frozen(kw_only=True)
 class Script:
-    """One run. ``mutant``: it fails under that mistake and passes without; empty: it must pass, since the fault is mended."""
+    """A replayable run. It must pass; if ``mutant`` is set, it must also fail with that mutant applied."""
 
     seed: int
     knobs: Knobs
@@ -41,20 +42,20 @@ class Script:
 
     @classmethod
     def of_seed(cls, seed: int) -> Script:
-        """All that a seed draws."""
+        """Return the full script for a seed, with nothing disabled."""
         return cls(seed=seed, knobs=Knobs.of_seed(seed))
 
     def to_json(self) -> str:
-        """One object, knobs that differ from a quiet run only."""
+        """Serialise the script, omitting the knobs that have their default value."""
         knobs = attrs.asdict(self.knobs)
-        said = {name: value for name, value in knobs.items() if value != getattr(QUIET, name)}
+        said = {name: value for name, value in knobs.items() if value != getattr(DEFAULT_KNOBS, name)}
         rest = {name: value for name in ("mutant", "rule", "note") if (value := getattr(self, name))}
         lists = {"muted": sorted(self.muted), "silent": sorted(self.silent)}
         return json.dumps({"seed": self.seed, **rest, **{k: v for k, v in lists.items() if v}, "knobs": said}, indent=1) + "\n"
 
     @classmethod
     def from_json(cls, text: str) -> Script:
-        """What ``to_json`` gave."""
+        """Parse the output of ``to_json``."""
         data: dict[str, Any] = json.loads(text)
         knobs = Knobs(**data.pop("knobs"))
         muted, silent = frozenset(data.pop("muted", ())), frozenset(data.pop("silent", ()))
@@ -62,14 +63,14 @@ class Script:
 
 
 def run_script(script: Script) -> Outcome:
-    """Raises ``Failure``."""
+    """Run a script. Raise ``Failure`` if an invariant is violated."""
     world = World(script.seed, script.knobs)
     world.nemesis.muted, world.clients.silent = script.muted, script.silent
     return world.run()
 
 
 def failure_of(script: Script) -> Failure | None:
-    """How it fails, if it does."""
+    """Run a script and return its failure, or ``None`` if it passes."""
     try:
         run_script(script)
     except Failure as failure:
@@ -78,7 +79,7 @@ def failure_of(script: Script) -> Failure | None:
 
 
 def shrink(script: Script, budget: int = 120) -> Script:
-    """A smaller script that breaks the same rule, after at most ``budget`` runs. The script given must fail."""
+    """Shrink a failing script to a smaller one that violates the same invariant, trying at most ``budget`` candidates."""
     first = failure_of(script)
     assert first is not None, script
     left = [budget]
@@ -99,14 +100,14 @@ def shrink(script: Script, budget: int = 120) -> Script:
         lambda kept: breaks(attrs.evolve(script, muted=frozenset(strikes) - frozenset(kept))),
     )
     script = attrs.evolve(script, muted=frozenset(strikes) - frozenset(needed))
-    others = range(1, script.knobs.clients)  # one must talk, or nobody sees progress
+    others = range(1, script.knobs.clients)  # keep one client, which the liveness check needs
     talking = ddmin(list(others), lambda kept: breaks(attrs.evolve(script, silent=frozenset(others) - frozenset(kept))))
     smaller = attrs.evolve(script, silent=frozenset(others) - frozenset(talking))
     return smaller if failure_of(smaller) else script
 
 
 def _simpler(script: Script, at_ms: float) -> Iterator[dict[str, Any]]:
-    """Changes of knobs that make a run smaller, the most helpful first."""
+    """Yield knob changes that simplify a run, the most effective first."""
     knobs = script.knobs
     if at_ms < knobs.safety_ms:
         yield {"safety_ms": int(at_ms) + 1}
@@ -115,16 +116,16 @@ def _simpler(script: Script, at_ms: float) -> Iterator[dict[str, Any]]:
             yield {"nodes": nodes}
     yield {"spares": 0, "membership_every_ms": 0.0}
     for name in _OFF:
-        yield {name: getattr(QUIET, name)}
+        yield {name: getattr(DEFAULT_KNOBS, name)}
     for name in ("batch", "inflight", "value_bytes", "window", "keep_behind", "eager", "segment_bytes"):
-        yield {name: getattr(QUIET, name)}
+        yield {name: getattr(DEFAULT_KNOBS, name)}
     for clients in (1, 2, 4):
         if clients < knobs.clients:
             yield {"clients": clients}
 
 
 def ddmin(items: Sequence[int], breaks: Callable[[Sequence[int]], bool]) -> list[int]:
-    """A subset that still breaks, of which no part can be left out (up to the budget of ``breaks``)."""
+    """Return a subset of ``items`` for which ``breaks`` still holds and from which no item can be removed."""
     kept, parts = list(items), 2
     if kept and breaks([]):
         return []
@@ -144,12 +145,12 @@ def ddmin(items: Sequence[int], breaks: Callable[[Sequence[int]], bool]) -> list
 
 
 def load() -> dict[str, Script]:
-    """All scripts, by name."""
+    """Return all saved scripts, by name."""
     return {path.stem: Script.from_json(path.read_text(encoding="utf-8")) for path in sorted(CORPUS.glob("*.json"))}
 
 
 def save(name: str, script: Script) -> Path:
-    """Keep it for ever."""
+    """Add a script to the corpus and return its path."""
     CORPUS.mkdir(exist_ok=True)
     path = CORPUS / f"{name}.json"
     path.write_text(script.to_json(), encoding="utf-8")

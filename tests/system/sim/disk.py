@@ -1,10 +1,12 @@
-"""A disk that keeps only what was synced, and not even that for ever.
+"""An in-memory model of a disk, with injection of crashes, torn writes and bit rot.
 
-One file of frames, each with a checksum chained to the frame before it (S-1), a record of term and vote, a snapshot
-file that changes atomically, and the flags of the damage rule. Between a write and the end of its sync anything may survive a
-crash: any subset of the frames, the last of them torn, the term and vote or not. A rotten frame is one that was synced and no
-longer verifies; recovery cuts there, says so, and begins a new incarnation (R-16). Term and vote lie in the same file, so they
-may be lost with it. A wiped disk is a new one: empty, damaged, of a later incarnation.
+The model has a log of frames, each with a checksum chained to the previous frame (S-1), the term and vote, an atomically
+replaced snapshot, and the damage flags. A crash between a write and the end of its sync may preserve any subset of the
+frames, may tear the last of them, and may or may not preserve the term and vote.
+
+A "rotten" frame was synced but no longer matches its checksum. Recovery truncates the log there, reports damage and starts a
+new incarnation (R-16). The term and vote are in the same file, so they may be lost too. A wiped disk is empty, is marked as
+damaged and also starts a new incarnation.
 """
 
 from __future__ import annotations
@@ -34,66 +36,66 @@ _ALL = 1 << 40
 
 
 class Crash(Exception):
-    """The node dies here, in the middle of a step."""
+    """Raised to crash a simulated node in the middle of a step."""
 
 
 class Refused(Exception):
-    """The node will not start on this disk any more."""
+    """Raised when a node permanently refuses to start on its disk."""
 
 
 class _NoIndex:
-    """What a broker asks of a log store, where records are not read back from disk."""
+    """A stub of the log store that the broker needs, for runs that never read records back from disk."""
 
     survives_restart = True
 
     def segments(self) -> list[Any]:
-        """The only one, which is never sealed."""
+        """Return the only segment, which is never sealed."""
         return [_SEGMENT]
 
     def note_run(self, segment_id: int, uid: int, entry: Any) -> None:
-        """Nobody will ask."""
+        """Do nothing, because there is no offset index."""
 
     def forget_partition(self, uid: int) -> None:
-        """Nobody will ask."""
+        """Do nothing, because there is no offset index."""
 
 
 @attrs.define(slots=True, eq=False)
 class Frame:
-    """One entry in the file."""
+    """One entry in the log file."""
 
     entry: LogEntry
     before: int
-    """Checksum of the frame before it when it was written."""
+    """Checksum of the preceding frame at the time this frame was written."""
     checksum: int
     good: bool = True
 
 
 def chain(before: int, entry: LogEntry) -> int:
-    """The checksum of a frame."""
+    """Return a frame's checksum, chained to the checksum of the preceding frame."""
     return zlib.crc32(b"%d %d %d %d " % (entry.index, entry.term, entry.kind, entry.log_time_ms) + entry.payload, before)
 
 
 class Disk:
-    """Survives its node. Reading answers from what was synced (``LogView``)."""
+    """A model disk, which outlives its node's crashes. Implements ``LogView`` over the synced entries."""
 
     def __init__(self) -> None:
         self.frames: list[Frame] = []
         self.base: tuple[LogIndex, Term] = (0, 0)
         self.entries: list[LogEntry] = []
-        """The logical log behind ``base``, synced."""
+        """The synced log entries after ``base``."""
         self.hard_state = HardState()
         self.snapshot: Snapshot | None = None
         self.incarnation = 0
         self.damaged = False
         self.rotten = False
-        """Something was lost that had been synced: what this disk once acknowledged it may not hold now."""
+        """Whether synced data was lost, so that the disk may lack entries that it once acknowledged."""
         self.synced = 0
-        """Frames whose sync returned."""
+        """Number of frames whose sync has completed."""
         self.failed = False
-        """A sync failed: nothing may be promised any more (S-2)."""
+        """Whether a sync has failed, after which the node must not acknowledge anything (S-2)."""
         self.full = False
         self.keys_rotten = False
-        """The store of keys was damaged: a reader may be told so."""
+        """Whether corruption was injected into the KV store, in which case reads may report damage."""
         self.index: Any = _NoIndex()
         self._writing: tuple[list[Frame], HardState | None, Snapshot | None, bool] | None = None
 
@@ -114,7 +116,7 @@ class Disk:
         return self.entries[index - self.base[0] - 1].term
 
     def read(self, first: LogIndex, last: LogIndex, max_bytes: int = _ALL) -> list[LogEntry]:
-        """Synced entries ``first`` to ``last``, at least one and as many as fit."""
+        """Return the synced entries from ``first`` to ``last`` that fit in ``max_bytes``, but at least one."""
         found = self.entries[first - self.base[0] - 1 : last - self.base[0]]
         size = 0
         for position, entry in enumerate(found):
@@ -124,22 +126,22 @@ class Disk:
         return found
 
     def peek(self, index: LogIndex) -> LogEntry:
-        """A synced entry, for those who judge."""
+        """Return a synced entry to the oracle."""
         return self.entries[index - self.base[0] - 1]
 
     def placement(self, index: LogIndex) -> Placement:
-        """There is one segment, and nobody looks into it."""
+        """Return a dummy location, because the model has one segment and is never read by position."""
         return _PLACE
 
     def holds(self, index: LogIndex, term: Term) -> bool:
-        """Whether a synced copy of this entry is here (as itself or inside the snapshot)."""
+        """Return whether the entry with this index and term is synced, in the log or as part of the snapshot."""
         if self.snapshot is not None and index <= self.snapshot.meta.index:
             return True
         return self.base[0] < index <= self.last_index and self.term_at(index) == term
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def write(self, entries: Sequence[LogEntry], hard_state: HardState | None, snapshot: Snapshot | None, repaired: bool) -> None:
-        """Into the page cache; ``sync`` makes it last."""
+        """Write to the page cache. The data is not durable until ``sync`` returns."""
         assert self._writing is None
         before = 0 if snapshot is not None or not self.frames else self.frames[-1].checksum
         frames = []
@@ -150,7 +152,7 @@ class Disk:
         self._writing = (frames, hard_state, snapshot, repaired)
 
     def sync(self, *, frees_disk: bool = False) -> None:
-        """What was written is on the disk. Raises ``StorageFull``: nothing of it is."""
+        """Make the pending write durable. Raise ``StorageFull`` and write nothing if the disk is full."""
         assert self._writing is not None
         if self.failed:
             raise Crash
@@ -171,7 +173,7 @@ class Disk:
             self.damaged = self.rotten = False
 
     def fail_sync(self, choose: random.Random) -> None:
-        """The sync that ends this write fails: the pages are marked clean, some reached the disk."""
+        """Make the pending sync fail. The pages are marked clean although only some of them reached the disk."""
         assert self._writing is not None
         frames, _, _, _ = self._writing
         self._writing = ([], None, None, False)
@@ -179,16 +181,16 @@ class Disk:
         self.frames += [frame for frame in frames if choose.random() < 0.3]
 
     def idle(self) -> None:
-        """Nothing to do between two writes."""
+        """Do nothing, because the model has no idle work."""
 
     def may_die_within(self, world: World) -> None:
-        """A worker begins: here it has no steps."""
+        """Do nothing, because the model has no file operations to crash between."""
 
     def lives_on(self) -> None:
-        """It ended."""
+        """Do nothing, because ``may_die_within`` never arms a crash."""
 
     def set_full(self, full: bool) -> None:
-        """No room any more, or room again."""
+        """Start or stop simulating a full disk."""
         self.full = full
 
     def _place(self, entry: LogEntry) -> None:
@@ -200,7 +202,7 @@ class Disk:
         self.entries.append(entry)
 
     def install(self, snapshot: Snapshot) -> None:
-        """A snapshot replaces everything."""
+        """Replace the whole log with a snapshot."""
         self.snapshot = snapshot
         self.base = (snapshot.meta.index, snapshot.meta.term)
         self.entries.clear()
@@ -208,7 +210,7 @@ class Disk:
         self.synced = 0
 
     def checkpoint(self, snapshot: Snapshot, keep_behind: int) -> None:
-        """A snapshot of our own; the log before it goes, but for some entries kept for followers."""
+        """Save a local snapshot and discard the entries it covers, except the last ``keep_behind`` for followers."""
         self.snapshot = snapshot
         cut = min(snapshot.meta.index - keep_behind, self.last_index)
         if cut <= self.base[0]:
@@ -228,9 +230,9 @@ class Disk:
             frame.before, frame.checksum = before, chain(before, frame.entry)
             before = frame.checksum
 
-    # -- losing -------------------------------------------------------------------------------------------------------
+    # -- faults and recovery ------------------------------------------------------------------------------------------
     def power_cut(self, rng: random.Random, *, torn: bool, rot: bool) -> None:
-        """The node is gone: of an unfinished write any part may be there. With ``rot`` a synced frame no longer verifies."""
+        """Simulate a power cut, which may keep any part of a pending write. ``rot`` also corrupts a synced frame."""
         if self._writing is not None:
             frames, hard_state, _, _ = self._writing
             self._writing = None
@@ -249,7 +251,7 @@ class Disk:
         self.recover()
 
     def recover(self) -> None:
-        """Follow the chain from the start; what comes after its first break is cut."""
+        """Verify the checksum chain from the start, and truncate the log at the first invalid frame."""
         self.entries.clear()
         before, kept = 0, 0
         for frame in self.frames:
@@ -265,26 +267,26 @@ class Disk:
             self.install(self.snapshot)
 
     def accepts(self, frame: Frame, before: int) -> bool:
-        """Whether recovery believes this frame."""
+        """Return whether recovery accepts this frame after a frame with the checksum ``before``."""
         return frame.good and frame.before == before and frame.entry.index <= self.last_index + 1
 
     def found_damage(self) -> None:
-        """Bytes that had been synced do not verify."""
+        """Record that synced data was lost, and start a new incarnation."""
         self.rotten = self.damaged = True
         self.incarnation += 1
 
     def wipe(self) -> None:
-        """Another disk, with nothing on it."""
+        """Replace the disk with an empty one."""
         self.frames.clear()
         self.entries.clear()
         self.base, self.snapshot, self.hard_state, self.synced = (0, 0), None, HardState(), 0
         self.found_damage()
 
     def open(self, kill_after: int = -1) -> None:
-        """``power_cut`` has recovered already."""
+        """Do nothing, because ``power_cut`` has already run recovery."""
 
     def restore(self, broker: Broker, founders: tuple[NodeId, ...]) -> dict[str, Any]:
-        """State and core of a restarting node."""
+        """Restore the broker's state from the snapshot, and return the arguments for ``Consensus``."""
         del founders
         if self.snapshot is not None:
             broker.state.restore(self.state_in(self.snapshot.data))
@@ -292,11 +294,11 @@ class Disk:
 
     @staticmethod
     def state_in(data: bytes) -> bytes:
-        """The state that a snapshot holds."""
+        """Extract the serialised state machine from a snapshot."""
         return data
 
     def core_arguments(self) -> dict[str, Any]:
-        """What a restarting core reads from its disk."""
+        """Return the arguments that a restarting ``Consensus`` takes from the disk."""
         memberships = [
             (entry.index, Membership.decode(entry.payload)) for entry in self.entries if entry.kind is EntryKind.MEMBERSHIP
         ]
@@ -310,5 +312,5 @@ class Disk:
         }
 
     def log_times(self) -> list[int]:
-        """What consensus must observe before it stamps an entry."""
+        """Return the log times that the consensus core must observe before it timestamps a new entry."""
         return [entry.log_time_ms for entry in self.entries[-1:]]

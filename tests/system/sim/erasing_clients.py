@@ -1,8 +1,8 @@
-"""Clients that store records of a few people and erase them again, with the real task that writes the files of each node anew.
+"""Simulated clients that produce records for a few people and then erase them, using each node's real ``Eraser``.
 
-The judge remembers every record and by which entry it was erased. A node that has applied that entry shows an empty record at its
-offset, all others are as they were sent. Where a node says that it is done, no file on its disk has what was erased, and none has
-after a power cut either. Must not know: how records are hidden, or which files are written anew.
+The oracle remembers every record and the log entry that erased it, and checks two invariants. A node that has applied that
+entry returns an empty record at the erased offset and all other records unchanged. Once a node reports that an erasure is
+complete, none of its files contains the erased data, even after a power cut.
 """
 
 from __future__ import annotations
@@ -30,55 +30,55 @@ __all__ = ["PERSON", "SALT", "ErasingClients"]
 
 FAR_NS = 1 << 62
 PERSON = b"P"
-"""Values of these clients begin so; nobody else writes any to their topic."""
+"""Prefix of every value that these clients produce. No other client writes to their topic."""
 TOPIC = "people"
 PEOPLE = (b"ann", b"bob", b"eve")
 SALT = b"s" * 16
 
 
 class _Waiter:
-    """Nobody waits for an answer to a record: the log says what is there."""
+    """A waiter that ignores all results, because the oracle learns the outcome from the committed log."""
 
     early = done = False
     deadline_ns = FAR_NS
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        """See ``AppendWaiter``."""
+        """Ignore the result."""
 
     def applied(self, result: object, log_index: int) -> None:
-        """See ``ResultWaiter``."""
+        """Ignore the result."""
 
     def failed(self, error: AyderError) -> None:
-        """See ``AppendWaiter``."""
+        """Ignore the result."""
 
 
 @attrs.define(slots=True)
-class _Held:
-    """A record as it was sent."""
+class _ProducedRecord:
+    """A record as it was produced."""
 
     key: bytes
     value: bytes
     erased_by: LogIndex = 0
-    """The first entry that erased it; 0: none has."""
+    """Index of the first entry that erased the record, or 0 if it has not been erased."""
 
 
 class ErasingClients:
-    """All of them, and their judge."""
+    """The erasure clients of one run, and their oracle."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
         self._rng = rng
         self._sent = 0
         self._leader_hint: NodeId | None = None
-        self._held: dict[int, list[_Held]] = {}
-        """By partition uid and offset."""
+        self._held: dict[int, list[_ProducedRecord]] = {}
+        """All committed records, by partition uid and offset."""
         self._confirmed: LogIndex = 0
-        """Up to which erasure a leader has said that all is done."""
+        """Index of the latest erasure that a leader has reported as complete on all members."""
         self.erasures = self.cleaned = 0
-        """Answered ones; how often a node was done."""
+        """Number of acknowledged erasures, and number of times a node finished rewriting its files."""
 
     def start(self, count: int) -> None:
-        """Let them come one after the other."""
+        """Start ``count`` clients at random times."""
         for _ in range(count):
             self._world.schedule(self._rng.uniform(0, 200), self._go_on)
 
@@ -107,7 +107,7 @@ class ErasingClients:
                 uid = topic.partitions[rng.randrange(2)].uid
                 broker.produce_run(uid, encode_records(topic.topic_id, uid & 0xFFFF, records), _Waiter())
         except AyderError:
-            pass  # it was not sent
+            pass  # the request was rejected before it was proposed
 
     async def _erase(self, node: SimNode, key: bytes, topic_id: int) -> None:
         assert node.house is not None
@@ -122,28 +122,34 @@ class ErasingClients:
         for uid, count in before.items():
             for offset, one in enumerate(self._held[uid][:count]):
                 if one.key == key:
-                    assert 0 < one.erased_by <= erasure.index, ("T-3: answered, and a record is left out", node, uid, offset, one)
+                    assert 0 < one.erased_by <= erasure.index, (
+                        "T-3: an acknowledged erasure missed a record",
+                        node,
+                        uid,
+                        offset,
+                        one,
+                    )
                     self.read(node, uid, offset)
 
-    # -- judged -------------------------------------------------------------------------------------------------------
+    # -- invariant checks ---------------------------------------------------------------------------------------------
     def appended(self, run: Run) -> None:
-        """These records were committed."""
+        """Remember a run of committed records."""
         held = self._held.setdefault(run.uid, [])
-        held += [_Held(key, value) for key, value in zip(run.keys(0, run.count), run.values(0, run.count), strict=True)]
+        held += [_ProducedRecord(key, value) for key, value in zip(run.keys(0, run.count), run.values(0, run.count), strict=True)]
 
     def erased(self, erasure: Erasure) -> None:
-        """An erasure was committed, after all records so far."""
+        """Mark the matching records as erased. The erasure was committed after all the records seen so far."""
         for held in self._held.values():
             for one in held:
                 if one.key and not one.erased_by and digest_of(erasure.salt, one.key) in erasure.digests:
                     one.erased_by = erasure.index
 
     def knows(self, uid: int) -> bool:
-        """Whether this is a partition of the topic."""
+        """Return whether a partition belongs to the topic of these clients."""
         return uid in self._held
 
     def read(self, node: SimNode, uid: int, offset: int) -> None:
-        """A reader looks at a record that the node has applied."""
+        """Read a record that the node has applied, and check that it is either erased or unchanged, as expected."""
         held = self._held[uid][offset]
         seen = _seen(node, uid, offset)
         if seen is None:
@@ -151,10 +157,10 @@ class ErasingClients:
             return
         is_erased = bool(held.erased_by) and held.erased_by <= node.state.applied_index
         wanted = (b"", b"") if is_erased else (held.key, held.value)
-        assert seen == wanted, ("T-3: another record than is left", node, uid, offset, seen, held)
+        assert seen == wanted, ("T-3: read returned the wrong record", node, uid, offset, seen, held)
 
     def _look_at(self, node: SimNode) -> None:
-        """A leader that says "done" says it of all members."""
+        """If the leader reports a new erasure as complete, check the files of every member."""
         if node.house is not None and node.driver_ready:
             until = min(node.house.eraser.reached().values())
             if until > self._confirmed:
@@ -163,9 +169,10 @@ class ErasingClients:
                     self._judge_files(self._world.nodes[name], until, but="")
 
     def done(self, node: SimNode) -> None:
-        """A node has written its files anew. What it is sent may still hold records: then it does not tell others.
+        """Check the files of a node that has finished rewriting them.
 
-        Files that were put aside because of damage stay for people.
+        An incoming snapshot may still contain erased records, in which case the node does not report completion to its peers.
+        Damaged files that were set aside are kept for the operator.
         """
         self.cleaned += 1
         self._judge_files(node, node.broker.erased.done_index, but="/incoming/")
@@ -176,16 +183,16 @@ class ErasingClients:
         files = node.disk.files
         for where, names, inodes in (("cache", files.names, files.inodes), ("disk", files._durable.names, files._durable.inodes)):
             for name, inode in names.items():
-                swept = where == "disk" and name.split("/")[2] in ("incoming", "outgoing")  # a start removes them
+                swept = where == "disk" and name.split("/")[2] in ("incoming", "outgoing")  # removed at startup
                 if swept or name.endswith(".lost") or (but and but in name):
                     continue
                 content = bytes(inodes.get(inode, b""))
                 left = [value for value in gone if value in content] if PERSON in content else []
-                assert not left, ("T-3: done, and a file has what was erased", node, where, name, left)
+                assert not left, ("T-3: erased data remains in a file after completion", node, where, name, left)
 
 
 def _seen(node: SimNode, uid: int, offset: int) -> tuple[bytes, bytes] | None:
-    """Key and value as ``Fetcher`` finds them: in memory, else on disk behind the mask."""
+    """Return a record's key and value as ``Fetcher`` would: from the cache, or from disk with erasures masked."""
     broker = node.broker
     cached = broker.tail.find(uid, offset)
     if cached is None:

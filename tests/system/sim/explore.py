@@ -1,14 +1,16 @@
-"""Every run there is, of a small group of real consensus cores: breadth first, each state once.
+"""An explicit-state model checker that explores every execution of three real consensus cores, breadth first.
 
-A state is three nodes (core and disk), the messages in flight, what was committed and who led which term. From each, every event
-is tried: a node stands for election, the leader takes a proposal, a write ends, a message is delivered, is lost, is delivered and
-stays in flight (so it comes twice, late, after others), a node dies before or after its write reached the disk. Bounds: terms,
-proposals, one death a node, messages in flight (one more is lost). Time is not modelled: any node may stand at any time, nobody
-refuses because a leader is alive, so heartbeats and pre-votes are left out. What is safe here is safe at every speed.
+A state consists of three nodes (core and disk), the messages in flight, the committed entries and the leader of each term.
+Every possible event is tried in every state: a node starts an election; the leader accepts a proposal; a write completes; a
+message is delivered, lost, or delivered and kept in flight (which models duplication and reordering); a node crashes before
+or after its write reaches the disk. ``Scope`` bounds the terms, proposals, crashes per node and messages in flight; excess
+messages are lost.
 
-A core is a function: equal states and events give equal results. So each node's states are numbered, each (state, event) of a
-node is computed once, and a state of the group is a few small numbers. The first to stand is the first node, without loss: names
-mean nothing.
+Time is not modelled. Any node may start an election at any moment, and no node refuses a vote because a leader is alive, so
+heartbeats and pre-votes are omitted. Safety in this model therefore does not depend on timing.
+
+The core is deterministic, so node states are numbered, each (node state, event) transition is computed only once, and a
+cluster state is a few small integers. By symmetry, the first election is always started by the first node.
 """
 
 from __future__ import annotations
@@ -36,22 +38,22 @@ _LONG_AGO = 99
 
 @attrs.frozen(kw_only=True)
 class Scope:
-    """How much there is to explore."""
+    """The bounds of an exploration."""
 
     terms: int = 3
     proposals: int = 2
     deaths: int = 1
-    """Of each node."""
+    """Maximum number of crashes per node."""
     in_flight: int = 4
-    """0: whatever was ever said stays in flight for ever, and may arrive any number of times."""
+    """Maximum number of messages in flight. With 0, every message stays in flight and may be delivered repeatedly."""
     batch: int = 1
     separate_writes: bool = True
-    """Whether a write takes time; else it ends before anything else happens."""
+    """Whether completing a write is a separate event. Otherwise, writes complete immediately."""
 
 
 @attrs.frozen(kw_only=True)
 class Found:
-    """What an exploration saw. ``complete``: everything within the scope."""
+    """Statistics of an exploration. ``complete`` is true if every state within the scope was visited."""
 
     states: int
     transitions: int
@@ -61,12 +63,12 @@ class Found:
 
 
 class Unsafe(AssertionError):
-    """A state that no run may reach; the message has the rule and the events that lead there."""
+    """An invariant was violated. The message names the invariant and lists the events that led to the violation."""
 
 
 @attrs.frozen(eq=False)
 class Plate:
-    """A disk that holds what was synced (``LogView``). Never changes."""
+    """An immutable disk that holds the synced entries, term and vote. Implements ``LogView``."""
 
     entries: tuple[LogEntry, ...] = ()
     hard_state: HardState = HardState()
@@ -84,7 +86,7 @@ class Plate:
         return self.entries[index - 1].term
 
     def after(self, ready: Ready) -> Plate:
-        """With a write that reached it."""
+        """Return a copy of the disk with a write applied."""
         entries = self.entries
         if ready.entries:
             entries = entries[: ready.entries[0].index - 1] + ready.entries
@@ -92,30 +94,30 @@ class Plate:
 
 
 class Node(NamedTuple):
-    """A node's state; the core is only ever looked at, a step works on a copy."""
+    """The state of one node. The core is never modified: each step works on a copy."""
 
     core: Consensus
     plate: Plate
 
 
 class Group(NamedTuple):
-    """A state of the whole group: numbers of node states, messages in flight by number, and what has happened."""
+    """The state of the cluster: node states and messages in flight (both by number), and a summary of the history."""
 
     nodes: tuple[int, ...]
     flight: tuple[int, ...]
     deaths: tuple[int, ...]
     proposals: int
     leaders: tuple[int, ...]
-    """Who led each term; -1: nobody yet."""
+    """The leader of each term, or -1 if the term has had none."""
     committed: tuple[Term, ...]
 
 
-# -- copies and keys ----------------------------------------------------------------------------------------------------------
+# -- copying and fingerprinting -----------------------------------------------------------------------------------------------
 _FIELDS: dict[type[Any], tuple[str, ...] | None] = {}
 
 
 def _fields(cls: type[Any]) -> tuple[str, ...] | None:
-    """The attributes of a mutable class with slots; ``None`` for what is shared; empty for one with a ``__dict__``."""
+    """Return a mutable class's slots, an empty tuple if it has a ``__dict__``, or ``None`` if instances can be shared."""
     if cls not in _FIELDS:
         shared = issubclass(cls, (enum.Enum, tuple, Plate)) or not cls.__module__.startswith("ayder.raft")
         if not shared and attrs.has(cls):
@@ -126,7 +128,7 @@ def _fields(cls: type[Any]) -> tuple[str, ...] | None:
 
 
 def _copy(value: Any, memo: dict[int, Any]) -> Any:
-    """A deep copy of what can change; values that cannot are shared."""
+    """Return a deep copy that shares all immutable values with the original."""
     cls = value.__class__
     if cls in (int, str, bytes, bool, type(None), tuple, frozenset):
         return value
@@ -150,7 +152,7 @@ def _copy(value: Any, memo: dict[int, Any]) -> Any:
 
 
 def _key(value: Any, seen: set[int]) -> Any:
-    """All there is to know of a value, hashable; two nodes with equal keys behave the same."""
+    """Return a hashable fingerprint of a value. Two nodes with equal fingerprints behave identically."""
     cls = value.__class__
     if cls in (int, str, bytes, bool, type(None)):
         return value
@@ -173,7 +175,7 @@ def _key(value: Any, seen: set[int]) -> Any:
 
 # -- one node ------------------------------------------------------------------------------------------------------------------
 class _Nodes:
-    """The states of all nodes, numbered, and what each event makes of each."""
+    """Numbers the distinct node states and messages, and memoises the transitions between node states."""
 
     def __init__(self, scope: Scope) -> None:
         self._scope = scope
@@ -190,7 +192,7 @@ class _Nodes:
         return self._states[number]
 
     def fresh(self, name: NodeId, plate: Plate) -> int:
-        """A node that starts on this disk."""
+        """Return the number of the state of a node that has just started on this disk."""
         limits = Limits(max_append_entries=self._scope.batch, max_inflight_appends=2, max_inflight_bytes=1 << 20)
         core = Consensus(node_id=name, voters=NAMES, log=plate, election_ticks=1, limits=limits)
         return self._number(Node(core, plate))
@@ -213,7 +215,7 @@ class _Nodes:
         return number
 
     def step(self, number: int, event: Any) -> tuple[int, tuple[int, ...]]:
-        """(the state after the event, messages that left). Events: a message number, or one of the words below."""
+        """Return the numbers of the next state and of the messages sent. An event is a message number or an action name."""
         known = self._after.get((number, event))
         if known is None:
             known = self._after[number, event] = self._compute(self._states[number], event)
@@ -237,7 +239,7 @@ class _Nodes:
         return self._number(Node(core, plate)), tuple(self._message(one) for one in sent)
 
     def _pump(self, core: Consensus, plate: Plate, sent: list[Outbound]) -> Plate:
-        """As a driver does: messages leave, the next write begins, streams take what they can."""
+        """Do the driver's work until none is left: send messages, start the next write and replicate entries."""
         while True:
             sent += [one for one in core.take_messages() if not isinstance(one.message, Heartbeat)]
             if core.in_flight is None:
@@ -270,9 +272,9 @@ class _Nodes:
         return found
 
 
-# -- the group -----------------------------------------------------------------------------------------------------------------
+# -- the cluster ---------------------------------------------------------------------------------------------------------------
 class Explorer:
-    """See the module header."""
+    """Searches all cluster states within a ``Scope``, and checks Raft's safety invariants after each transition."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
@@ -284,7 +286,7 @@ class Explorer:
         self._parents: dict[Group, tuple[Group, str] | None] = {start: None}
 
     def run(self, max_states: int = 10**9, seconds: float = 1e9) -> Found:
-        """Until everything was seen, or so many states. Raises ``Unsafe``."""
+        """Explore until every state is visited or a limit is reached. Raise ``Unsafe`` if an invariant is violated."""
         parents, level, depth, transitions = self._parents, [self._start], 0, 0
         began = time.perf_counter()
         while level:
@@ -307,7 +309,7 @@ class Explorer:
         )  # fmt: skip
 
     def _events(self, group: Group) -> Iterator[tuple[str, int, Any, tuple[int, ...]]]:
-        """(what to call it, node, event, messages in flight besides) of everything that may happen; node -1: a loss."""
+        """Yield each enabled event as (label, node, event, remaining messages). Node -1 means that a message is lost."""
         scope, flight = self.scope, group.flight
         for at, message in enumerate(flight):
             to = NAMES.index(self._nodes.messages[message].to)
@@ -349,7 +351,7 @@ class Explorer:
             raise Unsafe(f"{error}\n" + "\n".join([*self._path(group), self._say(label, at, event)])) from error
 
     def _judged(self, group: Group, at: int) -> Group:
-        """R-1, R-3, R-4, R-5, R-7 after a step of one node."""
+        """Check R-1, R-3, R-4, R-5 and R-7 after a step of one node, and return the state with its history updated."""
         core, plate = self._nodes[group.nodes[at]]
         if core.role is Role.LEADER:
             leader = group.leaders[core.current_term - 1]
@@ -359,28 +361,28 @@ class Explorer:
                 group = group._replace(leaders=(*leaders[: core.current_term - 1], at, *leaders[core.current_term :]))
                 for index, term in enumerate(group.committed, 1):
                     lacks = term < core.current_term and core.log.term_at(index) != term
-                    assert not lacks, ("R-4: a leader lacks what is committed", core, index)
+                    assert not lacks, ("R-4: a leader lacks a committed entry", core, index)
         if core.commit_index > len(group.committed):
             group = self._commits(group, core)
         for index, term in enumerate(group.committed[: core.commit_index], 1):
-            assert core.log.term_at(index) == term, ("R-5: committed another entry", core, index)
+            assert core.log.term_at(index) == term, ("R-5: committed a different entry", core, index)
         for other in group.nodes:
             _compare(plate, self._nodes[other].plate)
         return group
 
     def _commits(self, group: Group, core: Consensus) -> Group:
-        """Something is committed for the first time."""
-        assert core.role is Role.LEADER, ("R-8: committed what no leader committed", core)
+        """Check and record entries that are committed for the first time."""
+        assert core.role is Role.LEADER, ("R-8: commit index is ahead of every leader's", core)
         index = core.commit_index
         term = core.log.term_at(index) or 0
         assert term == core.current_term, ("R-7: committed by counting an entry of an older term", core)
         plates = [self._nodes[number].plate for number in group.nodes]
         holders = sum(plate.last_index >= index and plate.term_at(index) == term for plate in plates)
-        assert 2 * holders > len(plates), ("R-7: committed what no majority holds on disk", core)
+        assert 2 * holders > len(plates), ("R-7: committed without a majority on disk", core)
         terms = [core.log.term_at(each) or 0 for each in range(len(group.committed) + 1, index + 1)]
         return group._replace(committed=(*group.committed, *terms))
 
-    # -- for people -----------------------------------------------------------------------------------------------------
+    # -- counterexample traces ------------------------------------------------------------------------------------------
     def _say(self, label: str, at: int, event: Any) -> str:
         what = self._nodes.messages[event] if isinstance(event, int) else ""
         return f"{label} {NAMES[at] if at >= 0 else ''} {what}"
@@ -398,15 +400,14 @@ class Explorer:
 
 
 def _compare(one: Plate, other: Plate) -> None:
-    """R-3: two logs that agree on an entry agree on everything before it."""
+    """Check R-3 (log matching): two logs that agree on an entry agree on all earlier entries."""
     agree = False
     for mine, theirs in zip(reversed(one.entries[: other.last_index]), reversed(other.entries[: one.last_index]), strict=True):
         agree = agree or mine.term == theirs.term
-        assert not agree or mine == theirs, ("R-3: logs that agree later differ before", mine, theirs)
+        assert not agree or mine == theirs, ("R-3: logs match at an index but differ before it", mine, theirs)
 
 
 def main(say: Callable[[str], None] = print) -> int:
-    """The command line: ``python -m tests.system.sim.explore --minutes 30``."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.sim.explore", description=__doc__)
     parser.add_argument("--minutes", type=float, default=1.0)
     for name, default in attrs.asdict(Scope()).items():

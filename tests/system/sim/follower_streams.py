@@ -1,7 +1,6 @@
-"""What a simulated leader's streams to its followers do: appends, entries that are read back from the disk, snapshots.
+"""Replication from a simulated leader to its followers: appends, entries read back from disk, and snapshots.
 
-Owns: for which follower the disk is being read. Must not know: what is due (consensus says so), the network. It follows
-``Driver.next_append``, each step written plainly.
+This is a simplified version of ``Driver.next_append``. The consensus core decides what to send.
 """
 
 from __future__ import annotations
@@ -20,14 +19,14 @@ __all__ = ["FollowerStreams"]
 
 
 class FollowerStreams:
-    """Of one life of a node."""
+    """The replication streams of one node, from its start until its next crash."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
         self._reading: set[NodeId] = set()
 
     def replicate(self, core: Consensus) -> None:
-        """Every follower's stream takes what it can."""
+        """Send each follower as much as the consensus core allows."""
         node = self._node
         if node.house is not None:
             node.house.serve_chunks()
@@ -39,7 +38,7 @@ class FollowerStreams:
                     break
 
     def _serve(self, core: Consensus, peer: NodeId, work: AppendEntries | ReadRange | SendSnapshot) -> bool:
-        """One piece of work of the stream to ``peer``; ``False``: there is nothing to send yet."""
+        """Perform one unit of replication work for ``peer``. Return ``False`` if there is nothing to send yet."""
         node = self._node
         if isinstance(work, AppendEntries):
             node.send(Outbound(peer, work))
@@ -55,7 +54,7 @@ class FollowerStreams:
         return True
 
     def _offer(self, core: Consensus, work: SendSnapshot) -> InstallSnapshot | None:
-        """The snapshot itself, or what says of which parts it is made."""
+        """Return a message with the snapshot, or with its manifest if the snapshot is transferred in chunks."""
         node = self._node
         if node.house is not None and node.house.streams is not None:
             message = node.house.streams.sender.offer(work)
@@ -67,13 +66,13 @@ class FollowerStreams:
         return core.snapshot_message(work, snapshot)
 
     def _read_back(self, core: Consensus, asked: ReadRange, entries: list[LogEntry]) -> None:
-        """The disk answered a stream."""
+        """Resume a stream whose disk read has completed, unless the node has crashed since."""
         if self._node.core is core:
             self._reading.discard(asked.peer)
             self._node.world.act(self._node, self._send_read, core, asked, entries)
 
     def _send_read(self, core: Consensus, asked: ReadRange, entries: list[LogEntry]) -> None:
-        """Send what was read, if it is still wanted."""
+        """Send the entries that were read from disk, if the follower still needs them."""
         message = core.append_read(asked, entries)
         if message is not None:
             self._node.send(Outbound(asked.peer, message))

@@ -1,7 +1,7 @@
-"""Simulated faults during and right after the founding of a cluster, with a liveness oracle.
+"""Fault injection during and right after cluster bootstrap, with a liveness oracle.
 
-``World`` selects the majority that must recover from the nodes that do not consider themselves damaged, so it accepts a node that
-is wrongly marked as damaged. This oracle counts only the disks that the run really wiped. Once faults stop:
+``World`` selects the majority that must recover from the nodes that do not consider themselves damaged, so it accepts a node
+that is wrongly marked as damaged. This oracle counts only the disks that the run really wiped. Once faults stop:
 
 * if the cluster ever had a leader, any majority with intact disks commits a new entry within the bound, even on its own;
 * otherwise, all founders together do.
@@ -32,7 +32,7 @@ FAULTS = ("kill", "kill", "kill this", "kill follower", "kill leader", "kill all
 
 
 def knobs_of(seed: int) -> Knobs:
-    """Random network, disk and process faults. Only ``FoundingWorld`` destroys data, so that it can keep count."""
+    """Generate network, disk and process faults. Only ``FoundingWorld`` destroys data, so that it can keep count."""
     drawn = Knobs.draw(random.Random(f"founding {seed}"))
     rng = random.Random(seed)
     fixed = {"spares": 0, "membership_every_ms": 0.0, "rot": 0.0, "lose": 0.0, "keys": 0, "collect": False, "clients": 1}
@@ -40,7 +40,7 @@ def knobs_of(seed: int) -> Knobs:
 
 
 class Founder(StartingNode):
-    """Starts on an empty disk and reports each stage of the founding to the world."""
+    """A node that starts on an empty disk and reports each stage of the bootstrap to the world."""
 
     world: FoundingWorld
 
@@ -81,7 +81,7 @@ class FoundingWorld(World):
         """Nodes whose disk was wiped and that have not been repaired yet."""
 
     def epoch(self, sender: NodeId, to: NodeId) -> int:
-        """A connection ends with the process at either end."""
+        """Return the connection epoch, which changes when the disk at either end is replaced."""
         return self.nodes[sender].wipes + self.nodes[to].wipes
 
     def _run(self) -> None:
@@ -157,7 +157,7 @@ class FoundingWorld(World):
             raise AssertionError(f"R-17: no recovery: {state}", list(self.nodes.values()))
 
     def _propose_until(self, index: LogIndex) -> None:
-        """Keep the log growing up to ``index``: the random clients may only read."""
+        """Keep the log growing up to ``index``, because the random clients might only read."""
         for node in self.nodes.values():
             if node.core is not None and node.core.may_propose:
                 for _ in range(index - node.core.last_index):
@@ -166,5 +166,5 @@ class FoundingWorld(World):
 
 
 def run(seed: int) -> Outcome:
-    """Run one seed. Raises ``Failure``."""
+    """Run one seed. Raise ``Failure`` if an invariant is violated."""
     return FoundingWorld(seed).run()

@@ -1,8 +1,6 @@
-"""Runs in which a node that is alone gets members, loses them and is alone again, under every other fault.
+"""Simulation of a standalone node that grows into a cluster and shrinks back, while other faults are injected.
 
-Owns: what a start of the first node makes of its log, and the administrator who grows and shrinks the cluster. Must not know: the
-rules of a change. It follows ``node.growth`` and ``node.data_directory``: a node whose log names nobody else has no peers, no
-record of its starts and no network.
+As in a real node, a node whose log names no other member has no peers, no start record and no network.
 """
 
 from __future__ import annotations
@@ -30,28 +28,28 @@ FIRST = "n1"
 
 
 def knobs_of(seed: int) -> Knobs:
-    """One node, two others that wait to be added."""
+    """Generate knobs for one founder and two spare nodes that can be added."""
     drawn = Knobs.draw(random.Random(f"growing {seed}"))
     every_ms = random.Random(seed).uniform(30, 100)
-    kept = {"fsync_error": 0.0, "lose": 0.0, "clock_jumps": False}  # nobody could help a node alone that loses its disk
+    kept = {"fsync_error": 0.0, "lose": 0.0, "clock_jumps": False}  # a standalone node cannot survive a lost disk
     return attrs.evolve(drawn, nodes=1, spares=2, safety_ms=4_000, membership_every_ms=every_ms, **kept)
 
 
 class GrowingNode(StartingNode):
-    """The first one founds the cluster alone, the others join it."""
+    """A node that starts as a standalone node if it is the first one, and otherwise waits to be added."""
 
     def __init__(self, world: World, name: NodeId, founders: tuple[NodeId, ...]) -> None:
         super().__init__(world, name, founders if name == FIRST else ())
         if name != FIRST and isinstance(self.disk, Disk):
-            self.disk.wipe()  # a member with an empty disk has no vote before it is repaired (ADR 0019)
+            self.disk.wipe()  # a member with an empty disk cannot vote until it is repaired (ADR 0019)
 
     @property
     def is_alone(self) -> bool:
-        """Whether it has no network."""
+        """Whether the node is running standalone, without a network."""
         return self.core is not None and self.core.rollback.run_id == 0
 
     def make_core(self, **arguments: Any) -> Consensus:
-        """As ``restore_state``: only a log that names others makes the first node a member."""
+        """Create the core. As in ``restore_state``, the first node is standalone unless its log names other members."""
         snapshot, logged = arguments.get("snapshot"), arguments.get("memberships", ())
         known = logged[-1][1] if logged else snapshot.membership if snapshot else Membership(voters=self.founders)
         if self.name == FIRST and known.members == (FIRST,):
@@ -59,13 +57,13 @@ class GrowingNode(StartingNode):
         return super().make_core(**arguments)
 
     def make_core_alone(self, **arguments: Any) -> Consensus:
-        """It counts no starts."""
+        """Create a standalone core, which has no start record."""
         self._processes += 1
         self.start_file = None
         return Consensus(**arguments)
 
     def administer(self, action: str, target: Any) -> bool:
-        """Before the first other node is added, this one becomes a member, as in ``Growth.begin``."""
+        """Change the membership. A standalone node converts itself to a cluster member before it adds its first peer."""
         core = self.core
         assert core is not None
         if self.is_alone:
@@ -82,13 +80,16 @@ class GrowingNode(StartingNode):
             return False
 
     def step(self, message: Message) -> None:
-        """Nobody reaches a node that is alone."""
+        """Handle a message, unless the node is standalone and therefore unreachable."""
         if not self.is_alone:
             super().step(message)
 
 
 class GrowingWorld(World):
-    """``grown`` and ``shrunk`` count how often all three voted, and the first one alone after that."""
+    """A world whose administrator repeatedly grows the cluster to three voters and shrinks it to one.
+
+    ``grown`` and ``shrunk`` count how often each size was reached.
+    """
 
     def __init__(self, seed: int, node_class: type[GrowingNode] = GrowingNode) -> None:
         super().__init__(seed, knobs_of(seed), node_class)
@@ -98,7 +99,7 @@ class GrowingWorld(World):
         self.nemesis._change_membership = self._change_membership  # type: ignore[method-assign]
 
     def _change_membership(self) -> None:
-        """The next step of growing or of shrinking, now and then another one."""
+        """Take the next step in growing or shrinking the cluster, or occasionally remove a random member."""
         name = self.current_leader()
         node = self.nodes[name] if name else None
         if node is None or node.core is None:
@@ -126,6 +127,6 @@ class GrowingWorld(World):
 
 
 def run(seed: int) -> tuple[Outcome, int, int]:
-    """One run: what it was, how often the cluster had grown to three, and shrunk to one. Raises ``Failure``."""
+    """Run one seed, and return its outcome and how often the cluster grew and shrank. May raise ``Failure``."""
     world = GrowingWorld(seed)
     return world.run(), world.grown, world.shrunk

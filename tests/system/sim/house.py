@@ -1,7 +1,7 @@
-"""What a simulated node runs beside consensus: keys, their upkeep, log cleaner, snapshots; the real coroutines in simulated time.
+"""The background tasks of a simulated node: KV flushing and expiry, log cleaning, erasure and snapshot transfer.
 
-Owns: which loops run, and what carries pieces of snapshots to the network. Must not know: what the loops do. It follows
-``node._build``; on the model of a disk only keys and their upkeep are there.
+The real coroutines run in simulated time, wired together as in a real node. On the model disk, only the KV and clock tasks
+run.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ _BASE: Config = load_config({"storage.log": "memory"}, {}, None)
 
 
 def config_for(name: NodeId, revisions: int, export_bytes: int) -> Config:
-    """Everything as small as it can be, below what a user may set: so all of it happens in a few seconds."""
+    """Return a configuration with limits below the allowed minimums, so that all maintenance occurs within seconds."""
     config, kv, storage = copy.copy(_BASE), copy.copy(_BASE.kv), copy.copy(_BASE.storage)
     small: tuple[tuple[Any, str, Any], ...] = (
         (kv, "flush_interval_ms", 60), (kv, "history_revisions", revisions), (kv, "export_bytes", export_bytes),
@@ -55,7 +55,7 @@ def config_for(name: NodeId, revisions: int, export_bytes: int) -> Config:
 
 
 class House:
-    """Of one life of a node. Made when its broker has a driver."""
+    """Runs a node's background tasks from its start until its next crash. Create it after the broker has a driver."""
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
@@ -111,15 +111,15 @@ class House:
         return loops
 
     def _erased_elsewhere(self) -> dict[NodeId, LogIndex]:
-        """What other nodes say, without the time that it takes them."""
+        """Return the erasure progress of every running node, without simulating the requests that would fetch it."""
         return {name: one.broker.erased.clean_index for name, one in self._node.world.nodes.items() if one.core is not None}
 
     def start(self, work: Coroutine[Any, Any, Any]) -> None:
-        """Something that this life of the node does beside its loops."""
+        """Start an additional task, which is closed when the node crashes."""
         self.tasks.append(Task(self._node, work))
 
     def entry_received(self, log_time_ms: int) -> None:
-        """As ``NodeClocks.entry_received``."""
+        """Update the log clock from a replicated entry, as ``NodeClocks.entry_received`` does."""
         if self._had_entries:
             self.clock.entry_received(log_time_ms)
         else:
@@ -127,7 +127,7 @@ class House:
             self._had_entries = True
 
     async def _compare_clocks(self) -> None:
-        """As ``NodeClocks.run``."""
+        """Periodically compare log time with the voters' wall clocks, as ``NodeClocks.run`` does."""
         broker, nodes = self._node.broker, self._node.world.nodes
         while True:
             self._had_entries = self._had_entries or broker.driver.ready
@@ -146,7 +146,7 @@ class House:
         self._node.broker.proposals.put_first((RaiseLevel(CLOCK_LEVEL), command))
 
     def close(self) -> None:
-        """The process is gone."""
+        """Close all tasks, because the simulated process has ended."""
         for task in self.tasks:
             task.close()
         if self.streams is not None:
@@ -154,18 +154,18 @@ class House:
 
     # -- Network ------------------------------------------------------------------------------------------------------
     def send(self, to: NodeId, message: Message) -> None:
-        """See ``interfaces.Network``."""
+        """Send a snapshot transfer message over the simulated network."""
         self._node.send(Outbound(to, message))
 
     def wake(self, to: NodeId) -> None:
-        """The node looks after every step anyway."""
+        """Do nothing, because a simulated node checks for work after every step."""
 
     def takes(self, message: Message) -> bool:
-        """Whether a message is for a transfer, or kept back until one is over."""
+        """Pass a message to the snapshot streams, and return whether they consumed it or deferred it until after a transfer."""
         return self.streams is not None and self.streams.take(message.sender, message)
 
     def serve_chunks(self) -> None:
-        """For each peer that asked for pieces: the next one, when the one before has left."""
+        """Start sending the next requested snapshot chunk to each peer whose previous chunk has been sent."""
         if self.streams is None:
             return
         for peer, asked in self.streams.sender._requests.items():
@@ -183,17 +183,17 @@ class House:
             self._node.world.chunks += 1
             self.send(peer, chunk)
 
-    # -- judged -------------------------------------------------------------------------------------------------------
+    # -- invariant checks ---------------------------------------------------------------------------------------------
     def check_bounds(self) -> None:
-        """What is kept in memory of keys and transfers has a limit."""
+        """Check that the memory used by the KV store and by snapshot transfers stays within its limits."""
         store = self._node.state.kv
         ring = store._ring
         unwritten = sum(run.size_bytes for generation in store._generations() for run in generation.history)
-        assert ring._size_bytes <= ring._max_bytes + unwritten, ("changes in memory beyond their limit", self._node)
-        assert store.overlay_bytes <= 1 << 20, ("what waits for the store of keys has no limit", self._node)
+        assert ring._size_bytes <= ring._max_bytes + unwritten, ("KV history exceeds its memory limit", self._node)
+        assert store.overlay_bytes <= 1 << 20, ("unflushed KV data exceeds its limit", self._node)
         if self.streams is not None:
             assert all(len(asked) <= 8 for asked in self.streams.sender._requests.values()), (
-                "more pieces asked than a window",
+                "chunk requests exceed the window",
                 self._node,
             )
-            assert len(self.streams.receiver._arriving.items) <= 4, ("more pieces kept than a window", self._node)  # type: ignore[attr-defined]
+            assert len(self.streams.receiver._arriving.items) <= 4, ("buffered chunks exceed the window", self._node)  # type: ignore[attr-defined]

@@ -1,7 +1,4 @@
-"""One call of a client that uses keys: what it asked, what it was told, and when.
-
-Owns: the record. Must not know: how calls travel (``key_clients.py``), what is right.
-"""
+"""The record of one request by a simulated KV client: its arguments, its response and its timing."""
 
 from __future__ import annotations
 
@@ -20,52 +17,51 @@ __all__ = ["SPACE", "Answer", "Attempt", "KeyCall"]
 Answer = wgl.Wrote | wgl.Deleted | wgl.Stored | wgl.Absent | wgl.Mismatch
 FAR_NS = 1 << 62
 SPACE = "s"
-"""The namespace of all keys."""
+"""The KV namespace that all simulated clients use."""
 
 
-class Told(Protocol):
-    """Who is told what came of a call."""
+class ResultHandler(Protocol):
+    """The callbacks that receive the result of a KV request."""
 
     def wrote(self, call: KeyCall, result: KvStored, index: LogIndex) -> None:
-        """A put was carried out."""
+        """Handle a successful put."""
         ...
 
     def deleted(self, call: KeyCall, result: KvDeleted, index: LogIndex) -> None:
-        """A delete was carried out, or there was nothing."""
+        """Handle a successful delete, even if the key did not exist."""
         ...
 
     def failed(self, call: KeyCall, error: AyderError) -> None:
-        """Refused, a condition that did not hold, or nobody knows."""
+        """Handle a rejection, a failed condition or an unknown outcome."""
         ...
 
 
 @attrs.define(slots=True, eq=False)
 class KeyCall:
-    """One call as its client sees it; also the token of a read."""
+    """One KV request as its client sees it. Also serves as the token of a linearizable read."""
 
-    clients: Told = attrs.field(repr=False)
+    clients: ResultHandler = attrs.field(repr=False)
     client: int
     number: int
     kind: str
     key: bytes
     began: float
     floor: LogIndex
-    """What was answered before it began had happened by this entry."""
+    """The highest log index of any response that was received before this request began."""
     value: bytes = b""
     expected: int | None = None
     ttl_ms: int = 0
     ended: float = -1.0
     answer: Answer | None = None
     index: LogIndex = 0
-    """The entry of a write that was carried out, or at which a read looked."""
+    """The log index at which the write took effect or the read was served."""
     over: bool = False
     once: bool = False
-    """With an idempotency key: sent again when nothing came back."""
+    """Whether the request has an idempotency key, and is therefore retried after a timeout."""
     attempts: int = 0
     refusals: int = 0
 
     def applied(self, result: Result, log_index: int) -> None:
-        """See ``ResultWaiter``."""
         if isinstance(result, KvRepeated):
             log_index, result = result.log_index, result.first
         if isinstance(result, KvStored):
@@ -75,17 +71,16 @@ class KeyCall:
             self.clients.deleted(self, result, log_index)
 
     def failed(self, error: AyderError) -> None:
-        """See ``ResultWaiter``."""
         self.clients.failed(self, error)
 
     @property
     def refused(self) -> bool:
-        """Given up after nothing but refusals: it never happened and never will (API-0)."""
+        """Whether every attempt was definitely rejected, so that the request must never take effect (API-0)."""
         return self.answer is None and self.attempts == self.refusals
 
 
 class Attempt:
-    """One attempt of a call as the broker sees it."""
+    """The ``ResultWaiter`` for one attempt of a request."""
 
     deadline_ns = FAR_NS
 
@@ -94,9 +89,7 @@ class Attempt:
         self.done = False
 
     def applied(self, result: Result, log_index: int) -> None:
-        """See ``ResultWaiter``."""
         self.call.applied(result, log_index)
 
     def failed(self, error: AyderError) -> None:
-        """See ``ResultWaiter``."""
         self.call.failed(error)

@@ -1,8 +1,9 @@
-"""Clients that use keys: puts with and without conditions and times to live, leases, deletes, reads, the history of changes.
+"""Simulated KV clients, which send puts (with conditions and TTLs), lease renewals, deletes, reads and watches.
 
-Everything goes through the real ``KvApi`` of the node that leads; reads wait for a read index. A call is made once: who is not
-answered goes on, and the outcome stays open. Values are unique, so that who wrote what can be told. Must not know: what is right
-(``key_model.py`` for each answer at its place in the log, ``tests/system/cluster/wgl.py`` for what clients saw of each other).
+Requests go through the real ``KvApi``, and reads wait for a read index. Only writes with an idempotency key are retried;
+otherwise the outcome of a request that times out stays unknown. Values are unique, so each one identifies its writer. Every
+response is checked against ``key_model.py`` at its log index, and ``tests/system/cluster/wgl.py`` checks that the whole
+history is linearizable.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ MAX_STATES = 100_000
 
 
 class KeyClients:
-    """All of them. ``knobs.keys`` is how many keys there are."""
+    """The KV clients of one run. They share ``knobs.keys`` keys."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -41,17 +42,17 @@ class KeyClients:
         self._reads: dict[NodeId, list[tuple[LogIndex, KeyCall, int]]] = {}
         self._leader_hint: dict[int, NodeId] = {}
         self._seen: dict[tuple[int, bytes], int] = {}
-        """The newest version of a key that a client knows."""
+        """The latest version that each client has seen of each key."""
         self._watched: dict[int, int] = {}
         self._floor: LogIndex = 0
         self.watched = 0
 
     def start(self, count: int) -> None:
-        """Let them come one after the other."""
+        """Start ``count`` clients at random times."""
         for client in range(count):
             self._world.schedule(self._rng.uniform(0, 200), self._begin, client)
 
-    # -- what they want -----------------------------------------------------------------------------------------------
+    # -- generating requests ------------------------------------------------------------------------------------------
     def _begin(self, client: int) -> None:
         world, number = self._world, len(self.history)
         rng = random.Random(f"{world.seed} key {client} {number}")
@@ -91,7 +92,7 @@ class KeyClients:
         call.over = True
         self._world.schedule(delay, self._begin, call.client)
 
-    # -- calling ------------------------------------------------------------------------------------------------------
+    # -- sending requests ---------------------------------------------------------------------------------------------
     def _arrive(self, target: NodeId, call: KeyCall) -> None:
         node = self._world.nodes[target]
         if node.core is None:
@@ -120,7 +121,7 @@ class KeyClients:
             self.failed(call, error)
 
     def _watch(self, node: SimNode, call: KeyCall) -> None:
-        """Changes since the newest one this client saw, at any node: those, in order, or word that they are gone."""
+        """Read the changes after the client's last revision, and check that they are complete and in order, or compacted."""
         assert node.house is not None
         oracle, since = self._world.oracle, self._watched.get(call.client, 0)
         store = node.state.kv
@@ -130,11 +131,11 @@ class KeyClients:
         except AyderError as error:
             behind = error.code is ErrorCode.INVALID_REQUEST and store.revision < since
             gone = error.code is ErrorCode.REVISION_COMPACTED and store.oldest_revision > since + 1
-            assert behind or gone or node.disk.keys_rotten, ("K-1: changes refused for no reason", node, error)
+            assert behind or gone or node.disk.keys_rotten, ("K-1: a valid watch was rejected", node, error)
             self._watched[call.client] = store.revision if gone else since
         else:
             told = [(int(one.kind), stored_key(SPACE, one.key), one.value, one.log_index) for one in found.changes]
-            assert told == oracle.keys.changes[since : found.reached], ("K-1: other changes than were committed", node, since)
+            assert told == oracle.keys.changes[since : found.reached], ("K-1: watch returned wrong changes", node, since)
             self.watched += len(told)
             self._watched[call.client] = found.reached
         if not call.over:
@@ -143,22 +144,22 @@ class KeyClients:
     def _think(self) -> float:
         return self._rng.expovariate(1 / self._world.knobs.think_ms)
 
-    # -- answers ------------------------------------------------------------------------------------------------------
+    # -- responses ----------------------------------------------------------------------------------------------------
     def wrote(self, call: KeyCall, result: KvStored, index: LogIndex) -> None:
-        """A put was carried out."""
+        """Check a successful put against the model, and respond to the client."""
         at, key, held = self._world.oracle.keys.written[call.value]
         told = (index, stored_key(SPACE, call.key), result.version, result.expires_at_ms)
-        assert told == (at, key, held.version, held.expires_at_ms), ("K-1: a put was told another effect", call, result, held)
+        assert told == (at, key, held.version, held.expires_at_ms), ("K-1: wrong response to a put", call, result, held)
         self._answer(call, wgl.Wrote(result.version), index)
 
     def deleted(self, call: KeyCall, result: KvDeleted, index: LogIndex) -> None:
-        """A delete was carried out, or there was nothing."""
+        """Check a successful delete against the model, and respond to the client."""
         known = self._world.oracle.keys.deletes.get(index, [])
-        assert (stored_key(SPACE, call.key), result.version) in known, ("K-5: a delete was told another effect", call, result)
+        assert (stored_key(SPACE, call.key), result.version) in known, ("K-5: wrong response to a delete", call, result)
         self._answer(call, wgl.Deleted(result.deleted, result.version or None), index)
 
     def failed(self, call: KeyCall, error: AyderError) -> None:
-        """Refused, a condition that did not hold, or nobody knows."""
+        """Handle a failed condition or a rejection. After an unknown outcome, the client waits for its timeout."""
         if error.code is ErrorCode.CAS_MISMATCH:
             self._mismatch(call, int(str(error.details["current"])))
         elif error.code.outcome is Outcome.NOT_APPLIED:
@@ -168,12 +169,12 @@ class KeyClients:
     def _mismatch(self, call: KeyCall, current: int) -> None:
         value = b"" if call.kind.startswith("delete") else call.value
         met = self._world.oracle.keys.was_met(stored_key(SPACE, call.key), value, current, call.floor)
-        assert met and current != call.expected, ("K-4: met a version the key did not have", call, current)
+        assert met and current != call.expected, ("K-4: mismatch reported a wrong version", call, current)
         self._answer(call, wgl.Mismatch(current), 0)
 
     def _answer(self, call: KeyCall, answer: Answer, index: LogIndex) -> None:
         assert not index or index >= call.floor + (not isinstance(answer, wgl.Stored | wgl.Absent)), (
-            "K-1: came to stand before what was answered before it began", call, answer, index,
+            "K-1: ordered before a request that had already completed", call, answer, index,
         )  # fmt: skip
         self._world.schedule(self._world.network_delay(), self._answered, call, answer, index)
 
@@ -192,13 +193,13 @@ class KeyClients:
 
     # -- reads --------------------------------------------------------------------------------------------------------
     def read_released(self, node: SimNode, read: ReadReady, call: KeyCall) -> None:
-        """A read may be served when its index is applied."""
+        """Queue a read that the leader has confirmed, until its read index is applied."""
         if read.index is not None:
             self._reads.setdefault(node.name, []).append((read.index, call, node.life))
             self.applied(node)
 
     def applied(self, node: SimNode) -> None:
-        """Serve the reads whose index is applied."""
+        """Serve the queued reads whose read index has been applied."""
         waiting = self._reads.get(node.name)
         if not waiting:
             return
@@ -221,26 +222,26 @@ class KeyClients:
         index = node.state.applied_index
         held = self._world.oracle.keys.at(stored_key(SPACE, call.key), index)
         told = (0, b"") if found is None else (found.version, found.value)
-        assert told == (held.version, held.value), ("TTL-2, K-7: a read saw another key than is there", node, call, found, held)
+        assert told == (held.version, held.value), ("TTL-2, K-7: a read returned the wrong value", node, call, found, held)
         if found is not None and held.expires_at_ms:
             left = held.expires_at_ms - self._world.oracle.keys.log_times[index]
-            assert found.ttl_ms == left, ("TTL-2: another time to live is left", node, call, found, held)
+            assert found.ttl_ms == left, ("TTL-2: wrong remaining TTL", node, call, found, held)
         self._answer(call, wgl.Absent() if found is None else wgl.Stored(found.value.decode(), found.version), index)
 
-    # -- in the end ---------------------------------------------------------------------------------------------------
+    # -- final checks -------------------------------------------------------------------------------------------------
     def check(self) -> None:
-        """What was refused never happened; and of each key there is an order of all calls that a register explains (K-1)."""
+        """Check that rejected writes had no effect, and that the history of each key is linearizable (K-1)."""
         written = self._world.oracle.keys.written
         by_key: dict[bytes, list[wgl.Operation]] = {}
         for call in self.history:
             if call.refused:
-                assert call.value not in written, ("API-0: refused, and there all the same", call)
+                assert call.value not in written, ("API-0: a rejected write took effect", call)
                 continue
             if call.kind != "watch" and (call.answer is not None or call.kind != "get"):
                 by_key.setdefault(call.key, []).append(self._told(call))
         for key, operations in sorted(by_key.items()):
             verdict = wgl.check_key(operations, max_states=MAX_STATES)
-            assert verdict.ok, ("K-1: no order of the calls explains what clients saw", key, verdict)
+            assert verdict.ok, ("K-1: the history is not linearizable", key, verdict)
 
     def _told(self, call: KeyCall) -> wgl.Operation:
         begun = int(call.began * 1_000_000)

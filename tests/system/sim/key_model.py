@@ -1,8 +1,8 @@
-"""What the keys of a committed log are: written anew and plainly, so that it does not share a mistake with
-``ayder/kv/state_machine.py``.
+"""A reference model of the KV store, computed from the committed log.
 
-Owns: every version of every key with the entry that made it, log time by entry, who was told what by which entry. Must not know:
-nodes, overlays, files. K-2 to K-5, TTL-1, TTL-2, TTL-6, TTL-7 are what it says; it forgets nothing.
+It is a simple, independent implementation, so that it does not share bugs with ``ayder/kv/state_machine.py``. It keeps every
+version of every key, the log time of every entry and the result of every write, and serves as the specification of K-2 to
+K-5, TTL-1, TTL-2, TTL-6 and TTL-7.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ __all__ = ["Held", "KeyModel"]
 
 
 class Held(NamedTuple):
-    """A key between two changes; ``version`` 0: it is not there."""
+    """One version of a key. Version 0 means that the key does not exist."""
 
     version: int
     value: bytes = b""
@@ -30,28 +30,28 @@ NOTHING = Held(0)
 
 
 class KeyModel:
-    """``apply`` is given the committed entries in order, with the time at which the first leader knew them committed."""
+    """The full history of the KV store. Pass every committed entry to ``apply``, in order."""
 
     def __init__(self) -> None:
         self.revision = 0
         self.items: dict[bytes, Held] = {}
         self._past: dict[bytes, tuple[list[LogIndex], list[Held]]] = {}
         self.changes: list[tuple[int, bytes, bytes, LogIndex]] = []
-        """By revision - 1: kind, key, value, entry."""
+        """Every change as (kind, key, value, log index), at position ``revision - 1``."""
         self.written: dict[bytes, tuple[LogIndex, bytes, Held]] = {}
-        """By value: a put that took effect."""
+        """Every successful put as (log index, key, new version), by value."""
         self.met: dict[bytes, list[tuple[LogIndex, bytes, int]]] = {}
-        """By key: entry, value (of a put) and version met of each condition that did not hold."""
+        """Every failed condition as (log index, value of the put, version found), by key."""
         self.deletes: dict[LogIndex, list[tuple[bytes, int]]] = {}
-        """By entry: key and revision of each delete, 0 where there was nothing."""
+        """The deletes in each log entry as (key, revision). The revision is 0 if the key did not exist."""
         self.retries: dict[bytes, LogIndex] = {}
-        """By idempotency key: the entry of its first use. No run is as long as a window."""
+        """The log index of each idempotency key's first use. Runs are too short for these keys to expire."""
         self.log_times: list[int] = [0]
         self._reached: list[tuple[int, float]] = [(0, 0.0)]
-        """Log time, and when it was first committed."""
+        """Each log time, with the simulated time at which it was first committed."""
 
     def apply(self, entry: LogEntry, now: float) -> None:
-        """The next committed entry."""
+        """Apply the next committed entry. ``now`` is the simulated time at which a leader first committed it."""
         assert entry.index == len(self.log_times), (entry.index, len(self.log_times))
         assert entry.log_time_ms >= self.log_times[-1], ("TTL-1: log time goes back", entry, self.log_times[-1])
         self.log_times.append(entry.log_time_ms)
@@ -110,16 +110,16 @@ class KeyModel:
         held = self.items.get(key, NOTHING)
         return NOTHING if 0 < held.expires_at_ms <= log_time_ms else held
 
-    # -- for those who judge ------------------------------------------------------------------------------------------
+    # -- queries for the oracle ---------------------------------------------------------------------------------------
     def at(self, key: bytes, index: LogIndex) -> Held:
-        """What a reader sees of a key once ``index`` is applied."""
+        """Return the version of a key that a reader sees once ``index`` is applied."""
         indexes, past = self._past.get(key, ([], []))
         place = bisect_right(indexes, index)
         held = past[place - 1] if place else NOTHING
         return NOTHING if 0 < held.expires_at_ms <= self.log_times[index] else held
 
     def stored_at(self, index: LogIndex) -> dict[bytes, Held]:
-        """All keys that are kept at ``index``, those that expired and were not removed yet too."""
+        """Return all keys stored at ``index``, including expired keys that have not been removed yet."""
         found = {}
         for key, (indexes, past) in self._past.items():
             place = bisect_right(indexes, index)
@@ -128,10 +128,10 @@ class KeyModel:
         return found
 
     def was_met(self, key: bytes, value: bytes, version: int, after: LogIndex) -> bool:
-        """Whether a condition met this version in an entry behind ``after``; ``value`` is that of the put, empty of a delete."""
+        """Return whether a condition failed against ``version`` at an index above ``after``. A delete has an empty ``value``."""
         return any(index > after and (value, version) == met for index, *met_ in self.met.get(key, ()) if (met := tuple(met_)))
 
     def when_reached(self, log_time_ms: int) -> float | None:
-        """The earliest moment at which anybody could know that log time had come to this; ``None``: it has not."""
+        """Return the simulated time at which committed log time first reached this value, or ``None`` if it has not."""
         place = bisect_right(self._reached, (log_time_ms, -1.0))
         return self._reached[place][1] if place < len(self._reached) else None

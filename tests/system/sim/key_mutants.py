@@ -1,7 +1,4 @@
-"""Mistakes in keys, their time, their housekeeping, and snapshots on their way; what notices them is the simulator.
-
-The list goes on where ``part_mutants.py`` ends.
-"""
+"""Mutants of the KV store, log time, background maintenance and snapshot transfer. See ``mutants.py``."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ from tests.system.sim.mutant import Mutant
 __all__ = ["KEY_MUTANTS", "cut_segment", "mixed_set", "rotten_export"]
 
 
-# -- meaning --------------------------------------------------------------------------------------------------------------
+# -- KV semantics ---------------------------------------------------------------------------------------------------------
 _visible = KvStateMachine._visible_version
 _remove = KvStateMachine._remove
 _put = KvStateMachine._put
@@ -40,7 +37,7 @@ _get = KvStateMachine.get
 
 
 def _condition_sees_expired(item: bytes | None, log_time_ms: int) -> int:
-    """A condition takes no notice of expiry: a read says that the key is gone, and it cannot be made anew."""
+    """Ignore expiry in conditions, so that a key that reads as absent cannot be recreated."""
     return _visible(item, 0)
 
 
@@ -48,7 +45,7 @@ _unseen_expiry = staticmethod(_condition_sees_expired)
 
 
 def _expiry_by_key(self: KvStateMachine, payload: bytes, position: int, length: int, entry: LogEntry) -> Any:
-    """A stale expiry removes what was put since."""
+    """Ignore the version in an expiry command, so that a stale command removes a newer value."""
     from ayder.kv.commands import KvExpired, decode_expire
 
     removed = 0
@@ -61,13 +58,13 @@ def _expiry_by_key(self: KvStateMachine, payload: bytes, position: int, length: 
 
 
 def _version_by_key(self: KvStateMachine, key: bytes, old: bytes | None, kind: ChangeKind) -> None:
-    """A key that goes gives its version back."""
+    """Undo the revision increment of a removal, so that a version number is reused."""
     _remove(self, key, old, kind)
     self.revision -= 1
 
 
 def _read_by_the_clock(self: KvStateMachine, key: bytes) -> Any:
-    """A read takes what the store still has: expired or not."""
+    """Return stored keys even if they have expired."""
     log_time_ms, self.log_time_ms = self.log_time_ms, 0
     try:
         return _get(self, key)
@@ -76,54 +73,54 @@ def _read_by_the_clock(self: KvStateMachine, key: bytes) -> Any:
 
 
 def _nothing_skipped(self: KvStateMachine, backend: Any) -> None:
-    """The store forgets how far it had come: what is in there already is applied again."""
+    """Forget the store's applied index, so that entries are applied twice."""
     _begin(self, backend)
     self.applied_index = 0
 
 
 def _retries_forgotten(store: Any, identity: bytes, window_ms: int, log_time_ms: int) -> None:
-    """Every request is the first."""
+    """Treat every request as new, even if its idempotency key is known."""
 
 
 # -- time -----------------------------------------------------------------------------------------------------------------
 def _age_by_the_wall_clock(self: Timekeeper, _timestamps: Any, by_ms: int, *_rest: Any) -> None:
-    """A clock that was set ahead counts as time that passed."""
+    """Treat a forward jump of the wall clock as elapsed time."""
     self.clock.advance(max(by_ms, 0))
 
 
 def _never_remember(self: RaftLog, index: int, term: int) -> None:
-    """A log that begins right behind the set that is offered: who has taken it is offered it again."""
+    """Forget the term of a snapshot's last entry, so that a follower that installed it is offered it again."""
 
 
 async def _never_expire(self: ExpiryLoop, now_ms: int) -> None:
-    """What is due stays."""
+    """Never remove expired keys."""
     self._tick_if_stale(now_ms)
 
 
-# -- housekeeping -----------------------------------------------------------------------------------------------------------
+# -- background maintenance -------------------------------------------------------------------------------------------------
 async def _release_everything(self: KvFlusher, segments: Sequence[Any], limit: int) -> list[Any]:
-    """Checkpoints cover it, so it may go: nobody asked for the keys."""
+    """Release segments that a checkpoint covers, without checking whether the KV store still needs them."""
     return list(segments)
 
 
 def _export_of_nothing(self: KvSnapshots, index: int) -> list[str]:
-    """A set has no export: whoever installs it begins with the keys of the segments."""
+    """Omit the KV export from a snapshot, so that the follower gets only the keys written in the segments."""
     return []
 
 
-# -- snapshots on their way -----------------------------------------------------------------------------------------------
+# -- snapshot transfer ----------------------------------------------------------------------------------------------------
 def _keep_checkpoints(store: Any, checkpoints: Any, exports: Sequence[int] = ()) -> bool:
-    """After a cut checkpoints stay that cover a segment without a footer."""
+    """After a truncation, keep checkpoints that cover a segment that no longer has a footer."""
     if store.damaged:
         checkpoints.drop_after(store.last_index)
-    return _mend(_Whole(store), checkpoints, exports)
+    return _reconcile_log(_UndamagedStore(store), checkpoints, exports)
 
 
-_mend = data_directory.reconcile_log
+_reconcile_log = data_directory.reconcile_log
 
 
-class _Whole:
-    """A store that says it is whole."""
+class _UndamagedStore:
+    """A proxy that reports a log store as undamaged."""
 
     damaged = False
 
@@ -134,9 +131,9 @@ class _Whole:
         return getattr(self._store, name)
 
 
-# -- directed ---------------------------------------------------------------------------------------------------------------
+# -- directed checks --------------------------------------------------------------------------------------------------------
 def rotten_export() -> None:
-    """An export of a store in which a bit has turned over is not made: the log would leave on its word."""
+    """Check that exporting a corrupt KV store fails. Otherwise, the log would be discarded in favour of a bad export."""
     store = SimLmdb(10)
     item = bytearray(encode_item(b"k", 1, 0, b"value"))
     item[-1] ^= 1
@@ -146,11 +143,11 @@ def rotten_export() -> None:
             found = list(vars(kv_flusher)["_Verified"](view).items())
         except KvDamaged:
             return
-    raise AssertionError("S-6: an export of what was not written", found)
+    raise AssertionError("S-6: a corrupt item was exported", found)
 
 
 def cut_segment() -> None:
-    """A log that was cut at the end of what had been a sealed segment: its entries are applied again, to know what is in it."""
+    """Check that a checkpoint is dropped if damage has unsealed its segment, so that replay rebuilds the offset index."""
     stands = {5: b"the state at the end of the segment"}
     store = SimpleNamespace(
         damaged=True, first_index=1, last_index=5, unsealed_first_index=1, opening_warnings=()
@@ -163,7 +160,7 @@ def cut_segment() -> None:
 
 
 def mixed_set() -> None:
-    """A follower that has parts of one leader's snapshot and gets the rest of another's does not take them for one log."""
+    """Check that a follower rejects a snapshot that mixes segments from two different leaders."""
     files = RecordingFiles()
     follower_with_another_log(files)
     receive(node_that_voted(5).pin(), files)

@@ -1,12 +1,9 @@
-"""The store of keys of a simulated node, as LMDB behaves: whole transactions, of which a power cut may undo the last.
+"""A simulated LMDB store, with atomic transactions of which a power cut may undo the most recent.
 
-Owns: ``SimLmdb``, and under which names such stores lie on a disk that forgets. Must not know: what an item means, when a batch
-is written.
-
-LMDB is mapped memory in C, so it cannot run on a simulated disk. What is kept of it is its promise (``kv/backend.py``, and
-``metasync`` off in ``kv/lmdb/backend.py``): a batch is there or not; batches since the last ``sync`` may be missing from the end;
-a store has a name in a directory, which is as lasting as that directory's last sync. A store is a file whose content is its
-number.
+LMDB is C code that uses a memory map, so it cannot run on a simulated disk. This module models only its guarantees (see
+``kv/backend.py``, and ``metasync`` in ``kv/lmdb/backend.py``). A batch is atomic. Any suffix of the batches since the last
+``sync`` may be lost. A store's directory entry is durable only once the directory is synced. On the simulated disk, a store
+is a file that contains the store's number.
 """
 
 from __future__ import annotations
@@ -23,13 +20,13 @@ __all__ = ["SimLmdb", "Stores"]
 
 
 class SimLmdb(MemoryKv):
-    """Survives its node. ``full`` is asked before each transaction."""
+    """A KV backend that outlives its node's crashes. ``full()`` says whether a write fails for lack of space."""
 
     def __init__(self, history_revisions: int, full: Any = lambda: False) -> None:
         super().__init__(history_revisions=history_revisions)
         self._full = full
         self._since: list[KvBatch] = []
-        """Transactions that a power cut may undo."""
+        """The unsynced transactions, which a power cut may undo."""
         self._synced = self._copy()
         self.condemned = self.rotten = False
 
@@ -37,30 +34,27 @@ class SimLmdb(MemoryKv):
         return dict(self._items), list(self._keys), list(self._expiries), list(self._history), self._history_bytes, self._stats
 
     def write(self, batch: KvBatch) -> None:
-        """See ``KvBackend.write``."""
         if self._full():
             raise StorageFull("full")
         super().write(batch)
-        # A copy, as LMDB makes one: the state machine changes a batch that it thaws.
+        # Copy the batch, as LMDB does, because the state machine may modify it later.
         self._since.append(KvBatch(dict(batch.items), list(batch.expiries), list(batch.ended), list(batch.history), batch.stats))
 
     def sync(self) -> None:
-        """See ``KvBackend.sync``."""
         self._since.clear()
         self._synced = self._copy()
 
     def condemn(self, reason: str) -> None:
-        """See ``KvBackend.condemn``."""
         self.condemned = True
 
     def moved_to(self, directory: str) -> None:
-        """See ``LmdbKv.moved_to``: names are with ``Stores``."""
+        """Do nothing, because ``Stores`` keeps track of paths."""
 
     def trace_crashes(self) -> None:
-        """See ``LmdbKv.trace_crashes``."""
+        """Do nothing, because the simulated store cannot crash the process."""
 
     def power_cut(self, choose: random.Random) -> None:
-        """What was committed since the last sync is there up to some transaction."""
+        """Keep a random prefix of the transactions since the last sync, and lose the rest."""
         kept = self._since[: choose.randrange(len(self._since) + 1)]
         items, keys, expiries, history, self._history_bytes, self._stats = self._synced
         self._items, self._keys, self._expiries, self._history = dict(items), list(keys), list(expiries), list(history)
@@ -69,7 +63,7 @@ class SimLmdb(MemoryKv):
         self.sync()
 
     def rot(self, choose: random.Random) -> bool:
-        """A bit of an item turns over; whether there was one."""
+        """Flip one bit of a random item. Return ``False`` if the store is empty."""
         if not self._keys:
             return False
         key = choose.choice(self._keys)
@@ -81,12 +75,12 @@ class SimLmdb(MemoryKv):
         return True
 
     def contents(self) -> tuple[list[tuple[bytes, bytes]], list[Expiry]]:
-        """Everything, for those who judge."""
+        """Return all items and expiries, for inspection."""
         return [(key, self._items[key]) for key in self._keys], list(self._expiries)
 
 
 class Stores:
-    """The stores of one node by path. ``disk.files`` is the disk as it is now: names live there; ``disk.switch`` kills."""
+    """One node's KV stores, by path. Paths live in ``disk.files``, and writes go through ``disk.switch`` to inject crashes."""
 
     def __init__(self, disk: Any, history_revisions: int) -> None:
         self._disk = disk
@@ -94,7 +88,7 @@ class Stores:
         self._by_number: dict[int, SimLmdb] = {}
 
     def open(self, path: str) -> SimLmdb:
-        """As ``LmdbKv.open``. Raises ``KvDamaged``."""
+        """Open or create a store, like ``LmdbKv.open``. Raise ``KvDamaged`` if the store was marked as damaged."""
         number = self._number(path)
         if number not in self._by_number:
             number = len(self._by_number) + 1
@@ -122,16 +116,16 @@ class Stores:
         return int.from_bytes(bytes(files.inodes[files.names[path]][:8]), "little")
 
     def named(self) -> Iterator[SimLmdb]:
-        """Those that have a name."""
+        """Yield the stores that still have a directory entry."""
         for number, store in self._by_number.items():
             if any(self._number(path) == number for path in self._disk.files.names if path.count("/") == 2):
                 yield store
 
     def at(self, path: str) -> SimLmdb | None:
-        """The store of that name."""
+        """Return the store at a path, if there is one."""
         return self._by_number.get(self._number(path))
 
     def power_cut(self, choose: random.Random) -> None:
-        """Of all stores that still have a name."""
+        """Simulate a power cut in every store that still has a directory entry."""
         for store in self.named():
             store.power_cut(choose)

@@ -1,6 +1,6 @@
-"""What a seed turns on: every class of fault is off in a good part of the seeds, so that none hides another ("swarm testing").
+"""The parameters ("knobs") of a simulated run, generated from its seed. Times are in simulated milliseconds.
 
-Times are in simulated milliseconds.
+Each class of fault is disabled in a large fraction of the seeds, so that no fault masks another (swarm testing).
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ __all__ = ["Knobs"]
 
 @attrs.frozen(kw_only=True)
 class Knobs:
-    """The drawn ranges of one run. Printed when it fails."""
+    """Cluster size, workload and fault rates of one run. The defaults inject no faults, and a rate of 0 disables one."""
 
     nodes: int = 3
     spares: int = 0
@@ -39,7 +39,7 @@ class Knobs:
     fsync_error: float = 0.0
     rot: float = 0.0
     wipe: float = 0.0
-    """Of the damages, this share is the whole disk."""
+    """Fraction of the disk faults that wipe the whole disk instead of corrupting part of it."""
     crash_every_ms: float = 0.0
     crash_all: float = 0.0
     mid_step: float = 0.0
@@ -50,49 +50,49 @@ class Knobs:
     transfer_every_ms: float = 0.0
     clock_jumps: bool = False
     full_every_ms: float = 0.0
-    """A disk runs out of room, for a while."""
+    """Mean interval between temporary disk-full faults."""
     lose: float = 0.0
-    """A minority's disks are lost for good at some moment."""
+    """If non-zero, a minority of the nodes permanently lose their disks at a random time."""
     segment_bytes: int = 0
-    """0: disks are models; else they are the real log store with segments of this size."""
+    """Segment size of the real log store, or 0 to use the model disk instead."""
     window: int = 10_000
     value_bytes: int = 0
     eager: bool = False
-    """Each command is an entry of its own, though the disk is busy."""
+    """Whether each command is proposed at once as its own entry, even while a write is in progress."""
     heal_all: bool = True
     keys: int = 0
-    """How many keys there are; 0: nobody uses keys."""
+    """Number of distinct KV keys, or 0 to run no KV clients."""
     ttl: bool = False
-    """Some of what is put goes away by itself."""
+    """Whether some puts have a TTL."""
     collect: bool = False
-    """Real log stores keep house as a node does: what checkpoints cover leaves the log, and snapshots travel in pieces."""
+    """Whether the real log store's garbage collection runs, so that lagging followers need chunked snapshots."""
     chunk_bytes: int = 1_000
     export_bytes: int = 3_000
     revisions: int = 1_000
-    """Changes of keys kept on disk for those who watch."""
+    """Number of KV revisions that are retained on disk for watchers."""
     lose_keys: float = 0.0
-    """With this share of the crashes the store of keys is lost or rots."""
+    """Fraction of the crashes that also delete or corrupt the KV store."""
     spoil_every_ms: float = 0.0
-    """A bit turns over in a checkpoint, an export, or what has come of a snapshot."""
+    """Mean interval between bit flips in a checkpoint, a KV export or a partly received snapshot."""
 
     transactions: int = 0
-    """How many clients make transactions. Not drawn: tests add them to a seed."""
+    """Number of transaction clients. Never generated from the seed; tests set it explicitly."""
     erasures: int = 0
-    """How many clients erase records, which needs ``collect`` and ``segment_bytes``. Not drawn either."""
+    """Number of erasure clients, which need ``collect`` and ``segment_bytes``. Never generated from the seed."""
 
     @property
     def housed(self) -> bool:
-        """Whether nodes keep keys and house."""
+        """Whether nodes run the KV store and the background tasks of ``House``."""
         return bool(self.keys or self.collect)
 
     @classmethod
     def of_seed(cls, seed: int) -> Knobs:
-        """The knobs of a seed."""
+        """Generate the knobs for a seed."""
         return cls.draw(random.Random(f"knobs {seed}"))
 
     @classmethod
     def draw(cls, rng: random.Random) -> Knobs:
-        """Some of everything."""
+        """Generate a random combination of knobs."""
 
         def sometimes(share: float, low: float, high: float) -> float:
             return rng.uniform(low, high) if rng.random() < share else 0.0
@@ -142,7 +142,7 @@ class Knobs:
 
     @staticmethod
     def _draw_house(rng: random.Random) -> dict[str, Any]:
-        """Keys and housekeeping. Drawn last: what came before is as it was without them."""
+        """Generate the KV and maintenance knobs. They come last so that they do not change a seed's other knobs."""
         collect = rng.random() < 0.4
         drawn: dict[str, Any] = {
             "keys": rng.choice((0, 0, 1, 2, 5)),

@@ -1,7 +1,6 @@
-"""Keys on the model of a disk: its snapshots carry all of them, and a store that is behind or lost is filled from there.
+"""The model disk with a KV store. Snapshots contain all keys, and a stale or lost store is rebuilt from the snapshot.
 
-Owns: the bytes of such a snapshot, and which store a restarting node goes on with. Must not know: the cluster. What applies and
-replays is the real ``ayder/kv/state_machine.py``.
+Entries are applied and replayed by the real ``ayder/kv/state_machine.py``.
 """
 
 from __future__ import annotations
@@ -46,7 +45,7 @@ _decoder = msgspec.msgpack.Decoder(_Image)
 
 
 class KeyedDisk(Disk):
-    """A model of a disk with a store of keys on it."""
+    """A model disk that also holds a simulated KV store."""
 
     def __init__(self, history_revisions: int) -> None:
         super().__init__()
@@ -59,7 +58,7 @@ class KeyedDisk(Disk):
 
     @staticmethod
     def capture(broker: Broker) -> bytes:
-        """State and keys as they were applied. Raises ``KvDamaged``."""
+        """Serialise the applied state and all keys. Raise ``KvDamaged`` if a stored item is corrupt."""
         keys, items = broker.state.kv, []
         for key, item, stored in merged(keys._generations(), keys.backend, b"", None, 50):
             if stored:
@@ -69,11 +68,11 @@ class KeyedDisk(Disk):
 
     @staticmethod
     def state_in(data: bytes) -> bytes:
-        """What of a snapshot is not keys."""
+        """Extract the serialised state machine from a snapshot, without the keys."""
         return _decoder.decode(data).state
 
     def fill_from(self, data: bytes) -> SimLmdb:
-        """A store with the keys of a snapshot, which takes the place of the one that was here."""
+        """Replace the KV store with a new one that holds the keys of a snapshot, and return it."""
         self.store = store = self._new_store()
         full, self.full = self.full, False
         fill(store, _View(_decoder.decode(data)))
@@ -82,7 +81,7 @@ class KeyedDisk(Disk):
         return store
 
     def bring_up(self, keys: KvStateMachine, until: LogIndex) -> None:
-        """The keys a restarting node begins with: of the store where the log goes on from it, else of the snapshot."""
+        """Recover the keys up to ``until`` on restart, from the store if the log continues it and otherwise from the snapshot."""
         if self.store.condemned or not self.base[0] <= self.store.stats.applied_index <= self.last_index:
             self.rebuilds += 1
             if self.snapshot is not None:
@@ -95,23 +94,21 @@ class KeyedDisk(Disk):
             for entry in self.read(keys.applied_index + 1, until) if keys.applied_index < until else []:
                 keys.replay(entry)
         except KvDamaged as damage:
-            assert self.keys_rotten, ("S-6: keys are damaged and nobody damaged them", damage)
+            assert self.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", damage)
             raise Crash from damage
         keys.skip_to(until)
 
     def power_cut(self, rng: random.Random, *, torn: bool, rot: bool) -> None:
-        """See ``Disk``."""
         super().power_cut(rng, torn=torn, rot=rot)
         if rng.random() < 0.7:
             self.store.power_cut(rng)
 
     def wipe(self) -> None:
-        """See ``Disk``."""
         super().wipe()
         self.store = self._new_store()
 
     def lose_keys(self, choose: random.Random) -> bool:
-        """The store is gone, or a bit in it turned over. Whether there was anything."""
+        """Flip a bit in the KV store. Return ``False`` if the store is empty."""
         if self.store.rot(choose):
             self.keys_rotten = True
             return True

@@ -1,4 +1,4 @@
-"""What a deliberate mistake is: attributes of classes or modules replaced for the length of a run."""
+"""The definition of a mutant, which is a deliberate bug that is patched in for mutation testing."""
 
 from __future__ import annotations
 
@@ -9,23 +9,23 @@ import attrs
 __all__ = ["Mutant", "Patch"]
 
 Patch = tuple[Any, str, Any]
-"""Class or module, attribute, what it is replaced by."""
+"""A class or module, the name of one of its attributes, and the replacement value."""
 
 
 @attrs.frozen
 class Mutant:
-    """``patches`` replaces attributes of classes for the length of a run."""
+    """A named bug, with the patches that introduce it and the checks that are known to detect it."""
 
     name: str
     patches: tuple[Patch, ...]
     seeds: int = 0
-    """Seeds the simulator needed when the list was last measured; 0: it did not notice within the cap."""
+    """Number of seeds that the simulator needed when last measured, or 0 if it found nothing within the time limit."""
     story: str = ""
-    """A golden story that notices."""
+    """Name of a golden transcript in ``tests/raft/testdata`` that detects the mutant."""
     directed: str = ""
-    """A function of ``tests.system.sim.mutants`` that raises under the mutant and not without it."""
+    """Name of a function in ``tests.system.sim.mutants`` that fails only when the mutant is applied."""
 
     @property
     def slug(self) -> str:
-        """The name as a file name."""
+        """The name in a form that is usable as a file name."""
         return "".join(letter if letter.isalnum() else "_" for letter in self.name)

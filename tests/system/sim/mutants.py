@@ -1,9 +1,9 @@
-"""Classic mistakes of home-made Rafts, each as a patch of one method, and what notices it.
+"""Mutation testing with classic Raft implementation bugs, each written as a patch of one or two methods.
 
-``MUTANTS`` is the list. A mutant is killed when a run of the simulator raises, when a golden story goes otherwise, or when the
-directed check named in ``directed`` fails under it. ``seeds`` is how many seeds from 0 the simulator needed when the list was
-last measured (``python -m tests.system.sim --mutants``), 0 where it did not notice within 20 s. A suite that stays green under
-one of them is a defect of the suite.
+``MUTANTS`` lists them, along with the mutants of the other components. A mutant is killed if a simulated run fails, a golden
+transcript (``story``) changes, or its targeted check (``directed``) fails. ``seeds`` is the number of seeds, counting from 0,
+that the simulator needed when last measured with ``python -m tests.system.sim --mutants``; it is 0 if the simulator found
+nothing within 20 seconds. A surviving mutant indicates a gap in the test suite.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ __all__ = [
 
 @contextmanager
 def applied(mutant: Mutant) -> Iterator[None]:
-    """The mistake is made inside the block."""
+    """Apply a mutant's patches for the duration of the ``with`` block."""
     saved = [(cls, name, cls.__dict__.get(name)) for cls, name, _ in mutant.patches]
     try:
         for cls, name, value in mutant.patches:
@@ -50,13 +50,13 @@ def applied(mutant: Mutant) -> Iterator[None]:
     finally:
         for cls, name, value in saved:
             if value is None:
-                delattr(cls, name)  # it was inherited
+                delattr(cls, name)  # the original was inherited
             else:
                 setattr(cls, name, value)
 
 
 def kill(mutant: Mutant, seeds: range) -> tuple[int, Failure] | None:
-    """The first seed that notices, and how; ``None`` when none does."""
+    """Return the first seed that detects a mutant and its failure, or ``None`` if no seed does."""
     with applied(mutant):
         for seed in seeds:
             try:
@@ -67,14 +67,14 @@ def kill(mutant: Mutant, seeds: range) -> tuple[int, Failure] | None:
 
 
 def stories_that_notice(mutant: Mutant) -> list[str]:
-    """The golden stories of ``tests/raft/testdata`` that go otherwise under this mutant."""
+    """Return the names of the golden transcripts in ``tests/raft/testdata`` that change under this mutant."""
     noticed = []
     with applied(mutant):
         for path in sorted(TESTDATA.glob("*.txt")):
             text = path.read_text(encoding="utf-8")
             try:
                 same = run_file(text) == text
-            except Exception:  # the core notices by itself
+            except Exception:  # an internal assertion of the core also counts as detection
                 same = False
             if not same:
                 noticed.append(path.stem)
@@ -130,7 +130,7 @@ def _count_by_counter(self: Consensus, message: VoteReply) -> None:
     poll = self._poll
     if poll is None or message.poll_term != poll.term or message.pre_vote != poll.pre_vote:
         return
-    if message.granted:  # the same voter counts again: it gets the name of one who has not voted
+    if message.granted:  # count a repeated vote as the vote of another node
         others = [name for name in self.membership.all_voters if name not in poll.granted]
         poll.granted.add(message.sender if message.sender not in poll.granted or not others else others[0])
     self._count_votes(poll)
@@ -262,7 +262,7 @@ _become_leader = Consensus._become_leader
 
 # -- driver and disk --------------------------------------------------------------------------------------------------------
 def _fsync_error_ignored(self: Disk, choose: random.Random) -> None:
-    """What was to be synced counts, whether it reached the disk or not."""
+    """Treat the write as durable, whether or not it reached the disk."""
     assert self._writing is not None
     frames, hard_state, snapshot, _ = self._writing
     self._writing = ([], hard_state, snapshot, False)
@@ -284,7 +284,7 @@ def _skip_holes(self: Disk) -> None:
 
 
 def _renumbered(self: Disk) -> None:
-    """Records behind a bad one are taken for what comes next."""
+    """Skip a corrupt frame and renumber the following entries to close the gap."""
     self.entries.clear()
     kept = [frame for frame in self.frames if frame.good]
     for frame in kept:
@@ -313,7 +313,7 @@ def _read_locally(self: Leader, token: Any) -> None:
 
 
 def _read_with_running_round(self: Leader, token: Any) -> None:
-    """Join the round that is under way: it began before this read arrived."""
+    """Confirm the read with the heartbeat round in progress, although that round began before the read arrived."""
     if self._log.commit_index < self.term_start_index:
         self._reads_before_commit.append(token)
         return
@@ -330,7 +330,7 @@ def _read_before_own_commit(self: Leader, token: Any) -> None:
 _leader_read_index = Leader.read_index
 
 
-# -- contact ----------------------------------------------------------------------------------------------------------------
+# -- check-quorum -----------------------------------------------------------------------------------------------------------
 def _always_in_contact(self: Leader) -> bool:
     return True
 
@@ -400,7 +400,7 @@ def _founds_alone(self: Repair) -> bool:
 
 
 def _keep_conflicting_log(self: RaftLog, meta: Any) -> None:
-    """A snapshot arrives, the old entries behind it stay."""
+    """Keep the conflicting entries that follow an installed snapshot."""
     if self.last_index <= meta.index:
         _restore(self, meta)
         return
@@ -415,7 +415,7 @@ def _snapshot_forgets_membership(self: MembershipHistory, index: int, membership
 
 
 def _refuses_at_once(self: Leader, target: str) -> None:
-    """Proposals wait for as long as the successor takes to catch up."""
+    """Reject proposals for the whole time that the transfer target takes to catch up."""
     _transfer(self, target)
     self.rejects_proposals = True
 
@@ -434,10 +434,10 @@ def _stale_timeout_now(self: Consensus, message: Any) -> None:
 
 
 def splice() -> None:
-    """A power cut leaves the end of an unfinished write and not its beginning: recovery must not join two histories."""
+    """Check that recovery does not join two histories when a power cut keeps only the end of a pending write."""
 
     class Second(random.Random):
-        """Of three unsynced frames the last two survive."""
+        """A rigged generator that keeps the last two of three unsynced frames."""
 
         def __init__(self) -> None:
             super().__init__(0)
@@ -461,7 +461,7 @@ def splice() -> None:
 
 
 def joint_commit() -> None:
-    """While two configurations overlap, an entry is committed when a majority of either holds it."""
+    """Check that a commit in a joint configuration needs a majority of both the old and the new voters."""
     joint = Membership(voters=("a", "b", "c"), outgoing=("a", "d", "e"))
     assert joint.committed_index({"a": 5, "b": 5, "c": 5, "d": 2, "e": 1}) == 2
 
@@ -517,7 +517,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("pre-vote refused without the term", ((Consensus, "_on_pre_vote", _refuse_without_term),), story="pre_vote"),
     Mutant("log records not chained", ((Disk, "accepts", _unchained),), directed="splice"),
     Mutant("stale acknowledgements counted", ((Consensus, "step", _count_stale_acks),), story="stale_acks"),
-    # -- further ones
+    # -- additional mutants
     Mutant("pre-vote changes the term", ((Consensus, "_on_pre_vote", _pre_vote_takes_term),), seeds=1, story="pre_vote"),
     Mutant("read joins a round under way", ((Leader, "read_index", _read_with_running_round),), story="read_index"),
     Mutant(

@@ -1,7 +1,7 @@
-"""Everything bad that happens to a simulated cluster, and the quiet afterwards.
+"""The nemesis, which injects faults into a simulated cluster: crashes, pauses, partitions, disk faults and more.
 
-Leader hunting is what finds the old bugs: just after an election the winner is left with exactly a minority,
-cut one way, killed or paused, and so is its successor.
+Targeting new leaders ("hunting") is what finds the classic Raft bugs. Just after an election, the winner is partitioned with
+only a few followers, cut off in one direction, killed or paused, and its successor may be treated likewise.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ __all__ = ["Nemesis"]
 
 
 class Nemesis:
-    """Each strike draws from a generator of its own, so that one left out (``muted``) changes no other. Silent once ``over``."""
+    """Injects faults ("strikes") at random times, until ``over`` is set.
+
+    Each strike has its own random generator, so disabling one through ``muted`` does not change the others.
+    """
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -30,13 +33,13 @@ class Nemesis:
         self._rng = rng
         self.over = False
         self.truce = False
-        """Whether nothing happens for a while."""
+        """Whether fault injection is temporarily suspended."""
         self.bites = 0
         self.strikes = 0
         self.muted: frozenset[int] = frozenset()
 
     def start(self) -> None:
-        """Plan the first of everything."""
+        """Schedule the first fault of each enabled kind."""
         knobs = self._world.knobs
         for mean, action in (
             (knobs.crash_every_ms, self._crash),
@@ -64,7 +67,7 @@ class Nemesis:
         self._bite(action)
 
     def _bite(self, action: Callable[[], None]) -> None:
-        """One strike, unless it was muted."""
+        """Inject one fault, unless it is muted or injection is suspended."""
         self.strikes += 1
         if self.truce or self.strikes in self.muted:
             return
@@ -84,7 +87,7 @@ class Nemesis:
             return
         node = world.nodes[rng.choice(world.names)]
         if rng.random() < world.knobs.mid_step:
-            node.effects_left = rng.randrange(6)  # dies between two effects of its next steps
+            node.effects_left = rng.randrange(6)  # crash between two side effects of an upcoming step
         else:
             world.crash(node)
 
@@ -104,13 +107,13 @@ class Nemesis:
         node.disk.set_full(False)
 
     def _spoil(self) -> None:
-        """What lies beside the log rots, one file of a node."""
+        """Corrupt one file on a random node, other than its log."""
         disk = self._world.nodes[self._rng.choice(self._world.names)].disk
         if isinstance(disk, WholeDisk):
             self._world.spoils += disk.spoil(self._rng)
 
     def _lose(self) -> None:
-        """Disks are gone for good: as many as every configuration in force can spare."""
+        """Permanently destroy as many disks as every configuration in use can tolerate."""
         world = self._world
         names = list(world.names)
         self._rng.shuffle(names)
@@ -144,7 +147,7 @@ class Nemesis:
             self._cut_all_but_neighbours(names)
 
     def cut_between(self, left: list[NodeId], right: list[NodeId]) -> None:
-        """Nothing passes between the two groups."""
+        """Cut all links between the two groups, in both directions."""
         for one in left:
             for other in right:
                 self._world.network.cut(one, other)
@@ -156,9 +159,9 @@ class Nemesis:
                 if abs(at - to) not in (0, 1, len(names) - 1):
                     self._world.network.cut(one, other)
 
-    # -- hunting ------------------------------------------------------------------------------------------------------
+    # -- faults that target new leaders -------------------------------------------------------------------------------
     def leader_elected(self, node: SimNode) -> None:
-        """Maybe hunt it, soon."""
+        """Randomly schedule a fault that targets the new leader."""
         if not self.over and self._times.random() < self._world.knobs.hunt:
             delay = self._times.expovariate(1 / (0.25 * self._world.knobs.election_ms))
             self._world.schedule(delay, self._hunt, node, node.life)
@@ -218,7 +221,7 @@ class Nemesis:
         actions += [("remove", name) for name in membership.learners]
         if actions:
             self._world.act(node, node.administer, *self._rng.choice(actions))
-            if self._rng.random() < 0.3:  # another administrator, at the same node or at one that led before
+            if self._rng.random() < 0.3:  # a concurrent change, possibly at a deposed leader
                 other = self._leader_or_anyone()
                 if other is not None and other.core is not None:
                     self._world.act(other, other.administer, *self._rng.choice(actions))

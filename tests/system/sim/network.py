@@ -1,6 +1,7 @@
-"""The network between simulated nodes: loss, delay, duplication, reordering, one-way cuts, and ghosts.
+"""The simulated network, with message loss, delay, duplication, reordering, one-way partitions and ghosts.
 
-A ghost is a message held back until long after, as a broken connection's last bytes can be: past restarts, past terms.
+A ghost is a copy of a message that arrives several election timeouts late, possibly after restarts and term changes, as the
+last bytes of a broken connection can.
 """
 
 from __future__ import annotations
@@ -17,8 +18,11 @@ __all__ = ["Network"]
 
 
 class Network:
-    """``schedule(delay_ms, call)`` is the world's clock; ``deliver(to, message, epoch)`` its door,
-    ``epoch(sender, to)`` what tells one disk of a node from the next."""
+    """Carries messages between nodes through the real wire codec, and injects network faults.
+
+    ``schedule(delay_ms, call)`` schedules an event, and ``deliver(to, message, epoch)`` passes a message to a node.
+    ``epoch(sender, to)`` identifies the connection, so that messages sent before a disk was replaced can be dropped.
+    """
 
     def __init__(
         self,
@@ -38,28 +42,28 @@ class Network:
         self._cut: dict[tuple[NodeId, NodeId], int] = {}
         self._last: dict[tuple[NodeId, NodeId], float] = {}
         self.quiet = False
-        """In the liveness phase nothing is lost on a link that is not cut."""
+        """Whether message faults are suspended, as in the liveness phase. Links that are cut stay cut."""
 
     # -- links --------------------------------------------------------------------------------------------------------
     def cut(self, sender: NodeId, receiver: NodeId) -> None:
-        """Nothing passes this way any more."""
+        """Drop all messages from ``sender`` to ``receiver``."""
         self._cut[sender, receiver] = 1
 
     def mend(self, sender: NodeId, receiver: NodeId) -> None:
-        """This way is open again."""
+        """Restore the link from ``sender`` to ``receiver``."""
         self._cut.pop((sender, receiver), None)
 
     def heal(self) -> None:
-        """Every link works."""
+        """Restore all links."""
         self._cut.clear()
 
     def is_cut(self, sender: NodeId, receiver: NodeId) -> bool:
-        """Whether this direction is cut."""
+        """Return whether the link from ``sender`` to ``receiver`` is cut."""
         return (sender, receiver) in self._cut
 
     # -- messages -----------------------------------------------------------------------------------------------------
     def send(self, to: NodeId, message: Message) -> None:
-        """Maybe it arrives, maybe twice, maybe when nobody expects it any more."""
+        """Send a message, which may be lost, duplicated or delayed."""
         rng, knobs = self._rng, self._knobs
         if (message.sender, to) in self._cut:
             return
@@ -82,7 +86,7 @@ class Network:
             self._later(to, message, rng.uniform(knobs.election_ms, 12 * knobs.election_ms))
 
     def _send_in_order(self, to: NodeId, message: Message) -> None:
-        """Pieces of snapshots rely on a stream: none overtakes another. What is lost was on a connection that broke."""
+        """Send a snapshot transfer message in order, as TCP would. A loss represents a broken connection."""
         if not self.quiet and self._knobs.loss and self._rng.random() < self._knobs.loss / 8:
             return
         delay = self._quiet_delay() if self.quiet else self._rng.expovariate(1 / self._knobs.delay_ms)
@@ -103,8 +107,8 @@ class Network:
         self._schedule(delay, self._arrive, to, message.sender, frame, message, self._epoch(message.sender, to))
 
     def _arrive(self, to: NodeId, sender: NodeId, frame: bytes, sent: Message, epoch: int) -> None:
-        """What goes in at one end comes out at the other, through the codec."""
+        """Decode a frame, check that it equals the message that was sent, and deliver it unless the link is cut."""
         if not self.is_cut(sender, to):
             (message,) = wire.FrameReader(sender).receive_data(frame)
-            assert message == sent, ("the codec changes what is said", sent, message)
+            assert message == sent, ("the codec altered a message", sent, message)
             self._deliver(to, message, epoch)

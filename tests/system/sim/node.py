@@ -1,10 +1,11 @@
-"""A simulated node: the real consensus core, the real broker with its state machine, a disk that is a model or the real log
-store, and what a driver does around them.
+"""A simulated node, which runs the real consensus core, broker and state machine under a simplified driver.
 
-Owns: its life, its clocks, what reaches it, and the order of what follows from each step: gathered commands become a block when
-the disk is free, promises leave when it kept them. Must not know: how followers are served (``follower_streams.py``), how what
-is committed is applied (``applying.py``). It follows ``ayder.raft.driver`` and ``ayder.node.node`` plainly, one method a duty, so
-that a mutant can break exactly one of them.
+The disk is either a model or the real log store. Pending commands are proposed as a block when no write is in progress, and
+messages that depend on a write are sent only after its sync. Replication is in ``follower_streams.py``, and applying
+committed entries is in ``applying.py``.
+
+The code mirrors ``ayder.raft.driver`` and ``ayder.node.node`` with one method per responsibility, so that a mutant can break
+exactly one of them.
 """
 
 from __future__ import annotations
@@ -42,14 +43,14 @@ if TYPE_CHECKING:
 
 __all__ = ["Crash", "Refused", "SimNode"]
 
-NO_ROOM = AyderError(ErrorCode.STORAGE_FULL, "the disk is full; nothing was written")
+DISK_FULL = AyderError(ErrorCode.STORAGE_FULL, "the disk is full; nothing was written")
 CONFIG: Config = load_config({"storage.log": "memory"}, {}, None)
-FAR_FROM_ZERO_MS = 10**9
-"""What wall clocks show at first, where they jump: 0 as the time of an entry means that there is none."""
+INITIAL_WALL_CLOCK_MS = 10**9
+"""Initial wall-clock time in runs with clock jumps. A log time of 0 would mean that there is no entry."""
 
 
 class SimDriver:
-    """What a broker asks of its driver."""
+    """The subset of ``Driver`` that a broker uses."""
 
     refuse_until_ns = 0
 
@@ -63,21 +64,19 @@ class SimDriver:
         self.step = node.step_core
 
     def exchange_snapshots(self, streams: SnapshotStreams) -> None:
-        """See ``Driver.exchange_snapshots``."""
         self.snapshots = streams
 
     def poke(self) -> None:
-        """The node looks after every step anyway."""
+        """Do nothing, because a simulated node checks for work after every step."""
 
     request_maintenance = poke
 
     def clock_ms(self) -> int:
-        """See ``Driver.clock_ms``."""
         return self._node.clock_ms
 
 
 class SimNode:
-    """One node of the cluster; ``core`` is ``None`` while it is down."""
+    """One node of the simulated cluster. ``core`` is ``None`` while it is down, and ``life`` counts its starts."""
 
     def __init__(self, world: World, name: NodeId, founders: tuple[NodeId, ...]) -> None:
         self.world = world
@@ -89,36 +88,36 @@ class SimNode:
         self.broker = Broker(config=CONFIG, store=cast(Any, Disk().index))
         self.driver: SimDriver | None = None
         self.house: House | None = None
-        """Keys and housekeeping, where the run is about them."""
+        """The background tasks, in runs that enable them."""
         self.life = 0
         self.gone = False
-        """Its disk is lost, or refuses: it never comes back."""
+        """Whether the node is permanently down, because its disk was lost or it refused to start."""
         self.wipes = 0
-        """How often its disk was replaced."""
+        """Number of times the disk was replaced."""
         self.paused_until = 0.0
         self.full_until = 0.0
-        """The last write found no room: it is not tried again before this."""
+        """Earliest time at which to retry a write that failed because the disk was full."""
         self.queued: list[Message] = []
         self.calls: list[Any] = []
-        """What clients sent meanwhile."""
-        self.clock_offset_ms = FAR_FROM_ZERO_MS if world.knobs.clock_jumps else 0
+        """Client requests that arrived while the node was paused."""
+        self.clock_offset_ms = INITIAL_WALL_CLOCK_MS if world.knobs.clock_jumps else 0
         self.saved_clock: ClockReading | None = None
-        """What an earlier life left beside its log."""
+        """The clock reading that the node last saved, which survives a restart."""
         self.rate = world.rng.uniform(0.99, 1.01)
         self.effects_left = -1
-        """Effects until the node dies in the middle of a step; -1: it does not."""
+        """Number of side effects before the node crashes in the middle of a step, or -1 for no crash."""
         self.contact: dict[NodeId, float] = {}
         self.led_since = 0.0
         self.facts: tuple[Any, ...] = ()
-        """What the oracle looked at last."""
+        """The state that the oracle last checked, so that it can skip steps that change nothing."""
         self.configured = (0, 0.0)
-        """The configuration it leads in, and since when."""
+        """Log index of the leader's current membership, and the time at which the oracle first saw it."""
         self.streams = FollowerStreams(self)
         self.applying = Applying(self)
         self._standing = (0, False)
 
     def make_disk(self) -> Disk | AofDisk:
-        """An empty disk of the kind this run is about."""
+        """Create an empty disk of the kind that the knobs select."""
         world = self.world
         if not world.knobs.segment_bytes:
             return KeyedDisk(world.knobs.revisions) if world.knobs.housed else Disk()
@@ -129,27 +128,27 @@ class SimNode:
         return WholeDisk(self.config, *arguments, alone=alone) if world.knobs.housed else AofDisk(*arguments, alone=alone)
 
     def monotonic_ns(self) -> int:
-        """A clock that never jumps."""
+        """Return the simulated monotonic time, in nanoseconds."""
         return int(self.world.now * 1_000_000)
 
-    # -- life ---------------------------------------------------------------------------------------------------------
+    # -- start and crash ----------------------------------------------------------------------------------------------
     @property
     def up(self) -> bool:
-        """Whether it runs (paused counts as running)."""
+        """Whether the node is running, even if it is paused."""
         return self.core is not None
 
     @property
     def driver_ready(self) -> bool:
-        """Whether it leads and has applied what was there when it began to."""
+        """Whether the node is the leader and has applied all entries from earlier terms."""
         return self.driver is not None and self.driver.ready
 
     @property
     def state(self) -> StateMachine:
-        """What it has made of its log."""
+        """The node's state machine."""
         return self.broker.state
 
     def start(self, kill_after: int = -1) -> None:
-        """Read the disk and begin. Raises ``Crash`` (in the middle of recovery), ``Refused``."""
+        """Recover from disk and start the node. Raise ``Crash`` if it crashes during recovery, or ``Refused``."""
         assert self.core is None and not self.gone
         knobs, rng = self.world.knobs, self.world.rng
         self.disk.open(kill_after)
@@ -187,7 +186,7 @@ class SimNode:
         self.world.schedule(rng.uniform(0, self.world.tick_ms), self.tick, self.life)
 
     def make_broker(self) -> Broker:
-        """With the keys that its disk holds."""
+        """Create a broker on top of the disk's log and KV store."""
         if not self.world.knobs.housed:
             return Broker(config=CONFIG, store=self.disk.index)
         keys = self.disk.keys if isinstance(self.disk, WholeDisk) else None
@@ -196,11 +195,11 @@ class SimNode:
         return Broker(config=self.config, store=self.disk.index, kv=keys, clock_ns=self.monotonic_ns)
 
     def make_core(self, **arguments: Any) -> Consensus:
-        """The core under test."""
+        """Create the consensus core. Subclasses override this to change its arguments."""
         return Consensus(**arguments)
 
     def restored(self, snapshot: Snapshot) -> None:
-        """A snapshot replaces the state."""
+        """Replace the state with an installed snapshot."""
         if self.house is None:
             self.state.restore(snapshot.data)
         elif isinstance(self.disk, KeyedDisk):
@@ -213,7 +212,7 @@ class SimNode:
             self.world.oracle.installed(self)
 
     def crash(self, *, rot: bool = False, wipe: bool = False) -> None:
-        """The process and the page cache are gone."""
+        """Crash the node, and optionally corrupt (``rot``) or wipe its disk."""
         self.core = self.driver = None
         self.end()
         self.queued.clear()
@@ -225,13 +224,13 @@ class SimNode:
             self.wipes += 1
 
     def end(self) -> None:
-        """Nothing of its housekeeping goes on."""
+        """Stop the background tasks."""
         if self.house is not None:
             self.house.close()
             self.house = None
 
     def tick(self, life: int) -> None:
-        """Time passes."""
+        """Run one timer tick unless the node is paused, and schedule the next."""
         if life != self.life or self.core is None:
             return
         world = self.world
@@ -242,7 +241,7 @@ class SimNode:
                 world.oracle.ticked(self, self.core)
 
     def on_tick(self, core: Consensus) -> None:
-        """The core's tick; the disk's when it has nothing else to do."""
+        """Tick the core, expire overdue proposals, and run the disk's idle work if no write is in progress."""
         core.tick()
         if self.house is not None:
             self.broker.proposals.expire(self.monotonic_ns())
@@ -251,7 +250,7 @@ class SimNode:
             self.disk.idle()
 
     def receive(self, message: Message) -> None:
-        """A message arrived."""
+        """Handle an incoming message, or queue it if the node is paused."""
         if self.core is None:
             return
         if self.world.now < self.paused_until:
@@ -261,12 +260,12 @@ class SimNode:
         self.world.act(self, self.step, message)
 
     def step(self, message: Message) -> None:
-        """A message is for the core, or for a transfer."""
+        """Route a message to the snapshot streams or to the consensus core."""
         if self.house is None or not self.house.takes(message):
             self.step_core(message)
 
     def step_core(self, message: Message) -> None:
-        """Hand the message to the core; a pre-vote changes nothing that lasts (R-11)."""
+        """Pass a message to the core, and check that a pre-vote changes neither term nor vote (R-11)."""
         core = self.core
         assert core is not None
         before = (core.current_term, core.voted_for)
@@ -278,25 +277,25 @@ class SimNode:
             assert before == (core.current_term, core.voted_for), ("R-11", self, message)
 
     def pause(self, until: float) -> None:
-        """Stand still; what arrives waits."""
+        """Pause the node until the given time. Messages and requests are queued in the meantime."""
         self.paused_until = max(self.paused_until, until)
         self.world.schedule(until - self.world.now, self.wake, self.life)
 
     def wake(self, life: int) -> None:
-        """Everything that arrived meanwhile is handled at once."""
+        """Resume after a pause, and handle everything that was queued."""
         if life != self.life or self.core is None or self.world.now < self.paused_until:
             return
         queued, self.queued = self.queued, []
         calls, self.calls = self.calls, []
         doings: list[Any] = [lambda message=message: self.receive(message) for message in queued] + calls
         if self.world.rng.random() < 0.5:
-            doings = calls + doings[: len(queued)]  # clients first
+            doings = calls + doings[: len(queued)]  # handle client requests first
         for doing in doings:
             doing()
 
     # -- after every step ---------------------------------------------------------------------------------------------
     def pump(self) -> None:
-        """Do everything the core left to do."""
+        """Do all the work that the core has requested, and check the invariants along the way."""
         core = self.core
         assert core is not None
         while True:
@@ -322,7 +321,7 @@ class SimNode:
         core.check_invariants()
 
     def notice_standing(self, core: Consensus) -> None:
-        """Whoever waits for a leader that is no more is told so."""
+        """Notify the pending proposals if the node has lost leadership."""
         assert self.driver is not None
         standing = (core.current_term, core.role is Role.LEADER)
         before, self._standing = self._standing, standing
@@ -331,20 +330,23 @@ class SimNode:
             self.broker.proposals.leadership_lost()
 
     def effect(self) -> None:
-        """Between any two effects the node may die."""
+        """Mark a side effect, before which an armed crash may occur."""
         if self.effects_left >= 0:
             self.effects_left -= 1
             if self.effects_left < 0:
                 raise Crash
 
     def send(self, outbound: Outbound) -> None:
-        """Onto the network."""
+        """Show a message to the oracle and send it."""
         self.effect()
         self.world.oracle.sends(self, outbound)
         self.world.network.send(outbound.to, outbound.message)
 
     def persist(self, core: Consensus) -> None:
-        """At most one write under way; a hand-out without one is closed at once. What gathered becomes a block now."""
+        """Propose the pending commands and start the next write, if none is in progress.
+
+        A ``Ready`` that needs no write is completed immediately.
+        """
         while core.in_flight is None and self.world.now >= self.full_until:
             self.propose(core)
             ready = core.take_ready()
@@ -359,7 +361,7 @@ class SimNode:
             self.written(core, ready)
 
     def propose(self, core: Consensus) -> None:
-        """What gathered becomes an entry."""
+        """Propose the pending commands as one log entry, if the node is an active leader."""
         if core.role is not Role.LEADER or core.transfer_to is not None:
             return
         payload = self.broker.proposals.take_block()
@@ -368,18 +370,18 @@ class SimNode:
 
     @property
     def wall_ms(self) -> int:
-        """This node's wall clock."""
+        """The node's wall-clock time in milliseconds, including injected jumps."""
         return int(self.world.now) + self.clock_offset_ms
 
     @property
     def newest_entry_ms(self) -> int:
-        """Log time of the newest entry that it has."""
+        """Log time of the node's newest entry."""
         assert self.core is not None
         return self.core.last_time_ms
 
     @property
     def clock_ms(self) -> int:
-        """What it stamps entries with."""
+        """The time that the node assigns to new entries."""
         if self.house is None:
             return self.wall_ms
         stamp_ms = self.house.clock.now_ms()
@@ -387,10 +389,10 @@ class SimNode:
         return stamp_ms
 
     def before_sync(self, ready: Ready) -> None:
-        """Nothing leaves while the write is under way."""
+        """Do nothing. Mutants patch this hook to send messages before the sync."""
 
     def synced(self, life: int, core: Consensus, ready: Ready) -> None:
-        """The sync returned, or failed."""
+        """Handle the end of a sync, and randomly inject an I/O error."""
         if life != self.life or self.core is not core or core.in_flight is not ready:
             return
         if self.world.now < self.paused_until:
@@ -402,7 +404,7 @@ class SimNode:
         self.world.act(self, self.finish_write, core, ready)
 
     def finish_write(self, core: Consensus, ready: Ready) -> None:
-        """Raises ``Crash`` when nobody knows what the disk holds: the node halts (S-2)."""
+        """Complete a write. Raise ``Crash`` if the sync failed, because the disk's contents are then unknown (S-2)."""
         blocks = [entry.index for entry in ready.entries if entry.kind is EntryKind.BLOCK]
         try:
             self.sync_disk(ready, frees_disk=all(self.broker.proposals.frees_disk(index) for index in blocks))
@@ -412,22 +414,25 @@ class SimNode:
         self.written(core, ready)
 
     def sync_disk(self, ready: Ready, *, frees_disk: bool) -> None:
-        """The write ends."""
+        """Sync the pending write. Subclasses override this to write additional state first."""
         del ready
         self.disk.sync(frees_disk=frees_disk)
 
     def no_room(self, core: Consensus) -> None:
-        """Nothing was written: alone, nothing happened; in a group others may hold it, so it is tried again (S-9)."""
+        """Handle a write that failed because the disk is full (S-9).
+
+        A standalone node discards the entries. In a cluster, peers may already hold them, so the write is retried.
+        """
         forgotten = core.refused()
         if forgotten:
             self.world.oracle.forgot(self, core)
         if any(entry.kind is EntryKind.BLOCK for entry in forgotten):
-            self.broker.proposals.refused(NO_ROOM)
+            self.broker.proposals.refused(DISK_FULL)
         self.full_until = self.world.now + 2 * self.world.tick_ms
         self.world.schedule(2.1 * self.world.tick_ms, self.world.act, self, lambda: None)
 
     def written(self, core: Consensus, ready: Ready) -> None:
-        """What the hand-out promised is kept now: count it, then let its messages go."""
+        """Report a durable write to the core, and then send the messages that depended on it."""
         if ready.snapshot is not None:
             self.restored(ready.snapshot)
         if ready.repaired:
@@ -437,9 +442,9 @@ class SimNode:
         for outbound in ready.messages:
             self.send(outbound)
 
-    # -- what admins ask ----------------------------------------------------------------------------------------------
+    # -- administration -----------------------------------------------------------------------------------------------
     def administer(self, action: str, target: NodeId) -> bool:
-        """Change the membership or hand over; ``False``: refused."""
+        """Change the membership or transfer leadership. Return ``False`` if the core rejects the request."""
         core = self.core
         assert core is not None
         try:
@@ -453,7 +458,7 @@ class SimNode:
         return True
 
     def membership(self) -> Membership | None:
-        """The configuration this node believes in."""
+        """Return the node's current membership, or ``None`` if the node is down."""
         return self.core.membership if self.core else None
 
     def __repr__(self) -> str:

@@ -1,10 +1,8 @@
-"""Runs in which nodes come back with an older copy of their disk, after faults of all other kinds and before the next ones.
+"""Simulation of nodes that restart on a stale copy of their data directory, in between other faults.
 
-Owns: when a copy is made, when it takes the place of the disk, and the truce in which a node that comes back may ask. Must not
-know: the rule.
-
-What can be promised: a copy is recognised if those who remember are there. So no other node dies between the copy and the return,
-all run when the node returns, and nothing strikes until they have answered it. Right after that the leader may die.
+A stale copy can be detected only if the peers that remember the node's progress are available. The scenario therefore ensures
+that no other node crashes between the copy and the restart, that all nodes are up at the restart, and that fault injection is
+suspended until they have replied. The leader may crash immediately afterwards.
 """
 
 from __future__ import annotations
@@ -29,7 +27,7 @@ __all__ = ["CopiedNode", "CopyWorld", "knobs_of", "run", "run_unjudged"]
 
 
 def knobs_of(seed: int, *, kills: bool) -> Knobs:
-    """Model disks that never rot; the other faults only with ``kills``."""
+    """Generate knobs for model disks without corruption. Other faults are injected only if ``kills`` is true."""
     drawn = Knobs.draw(random.Random(f"older copies {seed}"))
     nodes = random.Random(seed).choice((3, 3, 5))
     quiet = {"rot": 0.0, "lose": 0.0, "segment_bytes": 0, "keys": 0, "collect": False, "fsync_error": 0.0, "full_every_ms": 0.0}
@@ -40,14 +38,14 @@ def knobs_of(seed: int, *, kills: bool) -> Knobs:
 
 
 class CopiedNode(StartingNode):
-    """Its disk may be exchanged for an older copy."""
+    """A node whose disk can be replaced with an earlier copy."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
         self.kept: tuple[Disk, VolatileFiles] | None = None
 
     def keep_copy(self) -> None:
-        """What a snapshot of the disk has now: everything that was synced."""
+        """Copy everything that is synced, as a disk snapshot would."""
         assert isinstance(self.disk, Disk)
         disk = copy.copy(self.disk)
         disk._writing = None
@@ -55,24 +53,23 @@ class CopiedNode(StartingNode):
         self.kept = disk, VolatileFiles(self.start_files._durable.inodes, self.start_files._durable.names)
 
     def exchange(self) -> None:
-        """The process ends, and the next one finds the copy."""
+        """Crash the node and replace its disk with the saved copy."""
         assert self.kept is not None
         self.crash()
         lacks = self.kept[0].last_index < self.disk.last_index
         (self.disk, self.start_files), self.kept = self.kept, None
-        self.disk.rotten = lacks  # what it had acknowledged it may not hold
+        self.disk.rotten = lacks  # the copy may lack acknowledged entries
         self.wipes += 1
         self.world.oracle._disk_terms.pop(self.name, None)  # type: ignore[attr-defined]
 
     def mark_damaged(self, incarnation: int) -> None:
-        """See ``StartingNode``."""
         disk = self.disk
-        assert self.wipes and isinstance(disk, Disk), ("R-16: taken for an older copy", self)
+        assert self.wipes and isinstance(disk, Disk), ("R-16: wrongly considered a stale copy", self)
         disk.incarnation, disk.damaged, disk.rotten = incarnation, True, True
 
 
 class CopyWorld(World):
-    """See the module header."""
+    """A world that repeatedly copies a node's disk and later restarts the node on that copy."""
 
     def __init__(self, seed: int, *, kills: bool, node_class: type[CopiedNode] = CopiedNode) -> None:
         super().__init__(seed, knobs_of(seed, kills=kills), node_class)
@@ -80,14 +77,14 @@ class CopyWorld(World):
         self._kills = kills
         self._lives: tuple[int, ...] = ()
         self.returns = 0
-        """How often an older copy came back."""
+        """Number of restarts on a stale copy."""
 
     def _run(self) -> None:
         self.schedule(self._choose.uniform(300, 900), self._keep_copy)
         super()._run()
 
     def epoch(self, sender: NodeId, to: NodeId) -> int:
-        """Connections end with the process at either end."""
+        """Return the connection epoch, which changes when the disk at either end is replaced."""
         return self.nodes[sender].wipes + self.nodes[to].wipes
 
     def _node(self, name: NodeId) -> CopiedNode:
@@ -111,7 +108,7 @@ class CopyWorld(World):
         self.schedule(self._choose.uniform(50, 500), self._exchange_once_told, node, 40)
 
     def _exchange_once_told(self, node: CopiedNode, attempts: int) -> None:
-        """Somebody must know that the node did anything since the copy: by acknowledgements, or by the reports of a leader."""
+        """Wait until the node has progressed since the copy, and its peers have had time to learn that; then replace its disk."""
         assert node.kept is not None
         grown = node.core is not None and node.core.commit_index > node.kept[0].last_index
         delay = 1.5 * self.knobs.election_ms if grown else 20
@@ -120,7 +117,7 @@ class CopyWorld(World):
         )
 
     def _exchange(self, node: CopiedNode, attempts: int) -> None:
-        """As soon as all others run and have nothing to write."""
+        """Replace the disk once all other nodes are up and idle, or abandon the copy if detection is no longer guaranteed."""
         others = [other for other in self.nodes.values() if other is not node]
         whole = all(other.core is not None and not other.disk.damaged for other in others)
         idle = all(other.core is not None and other.core.in_flight is None and other.paused_until <= self.now for other in others)
@@ -144,7 +141,7 @@ class CopyWorld(World):
             other.effects_left = -1
 
     def _await_answers(self, node: CopiedNode, attempts: int) -> None:
-        """The truce lasts until every other node has said what it remembers."""
+        """Resume fault injection once every peer has reported what it remembers of the node."""
         if self.nemesis.over:
             return
         asked = all(node.knows_of(other) for other in self.names if other != node.name)
@@ -160,14 +157,14 @@ class CopyWorld(World):
 
 
 def run(seed: int, *, kills: bool) -> tuple[Outcome, int, int]:
-    """One run: what it was, how many older copies came back, and how many were recognised. Raises ``Failure``."""
+    """Run one seed, and return its outcome and how many stale copies were restored and detected. May raise ``Failure``."""
     world = CopyWorld(seed, kills=kills)
     outcome = world.run()
     return outcome, world.returns, sum(world._node(name).older_copies for name in world.names)
 
 
-class _NoJudge:
-    """An oracle that finds nothing wrong."""
+class _NullOracle:
+    """An oracle that accepts everything."""
 
     def __init__(self) -> None:
         self._disk_terms: dict[NodeId, int] = {}
@@ -176,21 +173,21 @@ class _NoJudge:
         return lambda *_, **__: None
 
 
-class _OutsideNode(CopiedNode):
-    """It may find that the cluster lost entries."""
+class _LossTolerantNode(CopiedNode):
+    """A node that tolerates discovering that the cluster has lost entries."""
 
     def step_core(self, message: Message) -> None:
         assert self.core is not None
-        if self.core.objection(message) is None:  # as the driver asks: two may lead one term
+        if self.core.objection(message) is None:  # as in the driver; a term may have two leaders here
             self.core.step(message)
 
 
-class UnjudgedWorld(CopyWorld):
-    """Older copies come back at any time, while others die: entries are lost, but the nodes have to live with that."""
+class UncheckedWorld(CopyWorld):
+    """A world that restores stale copies while other nodes crash. Entries may be lost, but no node may raise."""
 
     def __init__(self, seed: int) -> None:
-        super().__init__(seed, kills=True, node_class=_OutsideNode)
-        self._judge, self.oracle = self.oracle, cast(Oracle, _NoJudge())
+        super().__init__(seed, kills=True, node_class=_LossTolerantNode)
+        self._judge, self.oracle = self.oracle, cast(Oracle, _NullOracle())
 
     def _run(self) -> None:
         for node in self.nodes.values():
@@ -225,7 +222,10 @@ class UnjudgedWorld(CopyWorld):
 
 
 def run_unjudged(seed: int) -> int:
-    """How many nodes take no part in the end, because they have what the others lost. Raises ``Failure`` when one crashes."""
-    world = UnjudgedWorld(seed)
+    """Run one seed, and return how many nodes withdrew because they hold entries that the others lost.
+
+    Raise ``Failure`` if a node raises an exception.
+    """
+    world = UncheckedWorld(seed)
     world.run()
     return sum(node.core is not None and bool(node.core.rollback.contradiction) for node in world.nodes.values())

@@ -1,8 +1,8 @@
-"""One call of a simulated client, and whether a history of them is one that a log may have (O(n)).
+"""Client operations, and a consistency checker for their history that needs no search.
 
-Each answer is a statement about registers that only grow: the end of a partition, its log start, the offset a group committed. A
-call that begins after another has ended must not know less than that one was told (L8, L9, L11, T-2); positions are unique, what
-was acknowledged is there (L1, L2, L10), what was refused is not (L5).
+Each response is a statement about monotonic registers: a partition's end offset, its log start offset, and a group's
+committed offset. An operation that begins after another has completed must not observe an older value (L8, L9, L11, T-2).
+Offsets are unique, acknowledged records are in the log (L1, L2, L10), and rejected records are not (L5).
 """
 
 from __future__ import annotations
@@ -14,22 +14,22 @@ import attrs
 __all__ = ["Fact", "Operation", "check_history"]
 
 Register = tuple[str, int]
-"""("end" | "start", partition uid) or ("group", partition uid)."""
+"""A register's kind ("end", "start" or "group") and its partition uid."""
 
 
 @attrs.frozen(slots=True)
 class Fact:
-    """``register`` had reached ``least`` by the end of the call, and must have been at ``known`` or more when it was answered."""
+    """A response's evidence about one register, which had reached at least ``least`` when the operation completed."""
 
     register: Register
     least: int
     known: int = -1
-    """What an answer shows that the node knew; -1: it shows nothing."""
+    """The value that the node observed, which must reflect all earlier operations, or -1 if the response shows none."""
 
 
 @attrs.define(slots=True, eq=False)
 class Operation:
-    """One call as its client sees it."""
+    """One operation as its client sees it, including all retries."""
 
     client: int
     number: int
@@ -37,39 +37,39 @@ class Operation:
     began: float
     ended: float = -1.0
     key: int | None = None
-    """The idempotency key: number of the operation that used it first."""
+    """The idempotency key, which is the number of the operation that first used it."""
     window: int = 0
     parts: tuple[tuple[bytes, ...], ...] = ()
-    """Values to append, a tuple a partition."""
+    """The values to append, as one tuple per partition."""
     facts: tuple[Fact, ...] = ()
     places: tuple[tuple[int, int], ...] = ()
-    """Where each part was said to be: partition (uid), base offset."""
+    """The acknowledged position of each part, as (partition uid, base offset)."""
     attempt: int = 0
     refusals: int = 0
-    """Attempts answered with: this surely did not happen."""
+    """Number of attempts that were rejected with a guarantee that they had no effect."""
     over: bool = False
-    """The client does not ask any more."""
+    """Whether the client has finished or abandoned the operation."""
     window_uid: int = 0
     number_of: tuple[int, ...] = ()
-    """Arguments of a command: partition, offset."""
+    """The partition and offset of a command. For an append, a second element of 1 selects the second topic."""
 
     @property
     def refused(self) -> bool:
-        """Given up after nothing but refusals: it never happened and never will (API-0)."""
+        """Whether every attempt was definitely rejected, so that the request must never take effect (API-0)."""
         return self.over and self.ended < 0 and self.attempt == self.refusals
 
 
 def check_history(
     history: Sequence[Operation], values: Mapping[int, Sequence[bytes]], seen: set[int], finally_: Mapping[Register, int]
 ) -> None:
-    """The history against what the log holds in the end. Raises ``AssertionError`` with the anomaly."""
+    """Check a history against the final log. Raise ``AssertionError`` with a description of any anomaly."""
     done = [operation for operation in history if operation.ended >= 0]
     for operation in done:
         for part, (uid, base) in zip(operation.parts, operation.places, strict=True):
             held = tuple(values.get(uid, ())[base : base + len(part)])
-            assert held == part, ("L1, L2, L10: acknowledged, and lost, moved or torn", operation, held)
+            assert held == part, ("L1, L2, L10: acknowledged records were lost, moved or torn", operation, held)
     for operation in history:
-        assert not (operation.refused and operation.number in seen), ("L5: refused, and there all the same", operation)
+        assert not (operation.refused and operation.number in seen), ("L5: a rejected write took effect", operation)
     _check_order(done, finally_)
 
 
@@ -86,7 +86,7 @@ def _check_order(done: Sequence[Operation], finally_: Mapping[Register, int]) ->
         for fact in operation.facts:
             floor = floors.get(fact.register, -1)
             assert fact.known < 0 or fact.known >= floor, (
-                "L8, L9, T-2: does not know what ended before it",
+                "L8, L9, T-2: observed a stale value",
                 operation,
                 fact,
                 floor,
@@ -95,7 +95,7 @@ def _check_order(done: Sequence[Operation], finally_: Mapping[Register, int]) ->
         for fact in operation.facts:
             last = finally_.get(fact.register)
             assert last is None or fact.least <= last, (
-                "L6, L11: acknowledged or seen, and not so in the end",
+                "L6, L11: an acknowledged or observed value was lost",
                 operation,
                 fact,
                 last,

@@ -1,7 +1,4 @@
-"""Mistakes in the parts around consensus: state machine, checkpoints, broker, log store, recovery, codec.
-
-The list goes on where ``mutants.py`` ends; those are mistakes of the protocol.
-"""
+"""Mutants of the state machine, checkpoints, broker, log store, recovery and wire codec. See ``mutants.py``."""
 
 from __future__ import annotations
 
@@ -77,7 +74,7 @@ def _restore_without(*names: str) -> Any:
 
 
 def _evict_by_own_clock(self: IdempotencyWindow, key: bytes, first: Seen) -> None:
-    """A node forgets what it did not see itself since it started: another rule on every node."""
+    """Evict idempotency keys by a node-local rule that depends on when the node started, so that replicas diverge."""
     if len(self) >= 3 and not self._settled:
         self._newest.clear()
         self._count = 0
@@ -97,18 +94,18 @@ def _unknown_is_refused(self: Proposals) -> None:
 
 
 def _waiters_stay(self: Proposals) -> None:
-    """Whoever waited goes on waiting, and hears of whatever comes to stand at that index."""
+    """Keep waiters after leadership is lost, so that they get the result of whichever entry ends up at their index."""
 
 
 def _told_by_index(self: UndecidedBlocks, entry: LogEntry, results: Any, replaced: AyderError) -> None:
-    """Whatever stands at the index of a block is taken for it."""
+    """Match a block to an applied entry by index alone, ignoring the term."""
     for one in [one for one in self._blocks if one.index == entry.index]:
         self._blocks.remove(one)
         one.block.complete(results, entry.index)
 
 
 def _ruled_out_too_soon(self: UndecidedBlocks, entry: LogEntry, results: Any, replaced: AyderError) -> None:
-    """The first entry that is applied after the leadership ended is taken for the next leader's."""
+    """Assume that the first entry applied after leadership is lost comes from the next leader."""
     blocks, self._blocks = self._blocks, []
     for one in blocks:
         if one.index == entry.index and one.term == entry.term:
@@ -118,7 +115,7 @@ def _ruled_out_too_soon(self: UndecidedBlocks, entry: LogEntry, results: Any, re
 
 
 def _answer_when_written(self: SimNode, core: Any, ready: Any) -> None:
-    """Success is told when the leader's own disk has it."""
+    """Acknowledge a write as soon as it is on the leader's own disk."""
     _written(self, core, ready)
     if core.leadership is None:
         return
@@ -171,7 +168,7 @@ def _watermark_ignored(self: _Recovery, reader: Any, dropped: Any, meta: Any) ->
 
 
 def _not_synced(self: VolatileFiles, *_: Any) -> None:
-    """The store thinks it did."""
+    """Report success without syncing."""
 
 
 def _error_swallowed(self: VolatileFiles, fd: int) -> None:
@@ -182,11 +179,11 @@ def _error_swallowed(self: VolatileFiles, fd: int) -> None:
 
 
 def _never_cut(self: TermStarts, index: int) -> None:
-    """Terms of replaced entries stay."""
+    """Keep the terms of entries that were replaced."""
 
 
 def _no_replacement(self: _Recovery, segment: Any, index: int, term: int, position: int, log_time_ms: int) -> None:
-    """A frame that replaces entries is passed over at recovery."""
+    """Skip frames that replace earlier entries during recovery."""
     if index > self._log.last_index:
         _replay(self, segment, index, term, position, log_time_ms)
 
@@ -195,7 +192,7 @@ _replay = _Recovery._replay
 
 
 def _scan_by_checksum_alone(pread: Any, position: int, end: int, seed: int) -> Any:
-    """A frame counts if its own checksum is right, whatever stood before it."""
+    """Accept any frame with a valid checksum, without checking that it is chained to the previous frame."""
     while True:
         head = pread(FRAME_HEADER_BYTES, position)
         if len(head) < FRAME_HEADER_BYTES or _HEADER.unpack(head)[0] != FRAME_MAGIC:
@@ -212,7 +209,7 @@ _scan = scan_frames
 
 
 def unchained() -> None:
-    """A frame that is whole and names another one before it is not part of the log: two histories never join."""
+    """Check that recovery rejects a valid frame that is chained to a different predecessor."""
     first, _ = encode_header(7, 1, 1, 0, EntryKind.NOOP, b"")
     stale, _ = encode_header(99, 2, 1, 0, EntryKind.NOOP, b"")
     data = first + stale

@@ -1,7 +1,7 @@
-"""The committed log applied once more, in one go, by a state machine that never restarts: what every node must agree with.
+"""The reference state machine, which applies the committed log once and never restarts. Every node must agree with it.
 
-Owns: the state hash at each index, every record ever taken, and the rule when a key may have a second effect (I-2), kept by
-counting keys. Must not know: nodes, the network, what clients were told.
+It records the state hash at each index and every record ever appended, and checks that an idempotency key takes effect only
+once within its window (I-2).
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _PLACE = Placement(1, 0)
 
 
 class Reference:
-    """``operations`` is the history by number, which grows while the run goes on."""
+    """The reference state of one run. Implements ``RunSink``.
+
+    ``operations`` is the client history, indexed by operation number, and grows during the run.
+    """
 
     def __init__(self, operations: Sequence[Operation], people: ErasingClients) -> None:
         self._operations = operations
@@ -33,27 +36,27 @@ class Reference:
         self.hashes: dict[LogIndex, bytes] = {0: self.machine.state_hash}
         self.key_facts: dict[LogIndex, KvStats] = {0: self.machine.kv.stats}
         self.values: dict[int, list[bytes]] = {}
-        """By partition (uid): every record ever taken, trimmed or deleted since or not."""
+        """Every record ever appended, by partition uid, including those that were later trimmed or deleted."""
         self.transacted: list[Transacted] = []
-        """The records of transactions, in the order of the log."""
+        """The records written by transactions, in log order."""
         self.seen: set[int] = set()
-        """Operations with an effect on records."""
+        """Numbers of the operations that appended records."""
         self._where: dict[tuple[int, bytes], int] = {}
         self._ledger: dict[int, list[int]] = {}
 
     def apply(self, entry: LogEntry) -> None:
-        """The next committed entry."""
+        """Apply the next committed entry."""
         self.machine.apply(entry, _PLACE)
         self.hashes[entry.index] = self.machine.state_hash
         self.key_facts[entry.index] = self.machine.kv.stats
 
     def committed_together(self) -> list[int | None]:
-        """What the clients that make transactions have committed, by partition of their topic."""
+        """Return the transaction clients' committed offset for each partition of their topic."""
         topic = self.machine.catalogue.by_name.get(TOPIC)
         return [None, None] if topic is None else [self.machine.groups.get(GROUP, one.uid) for one in topic.partitions]
 
     def run_applied(self, uid: int, segment_id: int, entry: RunEntry, payload: bytes, start: int) -> None:
-        """See ``machine.RunSink``."""
+        """Record an applied run of records, and check its offsets and that a client sent it."""
         run = Run(payload[start : start + entry.length])
         run.verify()
         held = self.values.setdefault(uid, [])
@@ -74,14 +77,14 @@ class Reference:
 
     def _count(self, uid: int, value: bytes) -> None:
         number = value.partition(b"/")[0]
-        assert number.isdigit() and int(number) < len(self._operations), ("L6: nobody sent this", value)
+        assert number.isdigit() and int(number) < len(self._operations), ("L6: no client sent this record", value)
         operation = self._operations[int(number)]
-        assert any(value in part for part in operation.parts), ("L6: nobody sent this", value, operation)
+        assert any(value in part for part in operation.parts), ("L6: no client sent this record", value, operation)
         self.seen.add(operation.number)
         again = (uid, value) in self._where
         self._where[uid, value] = self._where.get((uid, value), 0) + 1
         if operation.key is None:
-            assert not again, ("L4: a record nobody sent twice is there twice", uid, value)
+            assert not again, ("L4: a record that was sent once is duplicated", uid, value)
             return
         first_of_all, last_of_all = operation.parts[0][0], operation.parts[-1][-1]
         if value == first_of_all:
@@ -93,8 +96,6 @@ class Reference:
             self._ledger.setdefault(operation.window_uid, []).append(operation.key)
 
     def records_erased(self) -> None:
-        """See ``machine.RunSink``."""
         self._people.erased(self.machine.erasures.known[-1])
 
-    def topic_deleted(self, topic: Topic) -> None:
-        """See ``machine.RunSink``."""
+    def topic_deleted(self, topic: Topic) -> None: ...

@@ -1,11 +1,11 @@
-"""As much of Trio as the housekeeping of a node needs, in simulated time: the real coroutines run, and nothing else is real.
+"""A minimal, deterministic implementation of Trio that runs a node's real background coroutines in simulated time.
 
-Owns: tasks of one life of one node, events, locks, scopes, one kind of channel, worker threads. Must not know: what the tasks do.
-A module under test is given an instance in place of ``trio`` (``substitutes.py``).
+It provides tasks, events, locks, cancel scopes, memory channels and worker threads. ``substitutes.py`` patches it into the
+modules under test in place of ``trio``.
 
-What differs from Trio is only what the world decides: when a worker's call happens and how long it takes, and that everything
-stops where the node dies: a coroutine of a dead process is closed, and what it does then reaches no disk. Deterministic: tasks
-wake in the order in which they were woken.
+It differs from Trio in that the simulator decides when a worker-thread call runs and how long it takes, and tasks resume in
+the order in which they were woken. When a node crashes, its coroutines are closed, and their clean-up code cannot write to
+disk.
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ T = TypeVar("T")
 
 
 class WouldBlock(Exception):
-    """The channel is full."""
+    """Raised when a channel is full."""
 
 
 class Cancelled(BaseException):
-    """Thrown into a task whose scope was cancelled."""
+    """Raised in a task whose cancel scope was cancelled."""
 
     def __init__(self, scope: Scope) -> None:
         self.scope = scope
 
 
 class _Call:
-    """For a worker."""
+    """A task's request to run a function in a simulated worker thread."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self.call = call
@@ -53,7 +53,7 @@ def _yield(request: _Call | None) -> Generator[_Call | None, Any, Any]:
 
 
 class Task:
-    """One coroutine of one life of a node."""
+    """A coroutine that runs on a node until it returns or the node crashes."""
 
     current: Task | None = None
 
@@ -64,21 +64,21 @@ class Task:
         self._coroutine = coroutine
         self._life = node.life
         self._turn = 0
-        """Stale wake-ups belong to an earlier turn."""
+        """Counts wake-ups, so that a stale wake-up for an earlier wait is ignored."""
         self._abort: Callable[[], None] | None = None
         self.over = False
         self._later(0.0, self._turn, None, None)
 
     def close(self) -> None:
-        """The process is gone."""
+        """Close the coroutine, because the simulated process has ended."""
         self.over = True
         try:
             self._coroutine.close()
         except (RuntimeError, Killed):
-            pass  # it wanted to wait, or to write, and is dead
+            pass  # its clean-up code tried to wait or write after the crash
 
     def wake(self, turn: int, value: Any = None, error: BaseException | None = None) -> None:
-        """It goes on, unless it went on already."""
+        """Schedule the task to resume, unless it has already resumed from the wait numbered ``turn``."""
         if turn == self._turn and not self.over:
             self._turn += 1
             self._abort = None
@@ -107,7 +107,7 @@ class Task:
             self.node.disk.failed = True
             raise Crash from death
         except KvDamaged as damage:
-            assert self.node.disk.keys_rotten, ("S-6: keys are damaged and nobody damaged them", self.node, damage)
+            assert self.node.disk.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", self.node, damage)
             raise Crash from damage
         finally:
             Task.current = before
@@ -115,7 +115,7 @@ class Task:
             self.world.schedule(self.world.disk_latency() / 4, self._work, self._turn, request)
 
     def _work(self, turn: int, request: _Call) -> None:
-        """In a worker thread: whatever the node is doing, unless it stands still."""
+        """Run a worker-thread call, or postpone it if the node is paused."""
         if self.over or self.node.life != self._life or self.node.core is None:
             return
         if self.world.now < self.node.paused_until:
@@ -138,20 +138,20 @@ class Task:
         self._turn += 1
         self._later(self.world.disk_latency() / 4, self._turn, value, error)
 
-    # -- for those who wait -------------------------------------------------------------------------------------------
+    # -- waiting and cancellation -------------------------------------------------------------------------------------
     async def pause(self, abort: Callable[[], None]) -> Any:
-        """Until ``wake(turn)``; ``abort`` is called when a scope ends the wait instead."""
+        """Suspend the task until ``wake`` is called. If the wait is cancelled instead, call ``abort``."""
         self.raise_if_cancelled()
         self._abort = abort
         return await _yield(None)
 
     @property
     def turn(self) -> int:
-        """What the next ``wake`` must name."""
+        """The number that ``wake`` needs in order to end the task's next wait."""
         return self._turn
 
     def raise_if_cancelled(self) -> None:
-        """As a checkpoint does."""
+        """Raise ``Cancelled`` if an enclosing scope is cancelled, as a Trio checkpoint does."""
         scope = self._cancelled()
         if scope is not None:
             raise Cancelled(scope)
@@ -165,20 +165,20 @@ class Task:
         return found
 
     def interrupt(self) -> None:
-        """A scope was cancelled: a task that waits is told now, one that works at its next wait."""
+        """Deliver a cancellation to a waiting task. A task that is not waiting receives it at its next wait."""
         scope = self._cancelled()
         if scope is not None and self._abort is not None:
             self._abort()
             self.wake(self._turn, None, Cancelled(scope))
 
 
-def _me() -> Task:
+def _current_task() -> Task:
     assert Task.current is not None, "only tasks wait"
     return Task.current
 
 
 class Scope:
-    """See ``trio.CancelScope``."""
+    """A substitute for ``trio.CancelScope``."""
 
     def __init__(self, seconds: float = math.inf, shield: bool = False) -> None:
         self._seconds = seconds
@@ -187,7 +187,7 @@ class Scope:
         self._task: Task | None = None
 
     def __enter__(self) -> Self:
-        task = self._task = _me()
+        task = self._task = _current_task()
         task.scopes.append(self)
         if self._seconds < math.inf:
             task.world.schedule(1000 * self._seconds, self._expire)
@@ -205,7 +205,6 @@ class Scope:
         return self.cancelled_caught
 
     def cancel(self) -> None:
-        """See ``trio.CancelScope.cancel``."""
         self.cancel_called = True
         if self._task is not None:
             self._task.interrupt()
@@ -216,7 +215,7 @@ class _Waiters:
         self._waiting: deque[tuple[Task, int]] = deque()
 
     async def wait(self) -> Any:
-        task = _me()
+        task = _current_task()
         place = (task, task.turn)
         task.raise_if_cancelled()
         self._waiting.append(place)
@@ -232,7 +231,7 @@ class _Waiters:
 
 
 class Event:
-    """See ``trio.Event``."""
+    """A substitute for ``trio.Event``."""
 
     def __init__(self) -> None:
         self._flag = False
@@ -254,7 +253,7 @@ class Event:
 
 
 class Lock:
-    """See ``trio.Lock``."""
+    """A substitute for ``trio.Lock``."""
 
     def __init__(self) -> None:
         self._held = False
@@ -265,7 +264,7 @@ class Lock:
 
     async def __aenter__(self) -> None:
         if self._held:
-            await self._waiters.wait()  # it is handed over, held
+            await self._waiters.wait()  # ownership passes directly to this task
         self._held = True
 
     async def __aexit__(self, *_: object) -> None:
@@ -279,7 +278,7 @@ class _Channel(Generic[T]):
         self._waiters = _Waiters()
 
     def send_nowait(self, item: T) -> None:
-        """Raises ``WouldBlock``."""
+        """Send an item, or raise ``WouldBlock`` if the channel is full."""
         if self._waiters.wake_one(item):
             return
         if len(self.items) >= self._size:
@@ -288,7 +287,7 @@ class _Channel(Generic[T]):
 
     async def receive(self) -> T:
         if self.items:
-            _me().raise_if_cancelled()
+            _current_task().raise_if_cancelled()
             return self.items.popleft()
         found: T = await self._waiters.wait()
         return found
@@ -304,7 +303,7 @@ class _OpenChannel:
 
 
 async def _sleep(seconds: float) -> None:
-    task = _me()
+    task = _current_task()
     task.raise_if_cancelled()
     task.world.schedule(1000 * seconds, task.wake, task.turn)
     await task.pause(lambda: None)
@@ -312,25 +311,25 @@ async def _sleep(seconds: float) -> None:
 
 class _Threads:
     async def run_sync(self, call: Callable[..., T], *arguments: Any) -> T:
-        """See ``trio.to_thread.run_sync``: nothing interrupts it."""
-        _me().raise_if_cancelled()
+        """Run a function in a simulated worker thread. As in Trio, it cannot be cancelled once it has started."""
+        _current_task().raise_if_cancelled()
         result: T = await _yield(_Call(lambda: call(*arguments)))
         return result
 
 
 class Writer:
-    """The thread that writes keys."""
+    """A substitute for the KV store's writer thread."""
 
     def run(self, call: Callable[[], T]) -> Awaitable[T]:
-        """Await the result."""
+        """Return an awaitable that runs ``call`` in a simulated worker thread."""
         return SmallTrio.to_thread.run_sync(call)
 
     def stop(self) -> None:
-        """It has no life of its own."""
+        """Do nothing, because there is no real thread to stop."""
 
 
 class SmallTrio:
-    """What a module sees of ``trio``. ``now_ms`` is the world's clock."""
+    """A substitute for the ``trio`` module. ``now_ms`` returns the simulated time."""
 
     Event = Event
     Lock = Lock
@@ -343,20 +342,16 @@ class SmallTrio:
         self._now_ms = now_ms
 
     def current_time(self) -> float:
-        """See ``trio.current_time``."""
         return self._now_ms() / 1000
 
     async def sleep_until(self, seconds: float) -> None:
-        """See ``trio.sleep_until``."""
         await _sleep(max(0.0, seconds - self.current_time()))
 
     def move_on_at(self, seconds: float) -> Scope:
-        """See ``trio.move_on_at``."""
         return Scope(max(0.0, seconds - self.current_time()))
 
     @staticmethod
     def move_on_after(seconds: float, *, shield: bool = False) -> Scope:
-        """See ``trio.move_on_after``."""
         return Scope(seconds, shield)
 
     sleep = staticmethod(_sleep)

@@ -1,7 +1,7 @@
-"""A simulated node that counts its starts, and reports to its peers, over a file system that forgets.
+"""A simulated node that keeps a start record on a fault-injecting file system, and sends reports to its peers.
 
-Owns: the file of starts, and what a connection guarantees that the simulated network does not: a process speaks only after its
-report, and nothing of a process that ended arrives after the next one's. Must not know: what follows from a report.
+It also enforces two guarantees that real connections give but the simulated network does not: a process's report arrives
+before its other messages, and no message of an ended process arrives after those of its successor.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["StartingNode"]
 
 
 class StartingNode(SimNode):
-    """``older_copies`` counts how often it said that its disk is an older copy."""
+    """A node with detection of stale data directories. ``older_copies`` counts how often it found its own to be stale."""
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
@@ -31,10 +31,9 @@ class StartingNode(SimNode):
         self._choose = random.Random(f"starts {self.world.seed} {self.name}")
         self._processes = 0
         self._heard: set[int] = set()
-        """The processes that have reported to this one."""
+        """Run IDs of the peer processes whose reports this process has received."""
 
     def make_core(self, **arguments: Any) -> Consensus:
-        """See ``SimNode``."""
         self._processes += 1
         self._heard.clear()
         run_id = zlib.crc32(self.name.encode()) << 20 | self._processes
@@ -42,7 +41,7 @@ class StartingNode(SimNode):
         return super().make_core(start=start, **arguments)
 
     def crash(self, **faults: bool) -> None:
-        """The process is gone, the page cache perhaps; the others notice that their connections end."""
+        """Crash the node, possibly losing unsynced start records, and notify its peers that their connections were reset."""
         super().crash(**faults)
         choose = self._choose
         self.start_files = self.start_files.killed() if choose.random() < 0.5 else self.start_files.power_cut(choose, torn=True)
@@ -55,7 +54,7 @@ class StartingNode(SimNode):
             self.world.act(other, other.core.peer_reset, self.name)
 
     def step(self, message: Message) -> None:
-        """See the module header."""
+        """Handle a message after the sender's current report. Drop reports from processes that have ended."""
         sender = self.world.nodes[message.sender]
         process = sender.core.rollback.run_id if sender.core is not None else 0
         if isinstance(message, PeerReport):
@@ -69,7 +68,7 @@ class StartingNode(SimNode):
         super().step(message)
 
     def step_core(self, message: Message) -> None:
-        """See ``SimNode``; notice what it finds out about itself."""
+        """Pass a message to the core, and record whether the node now considers its data directory stale."""
         core = self.core
         assert core is not None
         before = core.rollback.reason
@@ -80,7 +79,7 @@ class StartingNode(SimNode):
         assert not core.rollback.contradiction, ("R-16: acknowledged entries were lost", self, core.rollback.contradiction)
 
     def sync_disk(self, ready: Ready, *, frees_disk: bool) -> None:
-        """The order of ``WriteCalls.append``."""
+        """Write the start record, the damage mark and the log in the same order as ``WriteCalls.append``."""
         if ready.remembered is not None and self.start_file is not None:
             self.start_file.remember(ready.remembered)
         if ready.damaged_incarnation:
@@ -88,9 +87,9 @@ class StartingNode(SimNode):
         super().sync_disk(ready, frees_disk=frees_disk)
 
     def mark_damaged(self, incarnation: int) -> None:
-        """Only a disk that was exchanged is found to be an older copy."""
-        raise AssertionError("R-16: taken for an older copy", self, incarnation, self.core and self.core.rollback.reason)
+        """Fail, because this node's disk is never replaced with a copy and so must never be considered stale."""
+        raise AssertionError("R-16: wrongly considered a stale copy", self, incarnation, self.core and self.core.rollback.reason)
 
     def knows_of(self, peer: NodeId) -> bool:
-        """Whether this peer has told it what it remembers."""
+        """Return whether a peer has reported what it remembers of this node."""
         return self.core is not None and not self.core.rollback.unheard([peer])

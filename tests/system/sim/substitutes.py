@@ -1,7 +1,7 @@
-"""What modules of ayder find in place of Trio, threads and the file system while a simulated world runs.
+"""Patches that replace Trio, threads and the file system in ayder's modules for the duration of a simulated run.
 
-Owns: the list of substitutes, and the way from a path to the node whose disk it is on (the first word of the path). Must not
-know: what the modules do. Substitutes stand for the length of one run: everything between is one call of one thread.
+The first component of a path names the node whose disk it is on. Patching modules globally is safe because a run is a single
+synchronous call on one thread.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ __all__ = ["simulated"]
 
 
 class _Disks:
-    """Calls on paths, answered by the disk the path is on: ``/<node>/…``."""
+    """Routes file system calls on paths of the form ``/<node>/...`` to that node's simulated disk."""
 
     def __init__(self, disks: Mapping[str, Any]) -> None:
         self._disks = disks
@@ -51,7 +51,7 @@ class _Disks:
         return self.disk(path).switch
 
     def open(self, directory: str, **_: Any) -> Any:
-        """``LmdbKv.open``"""
+        """Open a simulated KV store, in place of ``LmdbKv.open``."""
         return self.disk(directory).stores.open(directory)
 
     def rename(self, old: str, new: str) -> None:
@@ -70,7 +70,7 @@ class _Disks:
     def fsync_dir(self, path: str) -> None:
         self.files(path).fsync_dir(path)
 
-    # -- constructors whose files are the real ones unless somebody says otherwise
+    # -- wrappers for code that uses the real file system by default
     def export(self, path: str) -> ExportReader:
         return ExportReader(path, self.files(path))
 
@@ -97,7 +97,7 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
         for module in (broker, command_waiter, eraser, expiry_loop, kv_flusher, log_cleaner, snapshot_stream, house)
     )
     yield from ((module, "time", no_time) for module in (kv_flusher, log_cleaner))
-    # Whatever takes seconds takes tenths of them here, so that all of it happens in a run.
+    # Shorten all intervals and timeouts, so that every kind of maintenance occurs within a short run.
     yield snapshot_stream, "CHUNK_BYTES", chunk_bytes
     yield snapshot_stream, "CHUNK_TIMEOUT_S", 0.12
     yield snapshot_stream, "PIN_IDLE_S", 0.6
@@ -142,7 +142,7 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
 
 @contextmanager
 def simulated(now_ms: Any, nodes: Mapping[str, Any], chunk_bytes: int) -> Iterator[None]:
-    """Inside, the housekeeping of ``nodes`` (by name; each has a ``disk``) runs in simulated time on simulated disks."""
+    """Run the background tasks of ``nodes`` (a mapping by name) in simulated time and on their simulated disks."""
     patches = list(_patches(SmallTrio(now_ms), _Disks(nodes), chunk_bytes))
     saved = [(module, name, getattr(module, name)) for module, name, _ in patches]
     try:

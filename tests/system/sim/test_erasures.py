@@ -1,4 +1,4 @@
-"""Erasures in simulated clusters: nobody sees what was erased, nothing else is lost, and files let go of it."""
+"""Erasure in simulated clusters: erased records are unreadable and leave the files, and no other record is lost."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ SEEDS = (4, 5, 9, 13, 17)
 
 
 def erasures(seeds: Iterable[int]) -> tuple[int, int]:
-    """Answered ones, and how often a node was done with all so far."""
+    """Run the seeds, and return the number of acknowledged erasures and of completed file rewrites."""
     answered = done = 0
     for seed in seeds:
         drawn = Knobs.of_seed(seed)
         wanted = {"collect": True, "segment_bytes": drawn.segment_bytes or 4096, "erasures": 3, "safety_ms": 2_500}
-        quick = {"batch": 8, "inflight": 4}  # entries that only the erasing needs come beside those of clients
+        quick = {"batch": 8, "inflight": 4}  # erasure adds its own entries to the clients' load
         world = World(seed, attrs.evolve(drawn, lose_keys=0.0, spoil_every_ms=0.0, **wanted, **quick))
         world.run()
         answered += world.erasing_clients.erasures
@@ -34,7 +34,7 @@ def erasures(seeds: Iterable[int]) -> tuple[int, int]:
 
 
 @short_and_long("seeds", SEEDS[:2], SEEDS)
-def test_what_was_erased_is_gone_and_nothing_else(seeds: tuple[int, ...]) -> None:
+def test_erased_records_are_gone_and_other_records_are_intact(seeds: tuple[int, ...]) -> None:
     answered, done = erasures(seeds)
     assert answered > 10 * len(seeds) and done > 10 * len(seeds)
 
@@ -44,14 +44,14 @@ async def _erases_nothing(self: LogCleaner, mask: Mask, until: int) -> bool:
     return True
 
 
-MISTAKES = [
+MUTANTS = [
     Mutant("reads from disk show everything", ((Mask, "applied", lambda self, uid, base_offset, data: data),)),
     Mutant("what is in memory stays", ((ErasedRecords, "forget", lambda *_: None),)),
     Mutant("segments stay as they are", ((LogCleaner, "erase", _erases_nothing),)),
 ]
 
 
-@pytest.mark.parametrize("mutant", MISTAKES, ids=lambda mutant: mutant.name)
-def test_a_mistake_is_noticed(mutant: Mutant) -> None:
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_the_oracle_detects_erasure_mutants(mutant: Mutant) -> None:
     with applied(mutant), pytest.raises(Failure, match="T-3"):
         erasures(SEEDS)

@@ -1,4 +1,4 @@
-"""A cluster stays available under faults during and right after its founding."""
+"""A cluster stays available under faults during and right after its bootstrap."""
 
 from __future__ import annotations
 
@@ -25,5 +25,5 @@ def test_a_run_that_stalls_unless_the_first_election_waits_for_all_founders(seed
 
 
 @pytest.mark.parametrize("seeds", [range(20), pytest.param(range(20, 1500), marks=pytest.mark.soak)], ids=["quick", "long"])
-def test_random_faults_around_the_founding(seeds: range) -> None:
+def test_the_cluster_recovers_from_random_faults_during_bootstrap(seeds: range) -> None:
     assert sum(run(seed).crashes for seed in seeds) > 2 * len(seeds)

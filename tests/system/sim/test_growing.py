@@ -1,4 +1,4 @@
-"""A node alone becomes a cluster and is alone again under drawn faults, and two mistakes on purpose."""
+"""A standalone node grows into a cluster and shrinks back under generated faults, and two mutants are detected."""
 
 from __future__ import annotations
 
@@ -11,11 +11,11 @@ from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
 
 SEEDS = (0, 3, 5, 7, 9, 10)
-MORE = range(100, 200)
+SOAK_SEEDS = range(100, 200)
 
 
-def test_a_node_alone_grows_and_shrinks_whatever_happens() -> None:
-    """Every rule of the oracle, and the clients' history."""
+def test_a_standalone_node_grows_and_shrinks_under_faults() -> None:
+    """Each run checks all of the oracle's invariants and the client history."""
     grown = shrunk = crashes = 0
     for seed in SEEDS:
         outcome, grew, shrank = run(seed)
@@ -24,16 +24,16 @@ def test_a_node_alone_grows_and_shrinks_whatever_happens() -> None:
 
 
 @pytest.mark.soak
-def test_more_of_them() -> None:
-    assert sum(run(seed)[1] for seed in MORE) > 20
+def test_a_standalone_node_grows_under_many_more_seeds() -> None:
+    assert sum(run(seed)[1] for seed in SOAK_SEEDS) > 20
 
 
-# -- mistakes --------------------------------------------------------------------------------------------------------------
+# -- mutants ---------------------------------------------------------------------------------------------------------------
 _promoting, _removing = Membership.promoting, Membership.removing
 
 
-def _at_once(change: object) -> object:
-    """The old voters are not asked any more."""
+def _without_joint_consensus(change: object) -> object:
+    """Wrap a membership change so that it skips the joint configuration."""
 
     def changed(self: Membership, *names: str) -> Membership:
         found = change(self, *names)  # type: ignore[operator]
@@ -42,13 +42,13 @@ def _at_once(change: object) -> object:
     return changed
 
 
-MISTAKES = [
-    Mutant("learners vote without a joint configuration", ((Membership, "promoting", _at_once(_promoting)),)),
-    Mutant("voters go without a joint configuration", ((Membership, "removing", _at_once(_removing)),)),
+MUTANTS = [
+    Mutant("learners vote without a joint configuration", ((Membership, "promoting", _without_joint_consensus(_promoting)),)),
+    Mutant("voters go without a joint configuration", ((Membership, "removing", _without_joint_consensus(_removing)),)),
 ]
 
 
-@pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
-def test_a_change_in_one_step_is_noticed(mistake: Mutant) -> None:
+@pytest.mark.parametrize("mistake", MUTANTS, ids=lambda mistake: mistake.name)
+def test_a_membership_change_without_joint_consensus_is_detected(mistake: Mutant) -> None:
     with applied(mistake), pytest.raises(AssertionError):
         test_quorum.test_several_members_change_in_one_joint_configuration()

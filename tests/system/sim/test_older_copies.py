@@ -1,4 +1,4 @@
-"""Nodes that come back with an older copy of their disk lose nothing, and no other node is taken for one."""
+"""A restart on a stale data directory loses no entries, and no other fault is mistaken for a stale directory."""
 
 from __future__ import annotations
 
@@ -20,12 +20,15 @@ from tests.system.sim.starting_node import StartingNode
 from tests.system.sim.world import Failure, run_seed
 
 SEEDS = range(12)
-OUTSIDE = (*range(80, 92), 218)
-"""In 91 two nodes lead one term, in 218 a member hears of a new beginning before it knows that there is one."""
+UNDETECTABLE_SEEDS = (*range(80, 92), 218)
+"""With seed 91, a term has two leaders.
+
+With seed 218, a member receives messages from a restored cluster before it knows of the restore.
+"""
 
 
 @short_and_long("seeds", SEEDS[:4], SEEDS)
-def test_older_copies_are_recognised_and_nothing_is_lost(seeds: range) -> None:
+def test_stale_copies_are_detected_and_no_entry_is_lost(seeds: range) -> None:
     returned = recognised = 0
     for seed in seeds:
         _, returns, known = run(seed, kills=False)
@@ -34,7 +37,7 @@ def test_older_copies_are_recognised_and_nothing_is_lost(seeds: range) -> None:
 
 
 @short_and_long("seeds", 10, 25)
-def test_older_copies_among_kills_and_partitions_lose_nothing(seeds: int) -> None:
+def test_stale_copies_lose_no_entries_amid_crashes_and_partitions(seeds: int) -> None:
     totals: collections.Counter[str] = collections.Counter()
     for seed in range(seeds):
         outcome, returns, known = run(seed, kills=True)
@@ -43,19 +46,19 @@ def test_older_copies_among_kills_and_partitions_lose_nothing(seeds: int) -> Non
     assert totals["appends"] > 32 * seeds
 
 
-def test_where_nobody_could_know_entries_are_lost_but_no_node_crashes() -> None:
-    for seed in OUTSIDE:
+def test_undetectable_stale_copies_may_lose_entries_but_crash_no_node() -> None:
+    for seed in UNDETECTABLE_SEEDS:
         run_unjudged(seed)
 
 
 @short_and_long("seeds", 6, 25)
-def test_no_other_fault_is_taken_for_an_older_copy(seeds: int) -> None:
-    """Emptied disks, founding, snapshots, members that come and go, suffixes that are truncated."""
+def test_no_other_fault_is_mistaken_for_a_stale_copy(seeds: int) -> None:
+    """The seeds cover wiped disks, bootstrap, snapshots, membership changes and log truncation."""
     for seed in range(seeds):
         run_seed(seed, StartingNode)
 
 
-# -- mistakes --------------------------------------------------------------------------------------------------------------
+# -- mutants ---------------------------------------------------------------------------------------------------------------
 _reported = RollbackCheck.reported
 
 
@@ -72,7 +75,7 @@ def _stays_whole(self: Consensus, incarnation: int) -> None:
     del self, incarnation
 
 
-MISTAKES = [
+MUTANTS = [
     Mutant("an older copy is overlooked", ((RollbackCheck, "reported", _hears_nothing),)),
     Mutant(
         "peers are not remembered",
@@ -82,8 +85,8 @@ MISTAKES = [
 ]
 
 
-def notices(seeds: Iterable[int], look: Callable[[int], object]) -> int | None:
-    """The first seed under which something fails."""
+def first_failing_seed(seeds: Iterable[int], look: Callable[[int], object]) -> int | None:
+    """Return the first seed for which ``look`` raises ``Failure``, or ``None`` if there is none."""
     for seed in seeds:
         try:
             look(seed)
@@ -93,17 +96,17 @@ def notices(seeds: Iterable[int], look: Callable[[int], object]) -> int | None:
     return None
 
 
-@pytest.mark.parametrize("mutant", MISTAKES, ids=lambda mutant: mutant.name)
-def test_a_mistake_in_the_rule_loses_entries(mutant: Mutant) -> None:
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_mutants_of_stale_copy_detection_are_killed(mutant: Mutant) -> None:
     with applied(mutant):
         assert (
-            notices((0, 8, *range(60)), lambda seed: run(seed, kills=True)) is not None
-            or notices(SEEDS, lambda seed: run(seed, kills=False)) is not None
+            first_failing_seed((0, 8, *range(60)), lambda seed: run(seed, kills=True)) is not None
+            or first_failing_seed(SEEDS, lambda seed: run(seed, kills=False)) is not None
         )
 
 
-def test_a_node_that_gives_up_what_was_committed_crashes() -> None:
-    """It applies other entries than those it had, and log time goes back."""
+def test_a_node_that_discards_committed_entries_crashes() -> None:
+    """The node applies entries that differ from those it had, and log time decreases."""
     overlooked = Mutant(
         "a contradiction is overlooked",
         (
@@ -113,4 +116,4 @@ def test_a_node_that_gives_up_what_was_committed_crashes() -> None:
         ),
     )
     with applied(overlooked):
-        assert notices(OUTSIDE, run_unjudged) is not None
+        assert first_failing_seed(UNDETECTABLE_SEEDS, run_unjudged) is not None

@@ -1,4 +1,4 @@
-"""Seeds of the simulator, and tests of the simulator itself: it repeats itself, its faults bite, its checks can fail."""
+"""Runs the simulator on fixed seeds, and tests that it is deterministic, injects faults and detects violations."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ FAULTS = (
 )  # fmt: skip
 
 
-# -- what broke once ----------------------------------------------------------------------------------------------------------
+# -- saved runs ---------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("name", SCRIPTS)
-def test_a_run_that_was_kept_passes_and_fails_again_under_its_mistake(name: str) -> None:
+def test_a_saved_run_passes_and_detects_its_mutant(name: str) -> None:
     """After a change to the code, the same knobs may need another seed to detect the mutant.
 
     The search for that seed is slow. If this test shows up in ``--durations``, refresh the kept runs with
@@ -63,7 +63,7 @@ def run_seeds(seeds: Iterable[int]) -> collections.Counter[str]:
     return totals
 
 
-def test_fixed_seeds_keep_every_rule_and_are_not_vacuous() -> None:
+def test_fixed_seeds_satisfy_every_invariant_and_are_not_vacuous() -> None:
     totals = run_seeds((*range(30), *SEEDS_THAT_SEAL, *SEEDS_THAT_LOSE_KEYS))
     assert totals["appends"] > 1_000 and totals["reads"] > 1_000 and totals["commands"] > 800 and totals["refused"] > 150
     assert totals["elections"] > 60 and totals["crashes"] > 80 and totals["changes"] > 15 and totals["snapshots"] > 15
@@ -76,7 +76,7 @@ def test_fixed_seeds_keep_every_rule_and_are_not_vacuous() -> None:
 
 
 def transactions(seeds: Iterable[int]) -> tuple[int, int]:
-    """Transactions that happened, and those that were refused for a condition."""
+    """Run the seeds, and return the number of committed transactions and of those whose condition failed."""
     happened = refused = 0
     for seed in seeds:
         world = World(seed, attrs.evolve(Knobs.of_seed(seed), keys=0, collect=False, transactions=3))
@@ -86,27 +86,29 @@ def transactions(seeds: Iterable[int]) -> tuple[int, int]:
     return happened, refused
 
 
-def test_transactions_happen_one_after_the_other_or_not_at_all() -> None:
+def test_transactions_are_atomic_and_serialisable() -> None:
     happened, refused = transactions(range(12))
     assert happened > 200 and refused > 100
 
 
 @pytest.mark.parametrize("operation", [Append, Commit])
-def test_transactions_that_are_not_judged_are_noticed(operation: type[Append | Commit], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_oracle_detects_unevaluated_transaction_conditions(
+    operation: type[Append | Commit], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(operation, "evaluate", lambda *_: None)
     with pytest.raises(Failure, match="X-2"):
         transactions(range(12))
 
 
-def test_transactions_are_judged_on_the_state_they_find(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Even where entries before them are not applied yet."""
+def test_the_oracle_detects_conditions_that_ignore_pending_transactions(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Conditions must take earlier entries into account, even those that are not applied yet."""
     monkeypatch.setattr(Transaction, "take_effect", lambda *_: None)
     with pytest.raises(Failure, match="X-"):
         transactions(range(12))
 
 
 @short_and_long("seeds", 3, 8)
-def test_a_seed_is_one_run_for_ever(seeds: int) -> None:
+def test_a_seed_always_produces_the_same_run(seeds: int) -> None:
     """Two processes with different hash seeds produce equal traces."""
     program = f"from tests.system.sim.world import run_seed\nprint([run_seed(seed).trace for seed in range({seeds})])"
     command = [sys.executable, "-c", program]
@@ -118,7 +120,7 @@ def test_a_seed_is_one_run_for_ever(seeds: int) -> None:
     assert traces[0] == traces[1] and len(set(traces[0].split(","))) == seeds
 
 
-def test_a_failing_seed_says_which_and_with_what_knobs() -> None:
+def test_a_failure_reports_its_seed_and_knobs() -> None:
     found = kill(MUTANTS[0], range(50))
     assert found is not None
     seed, failure = found
@@ -126,19 +128,19 @@ def test_a_failing_seed_says_which_and_with_what_knobs() -> None:
     run_seed(seed)
 
 
-# -- the world --------------------------------------------------------------------------------------------------------------
+# -- fault generation -------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("fault", FAULTS)
-def test_each_class_of_fault_is_off_in_a_good_part_of_the_seeds(fault: str) -> None:
+def test_each_fault_class_is_enabled_in_only_some_seeds(fault: str) -> None:
     on = sum(bool(getattr(Knobs.draw(random.Random(f"knobs {seed}")), fault)) for seed in range(500))
     assert 100 < on < 400
 
 
-def test_groups_of_every_size_are_drawn() -> None:
+def test_every_cluster_size_is_generated() -> None:
     drawn = collections.Counter(Knobs.draw(random.Random(f"knobs {seed}")).nodes for seed in range(200))
     assert set(drawn) == {1, 3, 5, 7}
 
 
-def test_snapshots_travel_in_pieces_and_stand_for_the_log() -> None:
+def test_snapshots_are_transferred_in_chunks_and_installed() -> None:
     totals = run_seeds(SEEDS_WITH_SNAPSHOTS)
     assert totals["installs"] >= 1 and totals["chunks"] > 20
 
@@ -152,7 +154,7 @@ def log(first: int, last: int, term: int = 1) -> list[LogEntry]:
     return [LogEntry(index, term, EntryKind.BLOCK, 0, b"x") for index in range(first, last + 1)]
 
 
-def test_what_was_not_synced_may_be_lost_and_what_was_is_kept() -> None:
+def test_a_power_cut_may_lose_unsynced_writes_but_keeps_synced_ones() -> None:
     kept = set()
     for seed in range(50):
         disk = Disk()
@@ -165,7 +167,7 @@ def test_what_was_not_synced_may_be_lost_and_what_was_is_kept() -> None:
     assert {index for index, _ in kept} == {3, 4, 5, 6} and {term for _, term in kept} == {1, 2}
 
 
-def test_a_rotten_record_is_cut_and_confessed() -> None:
+def test_a_corrupt_frame_is_truncated_and_reported_as_damage() -> None:
     disk = Disk()
     disk.write(log(1, 5), HardState(1), None, False)
     disk.sync()
@@ -178,7 +180,7 @@ def test_recovery_never_joins_two_histories() -> None:
     unchained()
 
 
-# -- the client's view --------------------------------------------------------------------------------------------------------
+# -- history checker ----------------------------------------------------------------------------------------------------------
 UID = 1 << 16
 END, START, GROUP = ("end", UID), ("start", UID), ("group", UID)
 
@@ -245,8 +247,8 @@ def test_a_bad_history_is_rejected(history: list[Operation], values: list[bytes]
         check_history(history, {UID: values}, {0, 1}, {END: len(values), START: 2, GROUP: 2})
 
 
-# -- making runs small ---------------------------------------------------------------------------------------------------------
-def test_what_is_not_needed_is_left_out() -> None:
+# -- shrinking -----------------------------------------------------------------------------------------------------------------
+def test_ddmin_removes_unnecessary_items() -> None:
     tried: list[list[int]] = []
 
     def breaks(items: Sequence[int]) -> bool:
@@ -257,7 +259,7 @@ def test_what_is_not_needed_is_left_out() -> None:
     assert ddmin(range(5), lambda items: True) == []
 
 
-def test_a_failing_run_is_made_smaller_and_still_breaks_the_same_rule() -> None:
+def test_a_shrunk_run_is_smaller_and_violates_the_same_invariant() -> None:
     mutant = next(one for one in MUTANTS if one.name == "commits entries of old terms")
     with applied(mutant):
         whole = next(script for seed in range(50) if failure_of(script := Script.of_seed(seed)) is not None)
@@ -267,7 +269,7 @@ def test_a_failing_run_is_made_smaller_and_still_breaks_the_same_rule() -> None:
     assert small.knobs.nodes <= whole.knobs.nodes and small.knobs.safety_ms <= whole.knobs.safety_ms and small != whole
 
 
-def test_a_strike_left_out_changes_no_other() -> None:
+def test_muted_faults_are_counted_but_not_injected() -> None:
     knobs = Knobs(crash_every_ms=300, partition_every_ms=300)
     quiet = World(5, knobs)
     quiet.nemesis.muted = frozenset(range(1, 1_000))
@@ -282,7 +284,7 @@ def killers(mutant: Mutant) -> list[str]:
 
 
 @pytest.mark.parametrize("mutant", [one for one in MUTANTS if one.story or one.directed], ids=lambda mutant: mutant.name)
-def test_stories_and_directed_checks_notice(mutant: Mutant) -> None:
+def test_golden_transcripts_and_directed_checks_detect_their_mutants(mutant: Mutant) -> None:
     if mutant.story:
         assert mutant.story in stories_that_notice(mutant)
     if mutant.directed:

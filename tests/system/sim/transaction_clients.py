@@ -1,10 +1,8 @@
-"""Clients that make transactions: records in two partitions and a committed offset, with conditions on both.
+"""Simulated transaction clients, each of which conditionally appends to two partitions and commits an offset.
 
-Several of them want the same offsets, so many are refused. Everything goes through the real broker of the node that leads; a
-transaction is sent once, and may stay without an answer. The judge is a model that makes one transaction after the other, in the
-order of the log: each that happened happened as a whole, its conditions held then, and what was refused had to be.
-
-Must not know: how a transaction is judged, or gets into the log.
+The clients compete for the same offsets, so many conditions fail. Each transaction is sent once, through the leader's real
+broker, and may get no response. The oracle replays the transactions serially in log order. It checks that each committed
+transaction is atomic, that its conditions held, and that every rejection was justified.
 """
 
 from __future__ import annotations
@@ -32,14 +30,14 @@ __all__ = ["GROUP", "MARK", "TOPIC", "Transacted", "TransactionClients"]
 
 FAR_NS = 1 << 62
 MARK = b"T"
-"""Values of transactions begin so; nobody else writes any to their topic."""
+"""Prefix of every value that a transaction writes. No other client writes to the same topic."""
 TOPIC, GROUP = "transacted", "together"
 PARTITIONS = 2
 
 
 @attrs.frozen
 class Transacted:
-    """One record of a transaction as the log has it."""
+    """One record of a transaction, as found in the log."""
 
     number: int
     part: int
@@ -56,11 +54,11 @@ class Attempt:
     client: int
     number: int
     first: int
-    """The partition of its first record and of its commit; the second record goes to the other one."""
+    """The partition of the first record and of the offset commit. The second record goes to the other partition."""
     expected_end: int | None
     expected_commit: int
     offset: int
-    """What it commits."""
+    """The offset to commit."""
     answer: tuple[tuple[int, int], ...] | AyderError | None = None
     index: LogIndex = 0
     over: bool = False
@@ -68,19 +66,17 @@ class Attempt:
     deadline_ns: int = FAR_NS
 
     def applied(self, result: object, log_index: int) -> None:
-        """See ``ResultWaiter``."""
         if isinstance(result, KvDecided):
             outcome = decode_outcome(result.outcome)
             self.clients.answered(self, outcome.error or outcome.offsets, log_index)
 
     def failed(self, error: AyderError) -> None:
-        """See ``ResultWaiter``."""
         if error.code.outcome is Outcome.NOT_APPLIED:
             self.clients.answered(self, error, 0)
 
 
 class TransactionClients:
-    """All of them."""
+    """The transaction clients of one run, and their oracle."""
 
     def __init__(self, world: World, rng: random.Random) -> None:
         self._world = world
@@ -89,11 +85,11 @@ class TransactionClients:
         self._leader_hint: NodeId | None = None
         self._ends = [0] * PARTITIONS
         self._committed = [NOTHING] * PARTITIONS
-        """What clients know from answers; they tell each other."""
+        """The latest committed offset of each partition that any client has learned from a response."""
         self.happened = self.refused = 0
 
     def start(self, count: int) -> None:
-        """Let them come one after the other."""
+        """Start ``count`` clients at random times."""
         for client in range(count):
             self._world.schedule(self._rng.uniform(0, 200), self._begin, client)
 
@@ -145,7 +141,7 @@ class TransactionClients:
             attempt.failed(error)
 
     def answered(self, attempt: Attempt, answer: tuple[tuple[int, int], ...] | AyderError, index: LogIndex) -> None:
-        """What came of a transaction; the client knows it in a while, if it still waits."""
+        """Record a transaction's result, and let its client continue after a network delay."""
         attempt.answer, attempt.index = answer, index
         if not isinstance(answer, AyderError):
             for partition, offset in answer:
@@ -157,9 +153,9 @@ class TransactionClients:
             known[attempt.first] = NOTHING if current is None else int(str(current))
         self._world.schedule(self._rng.expovariate(1 / self._world.knobs.delay_ms), self._next, attempt)
 
-    # -- in the end ---------------------------------------------------------------------------------------------------
+    # -- final checks -------------------------------------------------------------------------------------------------
     def check(self, log: Sequence[Transacted], committed: Sequence[int | None]) -> None:
-        """Make all transactions once more, one after the other. ``committed``: the group's offsets in the end."""
+        """Replay the transactions serially and check every response. ``committed`` holds the group's final offsets."""
         ends, commits = [0] * PARTITIONS, [NOTHING] * PARTITIONS
         states: list[tuple[LogIndex, list[int], list[int]]] = [(0, list(ends), list(commits))]
         present: dict[int, LogIndex] = {}
@@ -170,7 +166,7 @@ class TransactionClients:
             attempt, parts = self.history[number], (firsts[number], seconds[number])
             assert parts[0].index == parts[1].index, ("X-1: two entries hold one transaction", attempt, parts)
             for part in parts:
-                assert part.offset == ends[part.partition], ("X-1: another order", attempt, part, ends)
+                assert part.offset == ends[part.partition], ("X-1: records are out of order", attempt, part, ends)
             assert attempt.expected_end in (None, ends[attempt.first]), ("X-2: its condition did not hold", attempt, ends)
             assert attempt.expected_commit in (ANY, commits[attempt.first]), ("X-2: its condition did not hold", attempt, commits)
             offset = max(0, attempt.offset)
@@ -181,7 +177,7 @@ class TransactionClients:
             present[number] = parts[0].index
             states.append((parts[0].index, list(ends), list(commits)))
         assert [NOTHING if one is None else one for one in committed] == commits, (
-            "X-1: another committed offset",
+            "X-1: wrong committed offset",
             committed,
             commits,
         )
@@ -193,10 +189,10 @@ class TransactionClients:
         self, attempt: Attempt, index: LogIndex | None, states: Sequence[tuple[LogIndex, list[int], list[int]]]
     ) -> None:
         if not isinstance(attempt.answer, AyderError):
-            assert index == attempt.index, ("X-1: acknowledged, and not there", attempt, index)
+            assert index == attempt.index, ("X-1: an acknowledged transaction is missing", attempt, index)
             self.happened += 1
             return
-        assert index is None, ("X-3: refused, and there all the same", attempt, index)
+        assert index is None, ("X-3: a rejected write took effect", attempt, index)
         if attempt.answer.code is not ErrorCode.CONDITION_FAILED:
             return
         self.refused += 1
@@ -205,4 +201,4 @@ class TransactionClients:
         column = 1 if attempt.answer.details["operation"] == 0 else 2
         found = [state[column][attempt.first] for state in met]
         current = attempt.answer.details["current"]
-        assert (NOTHING if current is None else current) in found, ("X-3: refused for what was not so", attempt, found)
+        assert (NOTHING if current is None else current) in found, ("X-3: rejected with a wrong current value", attempt, found)

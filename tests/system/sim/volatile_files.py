@@ -1,7 +1,7 @@
-"""A file system that forgets: what was not synced may be lost in any combination, and the machine may run out of space.
+"""An in-memory file system with fault injection: lost unsynced writes, failed syncs, bit flips and a full disk.
 
-Owns: the volatile cache over ``tests.support.disks`` (the ALICE rules: data, size and names are independent of each other; a
-write survives by the sector), running out of room, syncs that fail. Must not know: what is in the files.
+It adds a volatile page cache to ``tests.support.disks`` and follows the ALICE crash model: a file's data, size and name are
+persisted independently, and each sector of a write survives or is lost on its own.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ __all__ = ["VolatileFiles"]
 
 
 class VolatileFiles(RecordingFiles):
-    """``Files`` in memory whose unsynced part is kept apart."""
+    """An in-memory ``Files`` implementation that tracks which changes are durable."""
 
     def __init__(self, inodes: dict[int, Any] | None = None, names: dict[str, int] | None = None) -> None:
         super().__init__(inodes, names)
         self._durable = _Replay(self)
         self.full = False
         self.room = 0
-        """Bytes that can still be had while ``full``: what was removed since."""
+        """Bytes that can still be allocated while ``full`` is set, because files were deleted."""
         self.failing: random.Random | None = None
-        """The next sync fails, and of what it should have saved this chooses the part that is there."""
+        """If set, the next sync fails, and this generator chooses which of its writes reach the disk."""
 
     def _did(self, kind: str, inode: int = 0, **fields: Any) -> None:
         self._durable.do(Operation(kind, inode, **fields))
@@ -71,14 +71,14 @@ class VolatileFiles(RecordingFiles):
         super().unlink(path)
         self.room += size
 
-    # -- the end ------------------------------------------------------------------------------------------------------
+    # -- crashes and corruption ---------------------------------------------------------------------------------------
     def killed(self) -> VolatileFiles:
-        """The process is gone, the page cache is not: what was not synced may still be lost later."""
+        """Simulate a process kill. The page cache survives, so unsynced data may still be lost in a later power cut."""
         self._open.clear()
         return self
 
     def power_cut(self, choose: random.Random, *, torn: bool) -> VolatileFiles:
-        """The disk that is found afterwards. Without ``torn`` the cache was written back entirely, or not at all."""
+        """Return the file system as found after a power cut. Unless ``torn``, all or none of the cache was written back."""
         replay = self._durable
         left = replay.image(choose) if torn else replay.image(None, everything=choose.random() < 0.5)
         found = VolatileFiles(left.inodes, left.names)
@@ -86,7 +86,7 @@ class VolatileFiles(RecordingFiles):
         return found
 
     def flip(self, path: str, position: int, bit: int) -> None:
-        """One bit on the platter turned over (of a disk just found after a power cut: nothing of it is in a cache)."""
+        """Flip one bit on disk. The file's cached contents also become durable."""
         inode = self.names[path]
         self.inodes[inode][position] ^= 1 << bit
         self._durable.inodes[inode] = bytes(self.inodes[inode])

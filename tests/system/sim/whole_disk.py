@@ -1,11 +1,11 @@
-"""A whole data directory of a simulated node: log, checkpoints, exports of keys, the store of keys, snapshots on their way.
+"""A complete simulated data directory, with the log, checkpoints, KV exports, KV store and snapshots in transit.
 
-Owns: the start of a node in the order of ``ayder.node.data_directory``, the installation of a snapshot by the writer, what may be
-damaged beside the log. Must not know: the cluster. All of it is the real code over a file system that forgets, but LMDB
-(``key_store.py``).
+Everything except LMDB (see ``key_store.py``) is the real code on a fault-injecting file system, and startup follows the same
+order as in a real node.
 
-Damage here is what one node must survive by itself: the store of keys may be lost or rot at any time, or the newest of two
-checkpoints, or the newest export; not an export and the store together, for then a node says that it cannot start.
+Only damage that a node must survive on its own is injected: a lost or corrupt KV store, a corrupt newest checkpoint if there
+is an older one, or a corrupt newest export. The export and the store are never damaged together, because the node would then
+refuse to start.
 """
 
 from __future__ import annotations
@@ -38,18 +38,17 @@ __all__ = ["WholeDisk"]
 
 
 class _Checkpoints(FileCheckpointStore):
-    """Tells the oracle what is captured."""
+    """A checkpoint store that shows every checkpoint to the oracle."""
 
     written: Callable[[LogIndex, bytes], None] = staticmethod(lambda index, state: None)
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
-        """See ``FileCheckpointStore.write``."""
         self.written(index, state)
         super().write(index, state, keys_mark)
 
 
 class WholeDisk(AofDisk):
-    """See the module header. ``config`` is the node's, with its ``data_dir``."""
+    """An ``AofDisk`` with a KV store and snapshot installation. ``config`` is the node's configuration."""
 
     def __init__(self, config: Config, name: NodeId, *arguments: Any, **keywords: Any) -> None:
         super().__init__(name, *arguments, **keywords)
@@ -66,18 +65,18 @@ class WholeDisk(AofDisk):
     # -- start --------------------------------------------------------------------------------------------------------
     @property
     def exports(self) -> KvExports:
-        """Of the directory as it is open."""
+        """The KV exports of the open data directory."""
         return self._exports
 
     @property
     def checkpoints(self) -> _Checkpoints:
-        """Of the directory as it is open."""
+        """The checkpoint store of the open data directory."""
         found = self._checkpoints
         assert isinstance(found, _Checkpoints)
         return found
 
     def _open(self) -> None:
-        """The order of ``data_directory.open_data_directory``."""
+        """Open the stores in the same order as ``data_directory.open_data_directory``."""
         self._placed = None
         self.installs_finished += finish_switch(self.directory, self.switch) is not None
         super()._open()
@@ -85,7 +84,7 @@ class WholeDisk(AofDisk):
         self._checkpoints.written = lambda index, state: self.captured(index, state)
         self._exports = KvExports(self.checkpoint_directory, self.switch)
         if not self._alone and not data_directory.reconcile_log(self.index, self._checkpoints, self._exports.indexes()):
-            assert self.rotten or self.index.damaged, ("S-4: a crash alone left no state that goes with the log", self.name)
+            assert self.rotten or self.index.damaged, ("S-4: a crash alone left no checkpoint that matches the log", self.name)
             self.index.close()
             self._store = AofLogStore.open(
                 self.log_directory, self._options, monotonic_ns=self._monotonic_ns, files=self.switch, node_id=self.name,
@@ -99,14 +98,14 @@ class WholeDisk(AofDisk):
         self.keys_rotten = self.keys.backend.rotten
 
     def restore(self, broker: Broker, founders: tuple[NodeId, ...]) -> dict[str, Any]:
-        """The order of ``data_directory.restore_state``."""
+        """Restore the state in the same order as ``data_directory.restore_state``, and return the ``Consensus`` arguments."""
         store, state = self.index, broker.state
         checkpoint_index = self._alive(lambda: load_checkpoint(state, store, self.checkpoints))
         try:
             self._alive(lambda: kv_recovery.catch_up(state.kv, store, checkpoint_index, state.log_time_ms))
             self._alive(lambda: kv_recovery.require_matching_kv(state.kv, store, self.checkpoints, checkpoint_index))
         except KvDamaged as damage:
-            assert self.keys_rotten, ("S-6: keys are damaged and nobody damaged them", self.name, damage)
+            assert self.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", self.name, damage)
             raise Crash from damage
         self.collectable_index = older_checkpoint(self.checkpoints, checkpoint_index)
         self.checkpoints_used += bool(checkpoint_index)
@@ -121,17 +120,15 @@ class WholeDisk(AofDisk):
 
     @property
     def may_refuse(self) -> bool:
-        """See ``AofDisk``."""
         return self.rotten
 
     # -- writing ------------------------------------------------------------------------------------------------------
     def write(self, entries: Any, hard_state: Any, snapshot: Snapshot | None, repaired: bool) -> None:
-        """The append begins; with a snapshot, which takes the place of the log first."""
+        """Start an append. If there is a snapshot, it replaces the log first."""
         assert self._writing is None
         self._writing = Ready(entries, hard_state, snapshot, repaired=repaired)
 
     def sync(self, *, frees_disk: bool = False) -> None:
-        """See ``AofDisk``."""
         ready = self._writing
         super().sync(frees_disk=frees_disk)
         assert ready is not None
@@ -145,29 +142,28 @@ class WholeDisk(AofDisk):
             self._placed = ready.snapshot
         return super()._append(ready)
 
-    # -- losing -------------------------------------------------------------------------------------------------------
+    # -- faults and recovery ------------------------------------------------------------------------------------------
     def power_cut(self, choose: random.Random, *, torn: bool, rot: bool) -> None:
-        """See ``AofDisk``; an installation may be cut anywhere."""
+        """Simulate a process kill or power cut, which may also interrupt a snapshot installation at any point."""
         before = self.files
         if self._store is not None and self._writing is not None and self._writing.snapshot is not None:
             self.switch.countdown = choose.randrange(60)
             try:
                 self._append(self._writing)
-            except (Killed, Exception):  # whatever it was: the process is gone
+            except (Killed, Exception):  # the error is irrelevant, because the process has crashed
                 pass
-        self.switch.countdown = 0  # whatever the tasks of the dead process still do reaches no disk
+        self.switch.countdown = 0  # keep the crashed process's tasks from writing to disk
         super().power_cut(choose, torn=torn, rot=rot)
         if self.files is not before:
             self.stores.power_cut(choose)
         self.keys = None
 
     def wipe(self) -> None:
-        """See ``AofDisk``."""
         super().wipe()
         self._export_damaged = self._checkpoint_damaged = False
 
     def lose_keys(self, choose: random.Random) -> bool:
-        """The store of keys is gone, or a bit in it turned over, unless nothing else has what is in it."""
+        """Delete or corrupt the KV store, unless it could not be rebuilt. Return whether a fault was injected."""
         path = f"{self.directory}/kv"
         store = self.stores.at(path)
         if store is None or self._export_damaged:
@@ -182,7 +178,7 @@ class WholeDisk(AofDisk):
         return True
 
     def spoil(self, choose: random.Random) -> bool:
-        """A bit turns over in the newest of two checkpoints, the newest export, or what has come of a snapshot."""
+        """Flip a bit in the newest checkpoint, the newest export or an incoming snapshot. Return whether there was one."""
         names = sorted(name for name in self.files.names if name.startswith(f"{self.checkpoint_directory}/"))
         checkpoints = [name for name in names if name.endswith(".ckp")]
         exports = [name for name in names if name.endswith(".kvx")]

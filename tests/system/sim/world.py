@@ -1,7 +1,10 @@
-"""A whole simulated run: clock, nodes, network, nemesis, clients; a safety phase, then a phase in which the cluster must recover.
+"""One run of the deterministic simulation, with its clock, nodes, network, nemesis and clients.
 
-One generator per part, all from the seed; no set is iterated, no real clock read, so a seed is one run for ever (on one version
-of the code). Time is simulated milliseconds.
+A run has a safety phase, in which faults are injected and the oracle checks every step, followed by a liveness phase, in
+which the cluster must recover. Finally, the client histories are checked against the committed log.
+
+Each component has its own random generator derived from the seed. Nothing depends on set order or on a real clock, so a seed
+always produces the same run on the same version of the code. Times are in simulated milliseconds.
 """
 
 from __future__ import annotations
@@ -40,11 +43,11 @@ __all__ = ["Failure", "Outcome", "World", "run_seed"]
 
 KEY_CLIENTS = 3
 EXPIRY_MS = 700
-"""In which a leader in peace removes what is due."""
+"""Time within which an undisturbed leader must remove expired keys."""
 
 
 class Failure(AssertionError):
-    """A run broke a rule: the message has seed, knobs, time and the rule."""
+    """A run violated an invariant. The message includes the seed, the time, the invariant and the knobs."""
 
     def __init__(self, world: World, error: Exception) -> None:
         super().__init__(f"seed {world.seed} at {world.now:.1f} ms: {error!r}\n{world.knobs}")
@@ -52,14 +55,14 @@ class Failure(AssertionError):
         while isinstance(told, tuple) and told:
             told = told[0]
         self.rule = told.partition(":")[0] if isinstance(told, str) and ":" in told else type(error).__name__
-        """R-7, L1 and so on, or the class of an exception of the code itself."""
+        """The name of the invariant (such as R-7 or L1), or the class name of an exception from the code under test."""
         self.at_ms = world.now
         self.strikes = world.nemesis.strikes
 
 
 @attrs.frozen
 class Outcome:
-    """What a run was."""
+    """Statistics of a successful run. ``trace`` is a checksum of its events, for testing determinism."""
 
     trace: int
     simulated_ms: float
@@ -93,7 +96,7 @@ class Outcome:
 
 
 class World:
-    """See the module header."""
+    """The event loop and the simulated cluster of one run."""
 
     def __init__(self, seed: int, knobs: Knobs | None = None, node_class: type[SimNode] = SimNode) -> None:
         self.seed = seed
@@ -103,11 +106,11 @@ class World:
         self.trace = 0
         self.events = 0
         self.winners: list[NodeId] = []
-        """Of all elections, in order."""
+        """The winner of each election, in order."""
         self.crashes = self.recovery_crashes = 0
         self.key_losses = self.spoils = self.chunks = self.corrections = 0
         self.transfers: collections.Counter[str] = collections.Counter()
-        """What lives that ended sent and received (``TransferCounts``)."""
+        """Snapshot transfer statistics (``TransferCounts``), summed over the node processes that have ended."""
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._sequence = 0
         self.tick_ms = self.knobs.election_ms / 10
@@ -126,12 +129,12 @@ class World:
 
     # -- time and events ----------------------------------------------------------------------------------------------
     def schedule(self, delay: float, call: Callable[..., Any], *arguments: Any) -> None:
-        """Run ``call`` later."""
+        """Schedule ``call(*arguments)`` to run after ``delay`` milliseconds."""
         self._sequence += 1
         heapq.heappush(self._heap, (self.now + delay, self._sequence, call, arguments))
 
     def run_until(self, end: float, stop: Callable[[], bool] | None = None) -> bool:
-        """Work off events until ``end``, or until ``stop`` says so (then ``True``)."""
+        """Process events until time ``end`` or until ``stop()`` is true, and return whether ``stop()`` became true."""
         heap = self._heap
         while heap and heap[0][0] <= end:
             self.now, _, call, arguments = heapq.heappop(heap)
@@ -143,7 +146,7 @@ class World:
         return stop is not None and stop()
 
     def act(self, node: SimNode, call: Callable[..., Any], *arguments: Any) -> None:
-        """One step of one node, with everything it leads to there; the node may die in the middle."""
+        """Run one step of a node and all the local work that follows from it. The node may crash partway through."""
         if node.core is None:
             return
         try:
@@ -153,25 +156,25 @@ class World:
             self.crash(node)
 
     def note(self, *facts: Any) -> None:
-        """Into the trace."""
+        """Add an event to the trace checksum."""
         self.trace = zlib.crc32(f"{self.now:.3f} {facts}".encode(), self.trace)
 
     def deliver(self, to: NodeId, message: Message, epoch: int) -> None:
-        """The network's door. Connections end with the process, so nothing that was sent to it reaches another disk's life."""
+        """Deliver a message, unless its connection epoch has ended because a disk was replaced."""
         if self.epoch(message.sender, to) == epoch:
             self.nodes[to].receive(message)
 
     def epoch(self, sender: NodeId, to: NodeId) -> int:
-        """How often the disk of the receiver was replaced."""
+        """Return the connection epoch, which is the number of times the receiver's disk was replaced."""
         del sender
         return self.nodes[to].wipes
 
     def network_delay(self) -> float:
-        """Between a client and a node."""
+        """Return a random network delay between a client and a node."""
         return self.rng.expovariate(1 / self.knobs.delay_ms)
 
     def disk_latency(self) -> float:
-        """How long a write and its sync take."""
+        """Return a random duration for a write and its sync, including occasional stalls."""
         knobs = self.knobs
         if knobs.stall and not self.network.quiet and self.rng.random() < knobs.stall:
             return self.rng.uniform(1, 20) * knobs.election_ms
@@ -180,14 +183,14 @@ class World:
 
     # -- nodes --------------------------------------------------------------------------------------------------------
     def crash(self, node: SimNode) -> None:
-        """Kill a node with its page cache; maybe its disk rots; it comes back after a while."""
+        """Crash a node, possibly damage its disk, and schedule its restart."""
         if node.core is None:
             return
         self.crashes += 1
         self.note("crash", node.name)
         damage = self.may_rot(node) and self.rng.random() < self.knobs.rot
         wipe = damage and self.rng.random() < self.knobs.wipe
-        wipe = wipe and node.founders != (node.name,)  # who began alone would begin alone again (ADR 0019): not for a cluster
+        wipe = wipe and node.founders != (node.name,)  # a sole founder would bootstrap a second cluster (ADR 0019)
         node.crash(rot=damage and not wipe, wipe=wipe)
         disk, share = node.disk, self.knobs.lose_keys if self.knobs.housed and not self.nemesis.over else 0.0
         if share and isinstance(disk, KeyedDisk | WholeDisk) and self.rng.random() < share:
@@ -195,12 +198,12 @@ class World:
         self.schedule(self.rng.uniform(20, 800), self.restart, node, node.life)
 
     def restart(self, node: SimNode, life: int) -> None:
-        """After a crash."""
+        """Restart a crashed node, unless it has already restarted or is permanently down."""
         if node.core is None and node.life == life and not node.gone:
             self.act_start(node)
 
     def act_start(self, node: SimNode) -> None:
-        """A node begins; it may die before it got anywhere."""
+        """Start a node, and randomly crash it during recovery."""
         dies = self.knobs.mid_step and not self.nemesis.over and self.rng.random() < 0.3 * self.knobs.mid_step
         try:
             node.start(self.rng.randrange(20) if dies else -1)
@@ -215,20 +218,20 @@ class World:
             self.act(node, lambda: None)
 
     def lose(self, node: SimNode) -> None:
-        """A node and its disk are gone for good."""
+        """Permanently remove a node and its disk."""
         self.note("lost", node.name)
         if node.core is not None:
             node.crash()
         node.gone = True
         node.disk = node.make_disk()
-        node.disk.rotten = True  # what it held it held
+        node.disk.rotten = True  # its past acknowledgements still count for R-7
 
     def may_lose(self, node: SimNode) -> bool:
-        """Only a minority of any configuration may be damaged or lost, as the promise says."""
+        """Return whether losing this node leaves an intact majority in every configuration, as the guarantees require."""
         bad = {name for name in self.names if self.nodes[name].gone or self.nodes[name].disk.damaged} | {node.name}
         for other in self.nodes.values():
             if other.core is None and not other.gone:
-                return False  # nobody knows in which configuration it will come back
+                return False  # a stopped node's configuration is unknown
             for _, membership in other.core._memberships._history if other.core is not None else ():
                 for half in (membership.voters, membership.outgoing):
                     if half and 2 * len(bad & set(half)) >= len(half):
@@ -236,7 +239,7 @@ class World:
         return True
 
     def may_rot(self, node: SimNode) -> bool:
-        """A minority of every set of voters whose majority may matter now or later: those in the logs, and the founders."""
+        """Return whether damaging this node leaves an intact majority of the founders and of every voter set in any log."""
         if self.nemesis.over:
             return False
         bad = {name for name in self.names if self.nodes[name].gone or self.nodes[name].disk.damaged} | {node.name}
@@ -254,19 +257,19 @@ class World:
         return halves
 
     def current_leader(self) -> NodeId | None:
-        """Who leads in the newest term."""
+        """Return the leader with the highest term, if there is one."""
         leaders = [(node.core.current_term, name) for name, node in self.nodes.items() if node.core and node.core.leadership]
         return max(leaders)[1] if leaders else None
 
     def leader_elected(self, node: SimNode) -> None:
-        """The oracle saw an election won."""
+        """Record an election that the oracle observed, and notify the nemesis."""
         self.note("leader", node.name)
         self.winners.append(node.name)
         self.nemesis.leader_elected(node)
 
     # -- the run ------------------------------------------------------------------------------------------------------
     def run(self) -> Outcome:
-        """Both phases and the last checks. Raises ``Failure``."""
+        """Run both phases and the final checks. Raise ``Failure`` if an invariant is violated."""
         house = simulated(lambda: self.now, self.nodes, self.knobs.chunk_bytes) if self.knobs.housed else nullcontext()
         try:
             with house:
@@ -275,7 +278,7 @@ class World:
                 finally:
                     for node in self.nodes.values():
                         node.end()
-        except Exception as error:  # an assertion of the core or the oracle, or a crash of the code under test
+        except Exception as error:  # a failed assertion, or any exception from the code under test
             raise Failure(self, error) from error
         return self._outcome()
 
@@ -298,7 +301,7 @@ class World:
         self.schedule(500, self._check_logs)
 
     def _recover(self) -> None:
-        """R-17: a connected, undamaged majority suffices, whatever the others do."""
+        """Check R-17 (liveness): a connected, undamaged majority (the "core") makes progress whatever the others do."""
         self.nemesis.over = True
         self.network.heal()
         self.network.quiet = True
@@ -312,10 +315,10 @@ class World:
         blank = all(node.core is None or node.core.is_blank for node in self.nodes.values())
         whole = [name for name in core if blank or not self.nodes[name].disk.damaged]
         if not membership.has_quorum(whole):
-            return  # what was lost and what was removed together are too much
+            return  # lost disks and removed members together leave no quorum
         began, timeout = self.now, 2 * self.knobs.election_ms
         acked = self.clients.last_append_acked
-        patience = (10 + 15 * self.knobs.collect) * timeout  # a snapshot comes first, for some
+        patience = (10 + 15 * self.knobs.collect) * timeout  # some nodes need a snapshot first
         recovered = self.run_until(began + patience, lambda: self._recovered(core, began, acked))
         if not recovered:
             raise AssertionError("R-17: no recovery", core, [self.nodes[name] for name in self.names])
@@ -329,14 +332,14 @@ class World:
         if house is not None and leading.house is house and self.current_leader() == leading.name and leading.driver_ready:
             self.oracle.expired_in_time(leading, then_ms)
         if any(self.nodes[name].life != life for name, life in rotten.items()):
-            return  # a node of the core found its damaged keys and restarted, so the majority was not up all the time
-        # Who is outside the core comes and goes, and may win whenever it is back. Once one of the core leads there is peace.
+            return  # a core node restarted to repair its KV store, so the majority was not always up
+        # Nodes outside the core come and go, and may win elections. Leadership must stabilise once a core node leads.
         leaders = [led, *self.winners[elections:]]
         settled = next((at for at, name in enumerate(leaders) if name in core), len(leaders))
-        assert len(leaders) <= settled + 2, ("R-17: no peace", leaders)
+        assert len(leaders) <= settled + 2, ("R-17: leadership does not stabilise", leaders)
 
     def _set_right(self, node: SimNode) -> None:
-        """One of the core runs from now on; who hangs on a stalled disk is not up: the stall is over."""
+        """Bring a core node up and keep it running, by ending any pause, disk stall or armed crash."""
         node.paused_until = min(node.paused_until, self.now)
         node.full_until = self.now
         node.effects_left = -1
@@ -348,11 +351,11 @@ class World:
             self.schedule(self.disk_latency(), node.synced, node.life, node.core, node.core.in_flight)
 
     def _newest_membership(self) -> Membership:
-        """The newest configuration that any running or stopped node may act on."""
+        """Start all stopped nodes, and return the membership of the node with the most up-to-date log."""
         found = []
         for name in self.names:
             node = self.nodes[name]
-            for _ in range(2):  # a start that meets rotten keys condemns them and ends; the next one makes them anew
+            for _ in range(2):  # the first start may stop at a corrupt KV store, which the second rebuilds
                 if node.core is None and not node.gone:
                     self.act_start(node)
             if node.core is not None:
@@ -362,7 +365,7 @@ class World:
         return best.membership
 
     def _choose_core(self, membership: Membership) -> list[NodeId]:
-        """Everybody who is left, or (where no change of members may be half done) an undamaged majority."""
+        """Choose the nodes that must recover: all remaining ones, or an undamaged majority if the membership is fixed."""
         left = [name for name in self.names if not self.nodes[name].gone]
         if self.knobs.heal_all or self.knobs.spares or self.knobs.nodes < 3:
             return left
@@ -371,7 +374,7 @@ class World:
         return sorted(able[: len(membership.all_voters) // 2 + 1])
 
     def _harass(self, outsiders: list[NodeId], core: list[NodeId]) -> None:
-        """Those outside the core hear or speak one way only, or stand still now and then."""
+        """Subject the nodes outside the core to one-way partitions, flapping links and pauses."""
         for name in outsiders:
             way = self.rng.choice(("deaf", "mute", "half", "pausing", "flapping", "flapping"))
             for other in self.names:
@@ -395,7 +398,7 @@ class World:
         self.schedule(self.rng.uniform(2, 8) * self.knobs.election_ms, self._pausing, node)
 
     def _recovered(self, core: list[NodeId], began: float, acked: float) -> bool:
-        """One leader that everyone in the core follows (if it is one of them), and writes are committed again."""
+        """Return whether appends succeed again and, if the leader is a core node, all core members follow it."""
         leader = self.current_leader()
         if leader is None or self.clients.last_append_acked <= max(acked, began + self.knobs.election_ms):
             return False
@@ -407,12 +410,12 @@ class World:
         return all(core is not None and core.current_term == term and core.leader_id == leader for core in cores)
 
     def _check_at_rest(self) -> None:
-        """What the nodes hold against the committed log, and that against what clients were told."""
+        """Check the nodes' final state and the clients' histories against the committed log."""
         self.oracle.check_logs()
         reference = self.oracle.reference
         for node in self.nodes.values():
             if node.core is not None and node.state.applied_index == reference.machine.applied_index:
-                assert node.state.capture() == reference.machine.capture(), ("R-15: another state at the end", node)
+                assert node.state.capture() == reference.machine.capture(), ("R-15: final state differs from the reference", node)
                 self._read_everything(node)
                 if self.knobs.housed:
                     self.oracle.same_keys(node)
@@ -468,5 +471,5 @@ class World:
 
 
 def run_seed(seed: int, node_class: type[SimNode] = SimNode, knobs: Knobs | None = None) -> Outcome:
-    """One run. Raises ``Failure``."""
+    """Run one seed. Raise ``Failure`` if an invariant is violated."""
     return World(seed, knobs, node_class).run()
