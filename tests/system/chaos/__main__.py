@@ -1,7 +1,7 @@
-"""``python -m tests.system.chaos --minutes M``: the SIGKILL loop for as long as wanted, at both launches in
-turn, each third run with power cuts.
+"""Run the single-node SIGKILL test repeatedly: ``python -m tests.system.chaos --minutes M``.
 
-Prints one line a run; exits with 1 at the first anomaly and leaves the directory (history, data, what the server said) as it is.
+Runs alternate between ``ayder serve`` and Hypercorn, and every third run also cuts the power. Each run prints one line. The
+first anomaly exits with status 1 and leaves the history, data and server logs in place.
 """
 
 import sys

@@ -1,12 +1,13 @@
-"""Judges a history of one node: was every answer true?
+"""Checker for single-node histories: verifies that every response was correct.
 
-Owns: the rules about records. Those about groups and log starts are in ``position_rules.py``. Must not know: how the history came
-about. Every rule is a function from the indexed history to anomalies; all of them together are O(n log n).
+Each rule is a function from the indexed history to anomalies, and together they take O(n log n). The rules for consumer
+groups and log start offsets are in ``position_rules.py``, and those for rocket topics are in ``epoch_rules.py``.
 
-Codes: L1 lost, L2 moved, L3 two reads differ, L4 more than one effect, L5 refused but there, L6 phantom, L7 gap or reuse of
-offsets, L8 real-time order, L9 stale read, L10 batch torn, L11 commits, L13 epochs of rocket topics (``epoch_rules.py``), L14 an
-answer claims too much, T2 trimmed records back.
-The promises behind them, P-1 … P-4, I-2, I-3 and others, are in ``docs/reference/guarantees.md``.
+Anomaly codes: L1 lost record, L2 moved record, L3 inconsistent reads, L4 duplicate write, L5 rejected write is visible, L6
+phantom record, L7 offset gap or reuse, L8 real-time order violated, L9 stale read, L10 torn batch, L11 wrong committed
+offset, L13 rocket epoch violated, L14 false claim in a response, T2 trimmed records reappear.
+
+The guarantees being checked (P-1 … P-4, I-2, I-3 and others) are in ``docs/reference/guarantees.md``.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ __all__ = ["Anomaly", "check"]
 
 
 def check(events: Iterable[Event]) -> list[Anomaly]:
-    """Every anomaly of a complete history."""
+    """Return all anomalies in a complete history."""
     sealed, rocket = apart(events)
     log = LogOperations(sealed)
     return [*(anomaly for rule in RULES for anomaly in rule(log)), *epochs_are_honest(LogOperations(rocket))]
@@ -31,7 +32,7 @@ def check(events: Iterable[Event]) -> list[Anomaly]:
 
 # -- acknowledged records ------------------------------------------------------------------------------------------
 def acknowledged_records(log: LogOperations) -> Iterator[Anomaly]:
-    """L1, L2: what was acknowledged is where the receipt says."""
+    """L1, L2: every acknowledged record is at the offset that its response reported."""
     for operation, action, receipt in log.acknowledged():
         sent = {one.fingerprint: one.partition for one in action.records}
         missing = set(sent)
@@ -55,7 +56,7 @@ def acknowledged_records(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def one_effect(log: LogOperations) -> Iterator[Anomaly]:
-    """L4: a record is there as often as it was sent without an idempotency key, once with one."""
+    """L4: a record is stored at most once per send, or once in total if it has an idempotency key."""
     for mark, places in log.places.items():
         senders = log.senders.get(mark, ())
         keyed = any(isinstance(one.action, Produce) and one.action.idempotency_key is not None for one in senders)
@@ -71,7 +72,7 @@ def one_effect(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def refused_stay_away(log: LogOperations) -> Iterator[Anomaly]:
-    """L5: what was refused is nowhere, not even for a moment."""
+    """L5: a rejected record is never visible, even briefly."""
     for mark, senders in log.senders.items():
         if mark in log.places and all(one.outcome == "refused" for one in senders):
             yield Anomaly("L5", f"{mark} was refused (status {senders[0].status}) and is at {log.places[mark][0]}")
@@ -84,7 +85,7 @@ def refused_stay_away(log: LogOperations) -> Iterator[Anomaly]:
 
 # -- reads ----------------------------------------------------------------------------------------------------------
 def no_phantoms(log: LogOperations) -> Iterator[Anomaly]:
-    """L6: what is read was sent before, and stays."""
+    """L6: every record that is read was sent earlier, and is still there at the end unless it was trimmed."""
     for mark, places in log.places.items():
         if mark not in log.senders:
             yield Anomaly("L6", f"nobody sent {mark}, found at {places[0]}")
@@ -104,7 +105,7 @@ def no_phantoms(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def reads_agree(log: LogOperations) -> Iterator[Anomaly]:
-    """L3: an offset holds the same record for everybody, for ever."""
+    """L3: all reads of an offset return the same record."""
     seen: dict[tuple[str, int, int], str] = {}
     for operation, action, page in log.pages():
         for offset, mark in enumerate(page.records, page.start):
@@ -115,7 +116,7 @@ def reads_agree(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def reads_are_fresh(log: LogOperations) -> Iterator[Anomaly]:
-    """L9: a read knows of everything acknowledged, or read, before it began."""
+    """L9: a read reflects every record that was acknowledged or read before it began."""
     known: dict[tuple[str, int], RunningMax] = defaultdict(RunningMax)
     for operation in log.by_completion:
         assert operation.completed is not None
@@ -132,7 +133,7 @@ def reads_are_fresh(log: LogOperations) -> Iterator[Anomaly]:
 
 # -- offsets --------------------------------------------------------------------------------------------------------
 def offsets_are_dense(log: LogOperations) -> Iterator[Anomaly]:
-    """L7: no gap, no offset given twice, a page is one stretch that begins where it was asked to."""
+    """L7: offsets have no gaps and are never reused, and a page is contiguous from the requested offset."""
     for key, final in log.finals.items():
         if final.log_start_offset + len(final.records) != final.high_watermark:
             yield Anomaly("L7", f"{key} has {len(final.records)} records from {final.log_start_offset} to {final.high_watermark}")
@@ -157,7 +158,7 @@ def _reused_offsets(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def real_time_order(log: LogOperations) -> Iterator[Anomaly]:
-    """L8: acknowledged before the other was sent, so before it in the partition; batch ids likewise, over all partitions."""
+    """L8: a write acknowledged before another was sent has a lower offset (per partition) and a lower batch ID."""
     floors: dict[tuple[str, int], RunningMax] = defaultdict(RunningMax)
     for operation, action, receipt in log.acknowledged():
         assert operation.completed is not None
@@ -186,7 +187,7 @@ def _batch_ids(log: LogOperations) -> Iterator[Anomaly]:
 
 # -- batches and claims ---------------------------------------------------------------------------------------------
 def batches_are_whole(log: LogOperations) -> Iterator[Anomaly]:
-    """L10: all records of a call or none, side by side, in order."""
+    """L10: a batch is stored atomically, contiguously and in order."""
     for operation in log.all:
         action = operation.action
         if not isinstance(action, Produce) or len(action.records) < 2:
@@ -206,13 +207,13 @@ def batches_are_whole(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def _begins_trimmed(log: LogOperations, topic: str, found: dict[int, list[tuple[int, int]]]) -> bool:
-    """Whether missing records may be those below a log start: their partition's rest begins there, or nothing is left of it."""
+    """Return whether trimming explains a batch's missing records: in a trimmed partition, the rest is first or absent."""
     trimmed = [key for key, final in log.finals.items() if key[0] == topic and final.log_start_offset > 0]
     return any(partition not in found or found[partition][0][0] == log.log_start(topic, partition) for _, partition in trimmed)
 
 
 def claims_are_true(log: LogOperations) -> Iterator[Anomaly]:
-    """L14: durable means durable, a duplicate had a first, a count is what was sent."""
+    """L14: the durability flags, duplicate flag, record count and high watermark in each response are true."""
     for operation, action, receipt in log.acknowledged():
         said = (receipt.mode, receipt.sealed, receipt.durable, receipt.synced)
         if said != ("sealed", True, True, True):
@@ -231,7 +232,7 @@ def claims_are_true(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def _had_a_first(log: LogOperations, operation: Operation) -> bool:
-    """Whether another send of the same thing had begun when this one was answered."""
+    """Return whether another attempt of the same write had begun when this one completed."""
     assert operation.completed is not None
     return any(one is not operation and one.invoked < operation.completed for one in log.siblings(operation))
 

@@ -1,7 +1,7 @@
-"""Disks for nodes: each a mounted file system of its own that can lose power, fail, be slow or be full.
+"""Fault-injecting disks: mounted file systems that can lose power, fail syncs, be slow or be full.
 
-Owns: the process that serves a mount, from outside. Must not know: FUSE, nodes. Needs root and /dev/fuse; ``missing`` says why
-there are none.
+Each ``Disk`` controls a subprocess that serves the mount (``fuse.py``). Mounting needs root and /dev/fuse; ``missing``
+explains why it is unavailable.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _ROOT = Path(__file__).parents[3]
 
 @functools.cache
 def missing() -> str:
-    """Why no such disk can be had here; empty when it can."""
+    """Return the reason why disks cannot be mounted here, or an empty string if they can."""
     if sys.platform != "linux":
         return "only Linux has FUSE"
     with tempfile.TemporaryDirectory() as directory:
@@ -35,7 +35,7 @@ def missing() -> str:
 
 
 class Disk:
-    """One mount at ``path``, which is made. A context manager: nothing is mounted after it."""
+    """A file system mounted at ``path``, which is created if necessary. As a context manager, it unmounts on exit."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -53,7 +53,7 @@ class Disk:
         self.close()
 
     def close(self) -> None:
-        """Unmount; nobody may use it any more."""
+        """Unmount the disk, which must no longer be in use."""
         assert self._process.stdin is not None and self._process.stdout is not None
         self._process.stdin.close()
         try:
@@ -65,23 +65,23 @@ class Disk:
             unmount(self.path)
 
     def cut_power(self, *, keep: float = 0.0, seed: int = 0) -> Lost:
-        """Everything that was not synced is gone (each operation stays with probability ``keep``). Its users must be dead."""
+        """Discard unsynced operations; each survives with probability ``keep``. Kill all users of the disk first."""
         return Lost(**self._do("cut", keep=keep, seed=seed))
 
     def fail_syncs(self, count: int) -> None:
-        """The next syncs of files fail (EIO), and what they were to sync is lost."""
+        """Make the next ``count`` file syncs fail with EIO and lose the data that they covered."""
         self._do("fail_syncs", count=count)
 
     def delay_syncs(self, least_s: float, most_s: float) -> None:
-        """Each sync of a file takes so long; 0, 0: no time."""
+        """Delay each file sync by a random number of seconds in this range. Pass 0, 0 to remove the delay."""
         self._do("delay_syncs", least_s=least_s, most_s=most_s)
 
     def limit(self, capacity_bytes: int) -> None:
-        """Room for so many bytes."""
+        """Set the capacity of the disk."""
         self._do("capacity", bytes=capacity_bytes)
 
     def facts(self) -> dict[str, int]:
-        """``used_bytes``, ``syncs``, ``failed_syncs``, ``refused_writes``."""
+        """Return the counters ``used_bytes``, ``syncs``, ``failed_syncs`` and ``refused_writes``."""
         return self._do("facts")
 
     def _do(self, what: str, **more: object) -> dict[str, Any]:

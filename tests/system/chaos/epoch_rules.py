@@ -1,11 +1,14 @@
-"""Judges what clients saw of rocket topics: was every epoch honest?
+"""Checker rules for rocket topics (anomaly L13, guarantees RK-1 … RK-5).
 
-Owns: the rules of L13, and telling rocket topics from others. Must not know: how the history came about. A rocket topic may lose
-everything at a restart, so the rules about sealed records do not hold for it; inside one epoch it may lose nothing.
+A rocket topic may lose everything at a restart, so the rules for sealed topics do not apply. Within one epoch it must lose
+nothing. These are all reported as L13:
 
-Broken promises, all of them L13: an epoch that comes back after another one was seen; an offset that names two records in one
-epoch; a record acknowledged in an epoch and not seen by a later read of the same epoch; a page of another epoch than was asked
-for; a record nobody sent, or that was refused; a receipt that claims more than memory. The promises: RK-1 … RK-5.
+- an epoch reappears after another one was seen;
+- one offset holds two different records in the same epoch;
+- an acknowledged record is missing from a later read in the same epoch;
+- a page belongs to a different epoch than the one requested;
+- a record is read that was never sent, or was rejected;
+- a response claims more than in-memory storage.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ Key = tuple[str, int, str]
 
 
 def apart(events: Iterable[Event]) -> tuple[list[Event], list[Event]]:
-    """The history of sealed topics and that of rocket topics: those whose answers ever named an epoch."""
+    """Split a history into sealed-topic and rocket-topic events. A topic is rocket if any response named an epoch."""
     events = list(events)
     topics = {event.id: event.action.topic for event in events if isinstance(event, Invocation)}
     rocket = {
@@ -47,13 +50,13 @@ def apart(events: Iterable[Event]) -> tuple[list[Event], list[Event]]:
 
 
 def epochs_are_honest(log: LogOperations) -> Iterator[Anomaly]:
-    """L13, over the rocket topics of a history."""
+    """Yield the L13 anomalies in a history of rocket topics."""
     for rule in (_no_epoch_comes_back, _one_record_an_offset, _nothing_lost_inside, _as_asked, _nothing_from_nowhere, _claims):
         yield from rule(log)
 
 
 def _seen(log: LogOperations) -> Iterator[tuple[int, int, str, str]]:
-    """(invoked, completed, topic, epoch) of every answer, by completion."""
+    """Yield (invoked, completed, topic, epoch) for every response, in completion order."""
     for operation in log.by_completion:
         if isinstance(operation.result, Receipt | Page):
             assert operation.completed is not None
@@ -61,7 +64,7 @@ def _seen(log: LogOperations) -> Iterator[tuple[int, int, str, str]]:
 
 
 def _no_epoch_comes_back(log: LogOperations) -> Iterator[Anomaly]:
-    """Answers of one epoch lie together: none of another was asked for and given between two of its own."""
+    """Check that no operation in one epoch began and completed between two operations in another epoch."""
     first_completed: dict[tuple[str, str], int] = {}
     last_invoked: dict[tuple[str, str], int] = {}
     for invoked, completed, topic, epoch in _seen(log):
@@ -74,7 +77,7 @@ def _no_epoch_comes_back(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def _records(log: LogOperations) -> Iterator[tuple[Key, int, str]]:
-    """Every record an answer put at an offset. A receipt says so only where it names all of a call's records in order."""
+    """Yield each record whose offset a response revealed. Produce responses count only if they have a single run."""
     for _, action, receipt in log.acknowledged():
         if len(receipt.runs) == 1:
             run = receipt.runs[0]
@@ -94,7 +97,7 @@ def _one_record_an_offset(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def _nothing_lost_inside(log: LogOperations) -> Iterator[Anomaly]:
-    """A read that began after an answer of its epoch knows of everything that answer knew of."""
+    """Check that a read reflects every response in its epoch that completed before the read began."""
     known: dict[Key, RunningMax] = defaultdict(RunningMax)
     for operation in log.by_completion:
         assert operation.completed is not None

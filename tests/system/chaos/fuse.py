@@ -1,12 +1,12 @@
-"""A mounted ``VolatileDisk``: ``python -m tests.system.chaos.fuse MOUNTPOINT`` serves it until its standard input ends.
+"""FUSE server for a ``VolatileDisk``: ``python -m tests.system.chaos.fuse MOUNTPOINT``.
 
-Owns: the mount, the kernel's FUSE protocol (7.31, by /dev/fuse itself: no library is needed, only root), the commands on standard
-input. Must not know: who stores what. Needs Linux and CAP_SYS_ADMIN.
+It speaks the kernel's FUSE protocol (7.31, include/uapi/linux/fuse.h) directly over /dev/fuse, so it needs Linux and
+CAP_SYS_ADMIN but no library. It reads commands from standard input and writes replies, one JSON object per line. It unmounts
+when standard input closes, so the mount does not outlive the parent process.
 
-One thread takes the kernel's requests in order; a sync that is delayed is answered by a timer and covers what was written before
-it began. Names and attributes are not cached by the kernel, and bytes only while a file is open, so what a cut leaves is seen
-by whoever opens next. When the parent is gone the mount goes too. Commands and answers are one JSON object a line.
-Source: include/uapi/linux/fuse.h.
+One thread handles the kernel's requests in order. A delayed sync is completed by a timer and covers only the data written
+before it began. The kernel caches no names or attributes, and caches data only while a file is open, so the next process to
+open a file sees the effect of a power cut.
 """
 
 from __future__ import annotations
@@ -46,12 +46,12 @@ def _mount(path: Path, device: int) -> None:
 
 
 def unmount(path: Path) -> None:
-    """Take it away, whoever uses it. What is not mounted is left alone."""
+    """Detach the mount even if it is in use. Do nothing if ``path`` is not mounted."""
     _libc.umount2(os.fsencode(path), _DETACH)
 
 
 def mount_errno(path: Path) -> int:
-    """0 when this process may mount here, else why not."""
+    """Try a mount at ``path``. Return 0 if it works, or else the errno."""
     try:
         device = os.open("/dev/fuse", os.O_RDWR | os.O_CLOEXEC)
     except OSError as error:
@@ -68,7 +68,7 @@ def mount_errno(path: Path) -> int:
 
 
 class Mount:
-    """The file system at ``path``. ``serve`` runs on a thread of its own; commands come from another."""
+    """The file system at ``path``. ``serve`` runs in its own thread, and commands come from another thread."""
 
     def __init__(self, path: Path, disk: VolatileDisk) -> None:
         self._path = path
@@ -87,9 +87,9 @@ class Mount:
             29: self._release, 30: self._fsyncdir, 35: self._create, 38: self._nothing, 43: self._fallocate, 45: self._rename2,
         }  # fmt: skip
 
-    # -- the kernel's side ------------------------------------------------------------------------------------------
+    # -- kernel requests -----------------------------------------------------------------------------------------------
     def serve(self) -> None:
-        """Until it is unmounted."""
+        """Handle kernel requests until the file system is unmounted."""
         while True:
             try:
                 request = memoryview(os.read(self._device, _MAX_WRITE + 4096))
@@ -100,7 +100,7 @@ class Mount:
                     return
                 raise
             _, opcode, unique, inode, *_ = _IN.unpack_from(request)
-            if opcode in (2, 36, 42):  # forgotten inodes and interrupts want no answer
+            if opcode in (2, 36, 42):  # FORGET, INTERRUPT and BATCH_FORGET get no reply
                 continue
             self._handle(opcode, unique, inode, request[_IN.size :])
 
@@ -122,7 +122,7 @@ class Mount:
         try:
             os.writev(self._device, (_OUT.pack(_OUT.size + len(payload), -error, unique), payload))
         except OSError as gone:
-            if gone.errno not in (errno.ENOENT, errno.ENODEV):  # nobody waits any more
+            if gone.errno not in (errno.ENOENT, errno.ENODEV):  # the request was interrupted, or the mount is gone
                 raise
 
     def _init(self, _inode: int, _unique: int, body: memoryview) -> bytes:
@@ -244,7 +244,7 @@ class Mount:
 
     # -- commands ---------------------------------------------------------------------------------------------------
     def command(self, said: dict[str, Any]) -> dict[str, Any]:
-        """``cut``, ``fail_syncs``, ``delay_syncs``, ``capacity``, ``facts``."""
+        """Execute a command (``cut``, ``fail_syncs``, ``delay_syncs``, ``capacity`` or ``facts``) and return its reply."""
         with self._lock:
             match said["do"]:
                 case "cut":
@@ -290,7 +290,7 @@ def _entry(one: File | Directory) -> bytes:
 
 
 def main() -> NoReturn:
-    """Serve; each command line is answered by one line."""
+    """Serve the mount, and write one reply line for each command line."""
     path = Path(sys.argv[1])
     mount = Mount(path, VolatileDisk())
     threading.Thread(target=mount.serve, daemon=True).start()
@@ -300,7 +300,7 @@ def main() -> NoReturn:
             print(json.dumps(mount.command(json.loads(line))), flush=True)
     finally:
         unmount(path)
-        os._exit(0)  # timers of delayed syncs have nobody to answer any more
+        os._exit(0)  # do not wait for the timers of delayed syncs
 
 
 assert ROOT == 1, "the kernel's number of the root"

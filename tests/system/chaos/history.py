@@ -1,11 +1,11 @@
-"""What clients did and what they were told: the record that a checker judges.
+"""Histories of client requests and responses: the checker's input, its JSONL format and its recorder.
 
-Owns: the shape of a history, its JSONL form, the recorder. Must not know: HTTP, processes, what is right or wrong.
+An invocation is recorded before the first byte of the request is sent, and a completion after the last byte of the response
+arrives. Events are in real-time order because a single recorder writes them from one event loop. An operation without a
+completion stays open forever, like one whose outcome is unknown.
 
-An invocation is recorded before its first byte is sent, a completion after the last byte of the answer arrived; a file's order is
-the order of real time, because one recorder in one task scheduler writes it. An operation without a completion stays open to
-infinity, like one whose outcome is unknown. Values are unique, so a record is known by its *fingerprint*: the id its value begins
-with and a hash over every byte of key, value and headers.
+Values are unique, so a record is identified by its *fingerprint*: the ID at the start of its value, plus a hash of its key,
+value and headers.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ __all__ = [
 ]  # fmt: skip
 
 Outcome = Literal["ok", "refused", "unknown"]
-"""It happened as said; it did not and never will; nobody knows."""
+"""Whether an operation took effect, definitely did not and never will, or may have."""
 
 
 def fingerprint(value: bytes, key: bytes = b"", headers: Mapping[str, str] | None = None) -> str:
-    """The id the value begins with (up to the first space), and a hash of everything."""
+    """Return the ID at the start of the value (up to the first space) and a hash of the whole record."""
     identity = value.split(b" ", 1)[0][:80].decode("latin-1")
     digest = hashlib.blake2b(len(key).to_bytes(4, "big") + key + value, digest_size=6)
     for name, text in sorted((headers or {}).items()):
@@ -37,15 +37,15 @@ def fingerprint(value: bytes, key: bytes = b"", headers: Mapping[str, str] | Non
 
 
 class Sent(NamedTuple):
-    """One record of a produce call; ``partition`` is ``None`` where the server chooses."""
+    """One record of a produce request. ``partition`` is ``None`` if the server chooses it."""
 
     fingerprint: str
     partition: int | None = None
 
 
-# -- what was asked -------------------------------------------------------------------------------------------------
+# -- requests ----------------------------------------------------------------------------------------------------------
 class Produce(msgspec.Struct, tag="produce", frozen=True):
-    """One call; its records are taken together or not at all."""
+    """A produce request. Its records are stored atomically."""
 
     topic: str
     records: tuple[Sent, ...]
@@ -53,18 +53,18 @@ class Produce(msgspec.Struct, tag="produce", frozen=True):
 
 
 class Read(msgspec.Struct, tag="read", frozen=True):
-    """A page; ``offset`` is ``None`` where the group's committed offset decides."""
+    """A request for a page of records. ``offset`` is ``None`` to resume from the group's committed offset."""
 
     topic: str
     partition: int
     offset: int | None = None
     group: str | None = None
     epoch: str | None = None
-    """Of a rocket topic: the epoch that was asked for."""
+    """The requested epoch (rocket topics only)."""
 
 
 class Commit(msgspec.Struct, tag="commit", frozen=True):
-    """``offset`` is the last record processed."""
+    """A request to commit ``offset``, the offset of the last record processed."""
 
     topic: str
     partition: int
@@ -73,14 +73,14 @@ class Commit(msgspec.Struct, tag="commit", frozen=True):
 
 
 class DeleteBefore(msgspec.Struct, tag="delete-before", frozen=True):
-    """Records below ``before_offset`` may go."""
+    """A request to delete the records below ``before_offset``."""
 
     topic: str
     partition: int
     before_offset: int
 
 
-# -- what was answered ----------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 class RunReceipt(NamedTuple):
     """Consecutive records of one partition."""
 
@@ -90,7 +90,7 @@ class RunReceipt(NamedTuple):
 
 
 class Receipt(msgspec.Struct, tag="receipt", frozen=True):
-    """The answer to a produce call."""
+    """A produce response."""
 
     runs: tuple[RunReceipt, ...]
     batch_id: int
@@ -100,11 +100,11 @@ class Receipt(msgspec.Struct, tag="receipt", frozen=True):
     synced: bool | None = True
     mode: str = "sealed"
     epoch: str = ""
-    """Of a rocket topic."""
+    """The topic's epoch (rocket topics only)."""
 
 
 class Page(msgspec.Struct, tag="page", frozen=True):
-    """The answer to a read: fingerprints in order, the first one at ``start``."""
+    """A read response: the fingerprints of consecutive records from offset ``start``."""
 
     start: int
     records: tuple[str, ...]
@@ -116,14 +116,14 @@ class Page(msgspec.Struct, tag="page", frozen=True):
 
 
 class Committed(msgspec.Struct, tag="committed", frozen=True):
-    """The answer to a commit."""
+    """A commit response."""
 
     ignored: bool
     batch_id: int
 
 
 class Trimmed(msgspec.Struct, tag="trimmed", frozen=True):
-    """The answer to delete-before."""
+    """A delete-before response."""
 
     log_start_offset: int
 
@@ -134,7 +134,7 @@ Result = Receipt | Page | Committed | Trimmed
 
 # -- events ---------------------------------------------------------------------------------------------------------
 class Invocation(msgspec.Struct, tag="invoke", frozen=True):
-    """An operation begins."""
+    """The start of an operation."""
 
     id: int
     client: str
@@ -143,7 +143,7 @@ class Invocation(msgspec.Struct, tag="invoke", frozen=True):
 
 
 class Completion(msgspec.Struct, tag="complete", frozen=True):
-    """An operation ends as far as its client knows. ``status`` 0: no answer."""
+    """The end of an operation, as its client saw it. ``status`` is 0 if there was no response."""
 
     id: int
     at_ns: int
@@ -154,14 +154,14 @@ class Completion(msgspec.Struct, tag="complete", frozen=True):
 
 
 class ProcessEvent(msgspec.Struct, tag="process", frozen=True):
-    """Something happened to the server: ``serving``, ``killed`` …"""
+    """A server lifecycle event, such as ``serving`` or ``killed``."""
 
     at_ns: int
     what: str
 
 
 class FinalPartition(msgspec.Struct, tag="final", frozen=True):
-    """All of a partition, read when the faults were over: the record at ``log_start_offset + n`` is ``records[n]``."""
+    """A partition's contents after the faults ended. The record at ``log_start_offset + n`` is ``records[n]``."""
 
     topic: str
     partition: int
@@ -178,7 +178,7 @@ _decode = msgspec.json.Decoder(Event).decode
 
 
 class Recorder:
-    """Writes a history, one JSON object a line, and keeps it in memory for the checker. One thread."""
+    """Writes a history as JSON lines and keeps it in memory for the checker. Not thread-safe."""
 
     def __init__(self, path: Path, clock_ns: Callable[[], int] = time.perf_counter_ns) -> None:
         self.events: list[Event] = []
@@ -187,25 +187,24 @@ class Recorder:
         self._next_id = 0
 
     def invoke(self, client: str, action: Action) -> int:
-        """Before the first byte is sent. Returns the operation's id."""
+        """Record the start of an operation and return its ID. Call this before sending the request."""
         self._next_id += 1
         self._write(Invocation(self._next_id, client, self._clock_ns(), action))
         return self._next_id
 
     def complete(self, op: int, outcome: Outcome, *, status: int = 0, result: Result | None = None, detail: str = "") -> None:
-        """After the last byte of the answer, or when there will be none."""
+        """Record the end of an operation, once the whole response has arrived or the client has given up."""
         self._write(Completion(op, self._clock_ns(), outcome, status, result, detail))
 
     def process(self, what: str) -> None:
-        """Something happened to the server."""
+        """Record a server lifecycle event."""
         self._write(ProcessEvent(self._clock_ns(), what))
 
     def final(self, partition: FinalPartition) -> None:
-        """What a partition held at the end."""
+        """Record the final contents of a partition."""
         self._write(partition)
 
     def close(self) -> None:
-        """The file is complete."""
         self._file.close()
 
     def _write(self, event: Event) -> None:
@@ -214,6 +213,6 @@ class Recorder:
 
 
 def load(path: Path) -> Sequence[Event]:
-    """The history a recorder wrote. Raises ``msgspec.ValidationError`` for a line that is none of its."""
+    """Load a recorded history. Raise ``msgspec.ValidationError`` if a line is not an event."""
     with path.open("rb") as file:
         return [_decode(line) for line in file]

@@ -1,7 +1,7 @@
-"""The least HTTP/1.1 client that tells what is known from what is not: over Trio for many at once, and blocking for scripts.
+"""Minimal HTTP/1.1 clients: a Trio client for concurrent load, and a blocking one for scripted tests.
 
-Owns: one connection, one request after the other. Must not know: the API. Its own framing, on purpose: a client made of the
-server's parts would agree with their mistakes.
+The Trio client distinguishes a request that was never sent from one whose outcome is unknown. It does its own framing on
+purpose, because a client built from the server's code would share the server's bugs.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ MAX_ANSWER_BYTES = 64 << 20
 
 
 class NotSent(Exception):
-    """No byte of the request left this machine: it surely did not happen."""
+    """No part of the request was sent, so it definitely had no effect."""
 
 
 class Unanswered(Exception):
-    """The request may have arrived, its answer did not."""
+    """The request may have reached the server, but no response arrived."""
 
 
 @attrs.frozen
 class Reply:
-    """A whole answer."""
+    """A complete response."""
 
     status: int
     headers: dict[str, str]
@@ -38,12 +38,12 @@ class Reply:
 
     @property
     def json(self) -> Any:
-        """The body, decoded. Raises ``ValueError``."""
+        """The decoded body. Raises ``ValueError`` if it is not JSON."""
         return json.loads(self.body)
 
 
 class Connection:
-    """A connection that is opened when needed and again after it broke. One task."""
+    """A connection that opens on demand and reopens after a failure. Use it from one task only."""
 
     def __init__(self, token: str = "dev") -> None:
         self._token = token
@@ -60,7 +60,7 @@ class Connection:
         headers: Mapping[str, str] | None = None,
         seconds: float = 30,
     ) -> Reply:
-        """Raises ``NotSent``, ``Unanswered``."""
+        """Send a request and return the response, or raise ``NotSent`` or ``Unanswered``."""
         fields = {"Host": "localhost", "Authorization": f"Bearer {self._token}", "Content-Length": str(len(body))}
         fields |= headers or {}
         head = f"{method} {target} HTTP/1.1\r\n" + "".join(f"{name}: {value}\r\n" for name, value in fields.items()) + "\r\n"
@@ -110,14 +110,13 @@ class Connection:
         self._received += data
 
     async def close(self) -> None:
-        """Give the connection up."""
         if self._stream is not None:
             await trio.aclose_forcefully(self._stream)
             self._stream = None
 
 
 class Blocking:
-    """For scripts: each call opens a connection."""
+    """A blocking client that opens a new connection for each request."""
 
     def __init__(self, port: int, token: str = "dev") -> None:
         self._port = port
@@ -126,7 +125,7 @@ class Blocking:
     def request(
         self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] | None = None, seconds: float = 30
     ) -> Reply:
-        """Raises ``OSError`` or ``http.client.HTTPException`` when there is no answer."""
+        """Send a request. Raise ``OSError`` or ``http.client.HTTPException`` if there is no response."""
         connection = http.client.HTTPConnection("127.0.0.1", self._port, timeout=seconds)
         try:
             connection.request(method, target, body, {"Authorization": f"Bearer {self._token}", **(headers or {})})
@@ -136,22 +135,22 @@ class Blocking:
             connection.close()
 
     def get(self, target: str) -> Any:
-        """The JSON of a 200 answer."""
+        """Return the JSON body of the response, asserting that its status is 200."""
         reply = self.request("GET", target)
         assert reply.status == 200, (target, reply)
         return reply.json
 
     def post(self, target: str, body: bytes | dict[str, Any]) -> Any:
-        """The JSON of a 200 answer."""
+        """Return the JSON body of the response, asserting that its status is 200."""
         reply = self.request("POST", target, body if isinstance(body, bytes) else json.dumps(body).encode())
         assert reply.status == 200, (target, reply)
         return reply.json
 
     def metric(self, name: str) -> float:
-        """The value of a metric without labels."""
+        """Return the value of a metric that has no labels."""
         text = self.request("GET", "/metrics").body.decode()
         return float(next(line for line in text.splitlines() if line.startswith(name + " ")).rpartition(" ")[2])
 
     def open(self) -> socket.socket:
-        """A bare connection."""
+        """Open a raw socket to the server."""
         return socket.create_connection(("127.0.0.1", self._port), timeout=30)

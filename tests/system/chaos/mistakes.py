@@ -1,4 +1,4 @@
-"""Mistakes made on purpose in whole processes: code that a node runs before its own."""
+"""Deliberate bugs for mutation testing. Each is Python source that patches a node's process before it starts."""
 
 from __future__ import annotations
 
@@ -231,4 +231,4 @@ LmdbKv.write = apart
 """
 
 KEYS_DISAGREE = "AssertionError: (StreamStep("
-"""What a node says itself when the keys and the rest of the state judge a step differently."""
+"""The error that a node raises when its KV store and its broker state disagree about a stream step."""

@@ -1,6 +1,6 @@
-"""A history as operations: each invocation with its completion, and what the end of the history found, indexed for the rules.
+"""Indexes over a history, for the checker's rules: each invocation paired with its completion, and the final state.
 
-Owns: the indexes. Must not know: a rule. Built in one pass; every look-up is O(1) or O(log n).
+The indexes are built in one pass, and every lookup is O(1) or O(log n).
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ PartitionKey = tuple[str, int]
 
 @attrs.frozen
 class Anomaly:
-    """One broken promise; ``code`` is one of ``checker.py``."""
+    """A violated guarantee. The codes are listed in ``checker.py``."""
 
     code: str
     text: str
@@ -43,7 +43,7 @@ class Anomaly:
 
 @attrs.define
 class Operation:
-    """``invoked`` and ``completed`` are positions in the history, which is in real-time order."""
+    """A request and its outcome. ``invoked`` and ``completed`` are positions in the history, which is in real-time order."""
 
     id: int
     client: str
@@ -56,7 +56,7 @@ class Operation:
 
 
 class Place(NamedTuple):
-    """Where a record is at the end."""
+    """The final location of a record."""
 
     topic: str
     partition: int
@@ -64,25 +64,25 @@ class Place(NamedTuple):
 
 
 class RunningMax:
-    """The largest value known at a point of the history. Add in order."""
+    """The largest value known at each position in a history. Values must be added in history order."""
 
     def __init__(self) -> None:
         self._at: list[int] = []
         self._values: list[int] = []
 
     def add(self, at: int, value: int) -> None:
-        """Known from ``at`` on."""
+        """Record that ``value`` is known from position ``at`` onwards."""
         self._at.append(at)
         self._values.append(max(value, self._values[-1]) if self._values else value)
 
     def before(self, at: int, default: int = -1) -> int:
-        """The largest value known before ``at``."""
+        """Return the largest value known before position ``at``."""
         i = bisect_left(self._at, at)
         return self._values[i - 1] if i else default
 
 
 class LogOperations:
-    """See the module header."""
+    """The operations and final state of a history, indexed for the checker's rules."""
 
     def __init__(self, events: Iterable[Event]) -> None:
         self.all: list[Operation] = []
@@ -92,7 +92,7 @@ class LogOperations:
         self.places: dict[str, list[Place]] = defaultdict(list)
         self.senders: dict[str, list[Operation]] = defaultdict(list)
         self.by_key: dict[tuple[str, str], list[Operation]] = defaultdict(list)
-        """Produce calls that share topic, idempotency key and records, in order: one effect is theirs together."""
+        """Produce requests by topic and idempotency key, in order. Together they may have only one effect."""
         self._take(events)
         for final in self.finals.values():
             for offset, mark in enumerate(final.records, final.log_start_offset):
@@ -126,31 +126,31 @@ class LogOperations:
 
     # -- views ------------------------------------------------------------------------------------------------------
     def acknowledged(self) -> Iterator[tuple[Operation, Produce, Receipt]]:
-        """Produce calls that were answered 2xx, by completion."""
+        """Yield the successful produce requests in completion order."""
         for operation in self.by_completion:
             if isinstance(operation.action, Produce) and isinstance(operation.result, Receipt):
                 yield operation, operation.action, operation.result
 
     def pages(self) -> Iterator[tuple[Operation, Read, Page]]:
-        """Reads that were answered, by completion."""
+        """Yield the successful reads in completion order."""
         for operation in self.by_completion:
             if isinstance(operation.action, Read) and isinstance(operation.result, Page):
                 yield operation, operation.action, operation.result
 
     def commits(self) -> Iterator[tuple[Operation, Commit]]:
-        """All commits, by invocation."""
+        """Yield all commits in invocation order."""
         for operation in self.all:
             if isinstance(operation.action, Commit):
                 yield operation, operation.action
 
     def trims(self) -> Iterator[tuple[Operation, DeleteBefore]]:
-        """All calls of delete-before, by invocation."""
+        """Yield all delete-before requests in invocation order."""
         for operation in self.all:
             if isinstance(operation.action, DeleteBefore):
                 yield operation, operation.action
 
     def siblings(self, operation: Operation) -> list[Operation]:
-        """The sends of the same thing: this one and, with an idempotency key, its retries. In order."""
+        """Return all attempts of this write in order: the operation itself and, with an idempotency key, its retries."""
         action = operation.action
         assert isinstance(action, Produce)
         if action.idempotency_key is None:
@@ -158,12 +158,12 @@ class LogOperations:
         return [one for one in self.by_key[action.topic, action.idempotency_key] if _same_records(one, action)]
 
     def log_start(self, topic: str, partition: int) -> int:
-        """At the end; 0 for a partition that was not read."""
+        """Return the final log start offset, or 0 if the partition was not read."""
         final = self.finals.get((topic, partition))
         return 0 if final is None else final.log_start_offset
 
     def record_at(self, topic: str, partition: int, offset: int) -> str | None:
-        """At the end; ``None`` when there is none (trimmed, beyond the end, not read)."""
+        """Return the fingerprint finally at an offset, or ``None`` if it is trimmed, past the end or was not read."""
         final = self.finals.get((topic, partition))
         at = -1 if final is None else offset - final.log_start_offset
         return final.records[at] if final is not None and 0 <= at < len(final.records) else None

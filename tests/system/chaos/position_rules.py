@@ -1,7 +1,4 @@
-"""Rules about positions: committed offsets of groups, and where partitions begin.
-
-Owns: L11 and T2. Must not know: how the history came about. The promises: G-1 … G-5, T-2.
-"""
+"""Checker rules for committed offsets and log start offsets (anomalies L11 and T2, guarantees G-1 … G-5 and T-2)."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ _GroupKey = tuple[str, int, str]
 
 # -- groups ---------------------------------------------------------------------------------------------------------
 def commits_stay(log: LogOperations) -> Iterator[Anomaly]:
-    """L11: what a group committed is never lost, goes back, or comes from nowhere."""
+    """L11: a group's committed offset is never lost, never decreases, and was always sent by a client."""
     attempts: dict[_GroupKey, dict[int, int]] = defaultdict(dict)
     floors: dict[_GroupKey, RunningMax] = defaultdict(RunningMax)
     for operation, commit in log.commits():
@@ -41,7 +38,7 @@ def commits_stay(log: LogOperations) -> Iterator[Anomaly]:
 
 
 def _acknowledged_commits(log: LogOperations, floors: dict[_GroupKey, RunningMax]) -> None:
-    """What each group is known to have committed: by its own commits, and by what reads showed."""
+    """Add to ``floors`` the offsets known to be committed, from acknowledged commits and from reads."""
     by_id = {operation.id: commit for operation, commit in log.commits()}
     for operation in log.by_completion:
         assert operation.completed is not None
@@ -62,7 +59,7 @@ def _committed(key: _GroupKey, found: int | None, floor: int, attempts: dict[int
 
 
 def groups_resume(log: LogOperations) -> Iterator[Anomaly]:
-    """L11: a group reads on right after what it committed."""
+    """L11: a group resumes immediately after its committed offset."""
     for operation, read, page in log.pages():
         if read.offset is None and read.group is not None:
             wanted = max(page.log_start_offset, 0 if page.committed is None else page.committed + 1)
@@ -72,7 +69,7 @@ def groups_resume(log: LogOperations) -> Iterator[Anomaly]:
 
 # -- log starts -----------------------------------------------------------------------------------------------------
 def trims_stay(log: LogOperations) -> Iterator[Anomaly]:
-    """L1 and T2: a log start is where somebody asked for it, and never moves back."""
+    """L1, T2: a log start offset never exceeds the highest one requested, and never decreases."""
     asked: dict[tuple[str, int], int] = defaultdict(int)
     for operation, trim in log.trims():
         if operation.outcome != "refused":

@@ -1,10 +1,8 @@
-"""Runs by seed: another one each time, judged, and made again when it turned out to prove nothing.
+"""Seeded chaos runs, retried with the next seed when a run is inconclusive.
 
-Owns: the seed of a test's run, its directory, how often a run may prove nothing. Must not know: what runs, what would be wrong.
-
-How a seed's traffic meets its faults depends on the machine, so now and then no client is hit by any fault. Such a run is not
-believed and not called a defect of the program either: it is made again. An anomaly fails the first run that shows one. For a
-program that is broken on purpose it is the other way round: the first run that notices is enough.
+The timing of traffic and faults depends on the machine, so occasionally no fault affects any client. Such a run neither
+passes nor fails: it is repeated. An anomaly always fails the test immediately. For mutation testing the rule is reversed: the
+test passes as soon as one run detects the bug.
 """
 
 from __future__ import annotations
@@ -30,9 +28,10 @@ _Findings = TypeVar("_Findings", bound=_Judged)
 
 
 def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: Callable[[_Findings], None]) -> _Findings:
-    """What the first run found that ``check_worth`` accepts. Raises ``AssertionError`` on an anomaly, or when none was worth it.
+    """Return the findings of the first run that ``check_worth`` accepts.
 
-    Each run keeps its history in a directory of its own: what a failure is studied with.
+    Raise ``AssertionError`` on an anomaly, or if every run is inconclusive. Each run keeps its history in its own directory
+    for debugging.
     """
     for attempt in range(TRIES):
         seed = SEED + attempt
@@ -53,7 +52,7 @@ def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: C
 
 
 def find_out(directory: Path, run: Callable[[Path, int], bool]) -> None:
-    """Whether a run notices the mistake that was made on purpose. Raises ``AssertionError`` when none of them does."""
+    """Repeat ``run`` until it detects a deliberate bug. Raise ``AssertionError`` if none of ``TRIES`` runs does."""
     for seed in range(1, TRIES + 1):
         place = directory / f"{seed}"
         place.mkdir(parents=True)

@@ -1,7 +1,6 @@
-"""The loop: load, SIGKILL at a random instant, restart, go on; at the end read everything and judge.
+"""The single-node chaos test: SIGKILL a loaded server at random times, restart it, and finally check the history.
 
-Owns: when the server dies, what makes a run worth something. Must not know: what clients do, the rules. With ``power`` the
-machine dies with it: what was not synced is gone, or by chance some of it.
+With ``power``, each kill is also a power cut, which loses all unsynced data or a random part of it.
 """
 
 from __future__ import annotations
@@ -29,12 +28,12 @@ __all__ = ["Findings", "run_sigkill_loop"]
 SERVING_S = 60.0
 CALM_DOWN_S = 60.0
 RECORDS = 1000
-"""A run with fewer proves nothing."""
+"""Minimum number of acknowledged records for a run to be conclusive."""
 
 
 @attrs.define
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[Anomaly]
     lives: int
@@ -51,7 +50,7 @@ class Findings:
     seconds: float
 
     def check_worth(self, *, power: bool = False) -> None:
-        """A run that proved nothing fails."""
+        """Assert that the run exercised enough to be conclusive."""
         assert self.acknowledged_records >= RECORDS, self
         assert self.unknown >= 1 and self.refused >= 1 and self.duplicates >= 1, self
         assert self.sealed_segments >= 1 and self.checkpoints_used >= 1, self
@@ -69,9 +68,9 @@ def run_sigkill_loop(
     power: bool = False,
     more_trouble: Callable[[Server], Awaitable[None]] | None = None,
 ) -> Findings:
-    """Kill the server ``rounds`` times, or until ``seconds`` are over. The history stays in the directory.
+    """Kill the server ``rounds`` times, or repeatedly for ``seconds``. The history is saved in ``directory``.
 
-    ``power`` needs disks that forget (``disks.missing()``). ``more_trouble`` is a task that runs meanwhile.
+    ``power`` needs FUSE disks (see ``disks.missing()``). ``more_trouble`` is an extra task that runs concurrently.
     """
     with contextlib.ExitStack() as stack:
         disk = stack.enter_context(Disk(directory / "disk")) if power else None
@@ -133,7 +132,7 @@ class _Loop:
                 self._kill()
                 await self._restart(traffic, may_die=True)
             await trio.sleep(0.3)
-            with trio.move_on_after(CALM_DOWN_S):  # a slow machine needs longer until there is something in it
+            with trio.move_on_after(CALM_DOWN_S):  # a slow machine needs longer to acknowledge enough records
                 while _acknowledged_records(recorder) < RECORDS:
                     await trio.sleep(0.5)
             traffic.stopping = True
@@ -155,7 +154,7 @@ class _Loop:
         return _Until(started + (self._seconds or 0.0))  # type: ignore[return-value]
 
     async def _restart(self, traffic: Traffic, *, may_die: bool) -> None:
-        """Start; now and then kill it once more while it starts."""
+        """Start the server. If ``may_die`` is set, sometimes kill it again during start-up."""
         while True:
             self._checkpoints_used += bool(self._server.checkpoints)
             self._server.spawn()
@@ -202,7 +201,7 @@ class _Loop:
 
 
 class _Until:
-    """Turns until a moment of the monotonic clock."""
+    """An iterator that yields until a deadline on the monotonic clock."""
 
     def __init__(self, deadline: float) -> None:
         self._deadline = deadline

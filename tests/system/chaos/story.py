@@ -1,4 +1,4 @@
-"""Histories written by hand, in a few words."""
+"""A compact notation for hand-written histories."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ __all__ = ["Story"]
 
 
 class Story:
-    """Writes a history by hand. Time is the order of the calls."""
+    """Builds a history by hand. Events happen in the order of the method calls."""
 
     def __init__(self, directory: Path) -> None:
         self.recorder = Recorder(directory / "history.jsonl", clock_ns=iter(range(1 << 30)).__next__)

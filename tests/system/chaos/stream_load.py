@@ -1,9 +1,8 @@
-"""Continuous queries of every kind, records for them, and what they must have put out when all is over.
+"""Workload and oracle for continuous queries: a query of each kind, input records, and the expected output.
 
-Owns: the definitions, the batches, the recomputation over the input. Must not know: why a node died, how many nodes there are.
-
-Judging is a batch over the records that the log holds at the end, in a few lines that share nothing with the operators: no window
-and no pair may be missing or there twice, no row twice or out of order, and every record was counted once.
+The oracle recomputes the results in one batch from the final input topics, and shares no code with the stream operators. No
+window or joined pair may be missing or duplicated, no row may be duplicated or out of order, and every record must be counted
+exactly once.
 """
 
 from __future__ import annotations
@@ -54,12 +53,12 @@ _JOIN: Final = {
 }
 QUERIES: Final[dict[str, Mapping[str, Any]]] = {"count": _COUNT, "total": _TOTAL, "pass": _PASS, "join": _JOIN}
 TOPICS: Final = {"clicks": 1, "users": 1, "counts": 2, "totals": 2, "passed": 2, "joined": 2}
-"""Partitions by name."""
+"""Number of partitions, by topic."""
 _USERS: Final = ("ann", "bob", "cy", "di")
 
 
 class Producer:
-    """Sends batches; one whose answer did not come is sent again under its key, to whoever runs next."""
+    """Sends batches. A batch that got no response is retried with the same idempotency key."""
 
     def __init__(self, seed: int) -> None:
         self.chance = random.Random(seed)
@@ -69,7 +68,7 @@ class Producer:
         self.unanswered: tuple[str, bytes] | None = None
 
     def next(self) -> tuple[str, bytes]:
-        """Target and body of a batch."""
+        """Return the request target and body of a new batch."""
         topic = self.chance.choice(("clicks", "clicks", "users"))
         lines = []
         for _ in range(self.chance.randrange(1, 30)):
@@ -81,36 +80,36 @@ class Producer:
         return f"/broker/topics/{topic}/produce-ndjson?partition=0&idempotency_key=b{self.batches}", b"\n".join(lines)
 
     def send(self, post: Callable[[str, bytes], object]) -> None:
-        """One batch, or the one whose fate nobody knows. Raises what ``post`` does, and keeps the batch then."""
+        """Send the unanswered batch if there is one, or else a new one. If ``post`` raises, keep the batch for a retry."""
         self.unanswered = self.unanswered or self.next()
         post(*self.unanswered)
         self.unanswered = None
 
 
 def sentinels() -> Iterator[tuple[str, bytes]]:
-    """What ends the last windows, and lets the last lonely records go."""
+    """Yield requests for far-future records, which close the last windows and flush unmatched join records."""
     for number, topic in enumerate(("clicks", "users", "clicks", "users")):
         body = json.dumps({"user": topic, "at": SENTINEL_MS, "n": 0, "id": 0}).encode()
         yield f"/broker/topics/{topic}/produce?partition=0&idempotency_key=end{number}", body
 
 
-# -- judging --------------------------------------------------------------------------------------------------------
+# -- checking ----------------------------------------------------------------------------------------------------------
 @attrs.frozen
 class Found:
-    """All there is at the end. ``topics``: the decoded values, by topic and partition; ``tables``: by namespace and key."""
+    """The final state: decoded values by topic and partition, and KV tables by namespace and key."""
 
     topics: Mapping[str, list[list[Any]]]
     tables: Mapping[str, Mapping[str, Any]]
     records_in: Mapping[str, int]
-    """By query, as its status says."""
+    """Number of input records that each query reports in its status."""
 
     def rows(self, topic: str) -> list[Any]:
-        """Of all partitions."""
+        """Return the rows of all partitions of a topic."""
         return [row for rows in self.topics[topic] for row in rows]
 
 
 def anomalies_of(found: Found) -> list[str]:
-    """What is not as a batch over the input would have it."""
+    """Return the differences between the output and a batch computation over the input."""
     clicks = [one for one in found.rows("clicks") if one["at"] < SENTINEL_MS]
     users = [one for one in found.rows("users") if one["at"] < SENTINEL_MS]
     return [
@@ -131,7 +130,7 @@ def _differences(what: str, expected: Counter[str], seen: Counter[str]) -> Itera
 
 
 def _expected_counts(clicks: list[Any]) -> Counter[str]:
-    """The rows of the windows, one each."""
+    """Return the expected rows, one per user and window."""
     counts, sums = Counter[tuple[str, int]](), Counter[tuple[str, int]]()
     for click in clicks:
         counts[click["user"], click["at"] // _WINDOW_MS * _WINDOW_MS] += 1
@@ -144,12 +143,12 @@ def _count_of(row: Any) -> str:
 
 
 def _open_table(table: Mapping[str, Any]) -> Counter[str]:
-    """Its rows without those of the windows that the sentinels opened."""
+    """Return the table's rows, excluding the windows that the sentinels opened."""
     return Counter(_count_of(row) for row in table.values() if row["window"]["start_ms"] < SENTINEL_MS)
 
 
 def _expected_pairs(clicks: list[Any], users: list[Any]) -> Counter[str]:
-    """Each click with each user record near it, or alone."""
+    """Return the expected left join: each click with every nearby record of its user, or with ``None``."""
     by_user: dict[str, list[int]] = defaultdict(list)
     for user in users:
         bisect.insort(by_user[user["user"]], user["at"])
@@ -175,7 +174,7 @@ def _passed_anomalies(clicks: list[Any], partitions: list[list[Any]]) -> Iterato
 
 
 def _total_anomalies(clicks: list[Any], found: Found) -> Iterator[str]:
-    """A changelog: each row of a key counts more than the one before, the last one all, and the table has the last."""
+    """Check the changelog: each key's count increases, its last row has the total, and the table matches that row."""
     counts, sums = Counter[str](), Counter[str]()
     for click in clicks:
         counts[click["user"]] += 1
@@ -206,7 +205,7 @@ def _input_anomalies(found: Found) -> Iterator[str]:
 
 # -- reading --------------------------------------------------------------------------------------------------------
 def read_found(get: Callable[[str], Any]) -> Found:
-    """Everything, by a call that gives the JSON of an answer."""
+    """Read the final state. ``get`` returns the JSON response for a request target."""
     topics = {name: [_records(get, name, number) for number in range(count)] for name, count in TOPICS.items()}
     tables = {name: _table(get, name) for name in ("counts", "totals")}
     return Found(topics, tables, {name: get(f"/streams/{name}")["records_in"] for name in QUERIES})
@@ -233,7 +232,7 @@ def _table(get: Callable[[str], Any], namespace: str) -> dict[str, Any]:
 
 
 def all_is_read(status: Any, name: str) -> bool:
-    """Whether a query has come behind the sentinels."""
+    """Return whether a query has processed all of its input, including the sentinels."""
     assert status["state"] == "running", status
     has_windows = name in ("count", "join")
     return bool(status["lag"] == 0 and status["watermark_ms"] == (SENTINEL_MS if has_windows else None))

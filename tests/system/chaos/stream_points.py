@@ -1,10 +1,9 @@
-"""Every step at which a node with continuous queries can be made to kill itself, and the code in the node that does it.
+"""Crash points for continuous queries, and the agent that triggers them inside a node.
 
-Owns: the points, what makes a call one of them, the trap. Must not know: when a point is used, what is right afterwards.
-
-The code runs in the node's process before its own: ``agent`` gives the words. It wraps one method for each point and sleeps. What
-it is to do stands in a file, read at the start and whenever the process gets SIGUSR1: the name of a point, the how-manieth call
-counts, and a signal. The file is taken away in the moment of the signal, so whoever wrote it knows that the point was really met.
+``agent`` returns code that runs in the node's process before it starts. The agent wraps one method per crash point and is
+inactive until it is armed through an orders file, which it reads at start-up and on SIGUSR1. The file holds the name of a
+point, the number of the call to trigger on, and a signal. The agent deletes the file just before it sends the signal, so the
+test can tell that the point was reached.
 """
 
 from __future__ import annotations
@@ -27,7 +26,7 @@ from tests.system.cluster.failpoints import POINTS
 __all__ = ["ALL_POINTS", "ALONE", "LATE_STEP", "OUTPUTS", "Point", "agent", "install", "order"]
 
 OUTPUTS: Final = ("counts", "joined", "passed", "totals")
-"""Topics that continuous queries of the load write into."""
+"""The output topics of the workload's continuous queries."""
 _MEMORY: Final = namespace_prefix(STREAM_STATE)
 _ROOT: Final = Path(__file__).parents[3]
 
@@ -40,7 +39,7 @@ def _any(_args: tuple[Any, ...]) -> bool:
 
 @attrs.frozen
 class Point:
-    """A call of ``owner.method`` for which ``where`` holds, before it, in the middle of it, or after it."""
+    """A crash point before, during or after a call to ``owner.method`` whose arguments satisfy ``where``."""
 
     module: str
     owner: str
@@ -48,11 +47,11 @@ class Point:
     when: str
     where: Where = _any
     most: int = 32
-    """A life of a few seconds comes here so often, about."""
+    """Approximate number of times that a node reaches this point in a few seconds."""
     at_start: bool = False
-    """It is met at the start or not at all."""
+    """Whether the point is reached only during start-up."""
     result: Callable[[Any], bool] = _any
-    """Only when it gave this."""
+    """A condition on the return value of the call."""
 
 
 def _holds_memory(args: tuple[Any, ...]) -> bool:
@@ -115,13 +114,13 @@ ALONE: Final[dict[str, Point]] = {
     "amid: keys are committed": Point(*_LMDB, "_write_meta", "after", most=4),
     LATE_STEP: Point(*_TABLE, "apply", "after", _command("StreamStep"), 1, result=_did_not_count),
 }
-"""All that one node meets, by name."""
+"""The crash points that a standalone node can reach, by name."""
 ALL_POINTS: Final = {**ALONE, **_EVERYWHERE}
-"""Those of a cluster's nodes too."""
+"""All crash points, including those that only cluster members reach."""
 
 
 def order(orders: Path, point: str, nth: int, number: signal.Signals = signal.SIGKILL) -> None:
-    """Have the node whose agent reads this file get a signal the ``nth`` time it comes to ``point``, from when it reads it."""
+    """Write an orders file: after reading it, the node signals itself the ``nth`` time it reaches ``point``."""
     assert point in ALL_POINTS, point
     aside = orders.with_suffix(".new")
     aside.write_text(f"{point}\n{nth}\n{number:d}")
@@ -129,7 +128,7 @@ def order(orders: Path, point: str, nth: int, number: signal.Signals = signal.SI
 
 
 def agent(orders: Path) -> str:
-    """Code that a node runs before its own."""
+    """Return the code that installs the agent in a node's process."""
     way = f"import sys\nsys.path.insert(0, {str(_ROOT)!r})\n"
     return f"{way}from tests.system.chaos.stream_points import install\ninstall({str(orders)!r})\n"
 
@@ -143,7 +142,7 @@ class _Agent:
         self._number = signal.SIGKILL
 
     def read(self, *_: object) -> None:
-        """What is asked for from now on."""
+        """Arm or disarm the agent according to the orders file."""
         try:
             point, nth, number = self._orders.read_text().split("\n")
         except FileNotFoundError:
@@ -154,25 +153,26 @@ class _Agent:
             _have_answers_late()
 
     def met(self, name: str, point: Point, args: tuple[Any, ...]) -> bool:
-        """Whether this call is the deadly one."""
+        """Count a call, and return whether it is the one to trigger on."""
         if name != self._armed or not point.where(args):
             return False
         self._left -= 1
         return not self._left
 
     def die(self) -> None:
-        """Now, or stop for a while; that it was here can be seen."""
+        """Delete the orders file to show that the point was reached, then kill or stop this process."""
         self._armed = ""
         self._orders.unlink(missing_ok=True)
         os.kill(os.getpid(), self._number)
 
 
 def install(orders: str) -> None:
-    """Wrap everything; what to do is read from ``orders``."""
+    """Wrap the method of every crash point, and read the orders file."""
     agent = _Agent(Path(orders))
     for name, point in ALL_POINTS.items():
         _wrap(agent, name, point)
-    vars(importlib.import_module("ayder.kv.flusher"))["_TRUST_S"] = 0.3  # lives are short: keys would be rebuilt every few lives
+    # restarts are frequent and would otherwise keep triggering a rebuild of the KV store
+    vars(importlib.import_module("ayder.kv.flusher"))["_TRUST_S"] = 0.3
     signal.signal(signal.SIGUSR1, agent.read)
     agent.read()
 
@@ -221,7 +221,7 @@ def _write_half(fd: int, buffers: Any, position: int) -> None:
 
 
 def _have_answers_late() -> None:
-    """Syncs take longer than a query waits for its step: it begins anew while the step is still on its way."""
+    """Make some syncs outlast a query's step timeout, so that the query restarts while its step is in flight."""
     files = sys.modules["ayder.storage.files"].RealFiles
     sync, turns = files.fdatasync, _turns()
 

@@ -1,12 +1,13 @@
-"""``python -m tests.system.chaos.stream_war --minutes M``: continuous queries on a node that kills itself at every step there is.
+"""Chaos test for continuous queries on a standalone node that crashes at every crash point.
 
-Owns: the lives of one node, each ended at a point of its own; the table of the points that were really met. Must not know: what
-queries put out (``stream_load.py``), how a node kills itself (``stream_points.py``).
+Run it with ``python -m tests.system.chaos.stream_war --minutes M``.
 
-Each life is armed with one point before it starts, so the points of starting are met too. A life that does not come to its point
-is ended after a while and the point tried again, nearer. With ``power`` the data is on a disk that forgets what was not synced.
-When all points were met, everything is read and compared with a batch over the input. Two lanes share the points in the short
-form: two nodes, a directory each.
+The node is armed with one point before each start, so start-up points are covered too. If it does not reach the point in
+time, it is killed and the point is retried, triggering on the first call. With ``power``, each crash also loses unsynced
+data. At the end the output is compared with a batch computation over the input. The short test divides the points between two
+*lanes*, which are independent nodes with separate directories.
+
+The workload and oracle are in ``stream_load.py``, and the crash points are in ``stream_points.py``.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from tests.system.seed_loop import argument_parser, run_seeds
 __all__ = ["ANY_INSTANT", "Findings", "run_lane", "run_lanes"]
 
 ANY_INSTANT: Final = "at any instant"
-"""No point of the node's: it is killed from outside."""
+"""A pseudo crash point: the node is killed from outside at a random time."""
 LIFE_S: Final = 6.0
 TRIES: Final = 6
 _READ_S: Final = 60.0
@@ -50,25 +51,25 @@ MAIN: Final = "\nimport sys\nfrom ayder.__main__ import main\nsys.exit(main(sys.
 
 @attrs.define
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[str]
     deaths: Counter[str]
-    """By point, how often the node died of it."""
+    """Number of crashes at each point."""
     idle: Counter[str]
-    """Lives that did not come to their point."""
+    """Number of attempts that did not reach their point, by point."""
     batches: int
     rows: int
     unsynced_bytes_lost: int = 0
 
     def check_worth(self, points: Iterable[str]) -> None:
-        """Every point was met, and there was something to lose."""
+        """Assert that every point was reached and that enough data was written."""
         missed = [point for point in points if not self.deaths[point]]
         assert not missed, f"never met: {missed}; {self.table()}"
         assert self.batches >= 20 and self.rows >= 500, self  # a slow machine sends some 45 batches in the short form
 
     def table(self) -> str:
-        """The points, and how often each was deadly."""
+        """Return a table of the number of crashes at each point."""
         return "\n".join(f"{count:5}  {point}" for point, count in sorted(self.deaths.items()))
 
     def __add__(self, other: Findings) -> Findings:
@@ -92,10 +93,10 @@ def run_lane(
     until: float = 0.0,
     tries: int = TRIES,
 ) -> Findings:
-    """One node, and a life for each of the points; then the judgement. ``until``: not beyond this monotonic time.
+    """Crash one node at each point in turn, then check its output.
 
-    ``mistake`` is code that the node runs before its own. Raises ``AssertionError`` when a query fails, ``ServerDied`` when the
-    node ends by itself.
+    No further point is tried after the monotonic time ``until``. ``mistake`` is code that patches the node before it starts.
+    Raise ``AssertionError`` if a query fails, or ``ServerDied`` if the node exits unexpectedly.
     """
     directory.mkdir(parents=True, exist_ok=True)
     with contextlib.ExitStack() as stack:
@@ -109,7 +110,7 @@ def run_lane(
 
 
 def run_lanes(directory: Path, points: Sequence[str], *, seed: int, lanes: int = 2, power: bool = False) -> Findings:
-    """The points dealt out to several nodes at once."""
+    """Divide the points between several nodes that run concurrently, and combine their findings."""
     found: list[Findings | BaseException] = []
 
     def run(number: int) -> None:
@@ -161,7 +162,7 @@ class _Lane:
         return self._judge()
 
     def _met(self, point: str) -> None:
-        """Lives until one has ended there, or they are too many."""
+        """Restart the node until it crashes at ``point`` or the attempts are used up."""
         if point == ANY_INSTANT:
             self._live_until_killed()
             return
@@ -174,13 +175,13 @@ class _Lane:
             nth = 1
 
     def _make_restart_long(self) -> None:
-        """There is a checkpoint to start from, and the store of keys is gone: it is made again from exports and the log."""
+        """Ensure that a checkpoint exists and delete the KV store, so that start-up rebuilds it from exports and the log."""
         if not self._server.checkpoints:
             self._dies_at(_CHECKPOINT, 1, LIFE_S)
         shutil.rmtree(self._server.data / "kv", ignore_errors=True)
 
     def _dies_at(self, point: str, nth: int, seconds: float) -> bool:
-        """One life; whether it ended there."""
+        """Run the node once, and return whether it crashed at ``point``."""
         order(self._orders, point, nth)
         self._live(seconds)
         died = not self._orders.exists()
@@ -189,7 +190,7 @@ class _Lane:
         return died
 
     def _live(self, seconds: float) -> None:
-        """Until it dies of its point, or so long from when it serves."""
+        """Run the node under load until it crashes at its point or has served for ``seconds``."""
         try:
             self._server.start()
             end = time.monotonic() + seconds
@@ -215,7 +216,7 @@ class _Lane:
         self._dead()
 
     def _dead(self) -> None:
-        """What there is to do after a death."""
+        """Make sure that the node is dead and, on a volatile disk, cut the power."""
         self._server.kill()
         if self._disk is not None:
             keep = self._chance.choice((0.0, 0.0, 0.5))
@@ -223,7 +224,7 @@ class _Lane:
 
     # -- the load ---------------------------------------------------------------------------------------------------
     def _load(self, over: Callable[[], bool]) -> None:
-        """Batches, now and then a query stopped and let go on, now and then a snapshot. Raises what a lost connection does."""
+        """Send batches, occasionally pausing and resuming a query or taking a snapshot. Connection errors propagate."""
         resume_all(self._call)
         for turn in _count():
             if over():
@@ -238,7 +239,7 @@ class _Lane:
             time.sleep(0.004)
 
     def _call(self, method: str, target: str, body: bytes = b"") -> Any:
-        """The JSON of an answer 200; what surely did not happen is sent again."""
+        """Return the JSON body of a 200 response, retrying after a 503."""
         while True:
             reply = Blocking(self._server.port).request(method, target, body)
             if reply.status == 200:
@@ -246,20 +247,20 @@ class _Lane:
             assert reply.status == 503, (target, reply)
             time.sleep(0.05)
 
-    # -- the end ----------------------------------------------------------------------------------------------------
+    # -- final check ---------------------------------------------------------------------------------------------------
     def _judge(self) -> Findings:
         self._server.start()
         try:
             found = judge(self._call, self._producer)
         except _LOST as lost:
             with contextlib.suppress(subprocess.TimeoutExpired):
-                self._server.wait(10.0)  # it says why it ends when it has ended
+                self._server.wait(10.0)  # wait for the exit, so that stderr contains the reason
             raise ServerDied(self._server.stderr[-4000:]) from lost
         return attrs.evolve(found, deaths=self._deaths, idle=self._idle, unsynced_bytes_lost=self._lost_bytes)
 
 
 def set_up(call: Callable[..., Any]) -> None:
-    """Topics and queries."""
+    """Create the topics and queries."""
     for topic, partitions in TOPICS.items():
         call("POST", "/broker/topics", json.dumps({"name": topic, "partitions": partitions}).encode())
     for name, body in QUERIES.items():
@@ -267,13 +268,13 @@ def set_up(call: Callable[..., Any]) -> None:
 
 
 def resume_all(call: Callable[..., Any]) -> None:
-    """Whatever was stopped when the node died."""
+    """Resume any query that was paused when the node crashed."""
     for name in QUERIES:
         call("POST", f"/streams/{name}/resume")
 
 
 def judge(call: Callable[..., Any], producer: Producer) -> Findings:
-    """Let everything come to its end, read it, compare. Raises ``AssertionError`` when a query has failed."""
+    """Wait for the queries to catch up, then check their output. Raise ``AssertionError`` if a query has failed."""
     resume_all(call)
     while producer.unanswered:
         producer.send(lambda target, body: call("POST", target, body))
@@ -286,7 +287,7 @@ def judge(call: Callable[..., Any], producer: Producer) -> Findings:
 
 
 def _come_to_the_end(call: Callable[..., Any], name: str) -> str:
-    """Empty when the query has read everything, else its status after a long time. Raises ``AssertionError`` when it failed."""
+    """Wait for a query to catch up. Return "", or its status on a timeout. Raise ``AssertionError`` if it failed."""
     end = time.monotonic() + _READ_S
     while not all_is_read(status := call("GET", f"/streams/{name}"), name):
         if time.monotonic() > end:

@@ -1,4 +1,4 @@
-"""Hand-made histories: what a good one may look like, and one (at least) for every anomaly. The checker is tested with them."""
+"""Hand-written histories for testing the checker: valid ones, and at least one for each anomaly."""
 
 from __future__ import annotations
 
@@ -174,7 +174,7 @@ def rocket_loses_all_with_its_epoch(s: Story) -> None:
 def rocket_answers_that_cross_a_restart(s: Story) -> None:
     late = s.send("x")
     s.in_memory(s.send("z"), 0, "e2")
-    s.in_memory(late, 0, "e1")  # it was on its way when the new epoch began
+    s.in_memory(late, 0, "e1")  # this response was in flight when the new epoch began
     s.read_in("e2", "z", end=1, asked="e2")
 
 

@@ -1,4 +1,4 @@
-"""The checker itself: hand-made good histories pass, every anomaly is noticed. A checker that has never failed is none."""
+"""Tests for the checker itself: valid hand-written histories pass, and every kind of anomaly is detected."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ def test_good_histories_pass(tale: Tale, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("code", "tale"), BAD, ids=lambda value: value if isinstance(value, str) else value.__name__)
-def test_bad_histories_are_noticed(code: str, tale: Tale, tmp_path: Path) -> None:
+def test_bad_histories_are_detected(code: str, tale: Tale, tmp_path: Path) -> None:
     assert code in codes(tale, tmp_path)
 
 
 def codes(tale: Tale, directory: Path) -> list[str]:
-    """What the checker says about a tale, read back from its file."""
+    """Record a history, load it from its file, and return the checker's anomaly codes."""
     story = Story(directory)
     tale(story)
     story.recorder.close()
@@ -33,9 +33,9 @@ def codes(tale: Tale, directory: Path) -> list[str]:
     return [anomaly.code for anomaly in check(events)]
 
 
-# -- a server that lies now and then ---------------------------------------------------------------------------------
+# -- a simulated server with one error ---------------------------------------------------------------------------------
 def simulated(seed: int, lie: str) -> list[Event]:
-    """A thousand sends against a perfect log in memory that tells one lie."""
+    """Return the history of 1,000 writes to an in-memory log that makes the error named by ``lie`` once."""
     chance = random.Random(seed)
     events = Recorder(Path("/dev/null"), clock_ns=iter(range(1 << 30)).__next__)
     log: list[str] = []
@@ -56,7 +56,7 @@ def simulated(seed: int, lie: str) -> list[Event]:
 
 
 @pytest.mark.parametrize("lie", ["drop", "swap", "repeat"])
-def test_one_lie_in_a_thousand_is_noticed(lie: str) -> None:
+def test_one_error_in_a_thousand_writes_is_detected(lie: str) -> None:
     for seed in range(6):
         assert check(simulated(seed, lie))
         assert not check(simulated(seed, "none"))

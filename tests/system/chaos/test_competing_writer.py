@@ -80,7 +80,7 @@ def produce(client: Blocking, topic: str, value: bytes = RECORD) -> int:
 
 
 def write_three_topics(client: Blocking, disk: Path, *, interleaved: bool = False) -> None:
-    """8 MB each."""
+    """Write 8 MB to each of three topics."""
     for number in range(240):
         assert produce(client, "abc"[number % 3 if interleaved else number // 80]) == 200
     until(lambda: (disk / "data/log/reserve").stat().st_size > 2 * MIB, "the reserve grows with the segments")

@@ -1,6 +1,6 @@
-"""A data directory that was damaged while no node ran on it: torn tails are cut, rot is refused, a checkpoint has a predecessor.
+"""Start-up with a damaged data directory: torn tails are truncated, and corruption of synced data is refused.
 
-Every image is a copy of a directory that a killed server left behind.
+A damaged checkpoint falls back to the previous one. Each test starts from a copy of a directory left by a killed server.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ ADVICE = "restore"
 
 @attrs.frozen
 class Left:
-    """What a killed server left: the directory, what it had acknowledged, and how its open segment went on in a later life."""
+    """A killed server's data directory, its acknowledged values, and its open segment after further writes."""
 
     data: Path
     values: list[str]
@@ -38,7 +38,7 @@ class Left:
 
 @pytest.fixture(scope="module")
 def left(tmp_path_factory: pytest.TempPathFactory) -> Left:
-    """Some sealed segments, two checkpoints, an open segment with records below and above the synced watermark."""
+    """Build a data directory with sealed segments, two checkpoints and a synced open segment."""
     directory = tmp_path_factory.mktemp("left")
     values = [f"{n} " + "v" * 900 for n in range(RECORDS)]
     with Server(directory) as server:
@@ -46,13 +46,14 @@ def left(tmp_path_factory: pytest.TempPathFactory) -> Left:
         client = Blocking(server.port)
         for n, value in enumerate(values):
             assert client.post("/broker/topics/t/produce?partition=0", value.encode())["offset"] == n
-        deadline = time.monotonic() + 30  # segments are sealed behind the writes
+        deadline = time.monotonic() + 30  # segments are sealed in the background
         while client.get("/admin/sealed/status")["sealed_segments"] < 2 or len(server.checkpoints) < 2:
             assert time.monotonic() < deadline, "no segment was sealed"
             time.sleep(0.02)
         assert len(server.checkpoints) == 2
         segment = end_of_data(server.segments[-1].read_bytes())
-        while newest_state(MetaFile, server.data / "log").watermark.position < segment:  # written now and then, and when idle
+        # the watermark is written periodically and when the node is idle
+        while newest_state(MetaFile, server.data / "log").watermark.position < segment:
             assert time.monotonic() < deadline, "the synced watermark stands still"
             time.sleep(0.02)
         server.kill()
@@ -69,14 +70,14 @@ def left(tmp_path_factory: pytest.TempPathFactory) -> Left:
 
 @pytest.fixture
 def image(left: Left, tmp_path: Path) -> Iterator[Server]:
-    """A server on a fresh copy, not started."""
+    """Provide a server, not yet started, on a fresh copy of the data directory."""
     with Server(tmp_path / "node", raft__node_id=left.node_id) as server:
         shutil.copytree(left.data, server.data)
         yield server
 
 
 def check_serves(server: Server, left: Left) -> None:
-    """It starts, serves what was acknowledged and takes more."""
+    """Assert that the server starts, serves all acknowledged records and accepts writes."""
     server.start()
     client = Blocking(server.port)
     page = client.get("/broker/topics/t/0/records?limit=1000")
@@ -85,7 +86,7 @@ def check_serves(server: Server, left: Left) -> None:
 
 
 def check_refuses(server: Server, damaged: Path) -> None:
-    """It does not start, names the file, says what to do, and leaves everything as it is."""
+    """Assert that start-up fails, names the damaged file, gives advice and changes nothing."""
     before = {path: path.read_bytes() for path in server.data.rglob("*") if path.is_file() and path.name != "lock"}
     with pytest.raises(ServerDied):
         server.start()
@@ -114,7 +115,7 @@ def garbage(data: bytes, _continued: bytes, tail: int, length: int) -> bytes:
 
 
 def half_written(data: bytes, continued: bytes, tail: int, length: int) -> bytes:
-    """The next frames, of which only the first ``length`` bytes reached the disk."""
+    """Append only the first ``length`` bytes of the next frames."""
     return data[:tail] + continued[tail : tail + length] + data[tail + length :]
 
 
@@ -123,7 +124,7 @@ def half_written_then_cut(_data: bytes, continued: bytes, tail: int, length: int
 
 
 def last_bytes_zero(_data: bytes, continued: bytes, tail: int, length: int) -> bytes:
-    """Everything of the next frames was written but their last ``length`` bytes."""
+    """Append the next frames, with zeros in place of their last ``length`` bytes."""
     end = end_of_data(continued)
     return continued[: max(tail, end - length)] + b"\0" * (len(continued) - max(tail, end - length))
 
@@ -131,10 +132,10 @@ def last_bytes_zero(_data: bytes, continued: bytes, tail: int, length: int) -> b
 @pytest.mark.parametrize(
     "tear", [cut, garbage, half_written, half_written_then_cut, last_bytes_zero], ids=lambda tear: tear.__name__
 )
-def test_a_torn_tail_costs_nothing_acknowledged(
+def test_a_torn_tail_loses_no_acknowledged_record(
     tear: Callable[[bytes, bytes, int, int], bytes], left: Left, image: Server
 ) -> None:
-    """Lengths around what a frame header is, a sector, and anything between."""
+    """The lengths cover one byte, a partial frame header, a sector and a random value."""
     segment = image.segments[-1]
     original = segment.read_bytes()
     tail = _tail(original, left.continued)
@@ -147,14 +148,14 @@ def test_a_torn_tail_costs_nothing_acknowledged(
 
 
 def _tail(original: bytes, continued: bytes) -> int:
-    """Where the later life began to write: the first byte that differs, at most a word after the tail (its magic is not zero)."""
+    """Return the first position that differs, where the later writes begin (a frame's magic number is not zero)."""
     return next(at for at, (old, new) in enumerate(zip(original, continued, strict=False)) if old != new)
 
 
-# -- rot --------------------------------------------------------------------------------------------------------------------
+# -- corruption --------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
 def test_a_flipped_bit_in_synced_data_is_refused(launch: Launch, left: Left, tmp_path: Path) -> None:
-    """What was promised is not cut away in silence, and not skipped either."""
+    """Acknowledged data must not be silently truncated or skipped."""
     with Server(tmp_path / "node", launch, raft__node_id=left.node_id) as server:
         shutil.copytree(left.data, server.data)
         segment = server.segments[-1]
@@ -175,8 +176,8 @@ def test_a_missing_segment_is_refused(image: Server) -> None:
     check_refuses(image, segment)
 
 
-def test_a_shorter_open_segment_is_refused(image: Server) -> None:
-    """Synced bytes are gone: a cut tail it is not."""
+def test_a_truncated_open_segment_is_refused(image: Server) -> None:
+    """Synced bytes are missing, so this is not a torn tail."""
     segment = image.segments[-1]
     data = segment.read_bytes()
     segment.write_bytes(data[: end_of_data(data) // 2])
@@ -185,7 +186,7 @@ def test_a_shorter_open_segment_is_refused(image: Server) -> None:
 
 @pytest.mark.parametrize("damage", ["missing", "both slots", "empty"])
 def test_without_its_meta_file_a_log_is_refused(damage: str, image: Server) -> None:
-    """What this disk promised, and whom it voted for, is unknown."""
+    """Without it, the node does not know how much it synced or how it voted."""
     meta = image.data / "log" / "meta"
     if damage == "missing":
         meta.unlink()
@@ -203,8 +204,8 @@ def test_one_damaged_slot_of_the_meta_file_is_survived(slot: int, left: Left, im
     check_serves(image, left)
 
 
-def test_rot_in_an_old_segment_is_said_and_never_served(left: Left, image: Server) -> None:
-    """Sealed segments are not read at start; the record that rotted is refused, the others are served."""
+def test_corruption_in_a_sealed_segment_is_reported_and_never_served(left: Left, image: Server) -> None:
+    """Sealed segments are not read at start-up. Reading the corrupt record fails, and other records are served."""
     segment = image.segments[0]
     data = segment.read_bytes()
     at = data.index(left.values[20].encode()) + 300
@@ -217,8 +218,8 @@ def test_rot_in_an_old_segment_is_said_and_never_served(left: Left, image: Serve
     assert [one["value"] for one in rest["messages"]] == left.values[100:]
 
 
-def test_rot_that_nobody_reads_is_found_and_said_by_a_node_alone(left: Left, tmp_path: Path) -> None:
-    """It goes on: the other records are whole, and nobody else could mend this one."""
+def test_a_standalone_node_finds_and_reports_corruption_by_scrubbing(left: Left, tmp_path: Path) -> None:
+    """The node keeps running, because the other records are intact and no peer could repair the damage."""
     with Server(tmp_path / "node", raft__node_id=left.node_id, storage__scrub_interval_hours=0.0003) as server:
         shutil.copytree(left.data, server.data)
         segment, checkpoint = server.segments[0], server.checkpoints[0]
@@ -240,7 +241,7 @@ def test_rot_that_nobody_reads_is_found_and_said_by_a_node_alone(left: Left, tmp
 
 # -- checkpoints --------------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("damage", ["flipped", "empty", "missing"])
-def test_a_damaged_checkpoint_has_a_predecessor(damage: str, left: Left, image: Server) -> None:
+def test_a_damaged_checkpoint_falls_back_to_the_previous_one(damage: str, left: Left, image: Server) -> None:
     newest = image.checkpoints[-1]
     if damage == "flipped":
         flip(newest, newest.stat().st_size // 2)

@@ -1,4 +1,4 @@
-"""The disk damages keys under running processes: nobody is served wrong bytes, and all keys are whole again without a restart."""
+"""KV store corruption in running nodes: wrong values are never served, and the store recovers without a restart."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ PAGE = 4096
 
 
 def spoil(data: Path, text: bytes, page: bytes) -> int:
-    """Overwrite the pages of LMDB's file with this text; returns how many there were."""
+    """Overwrite each LMDB page that contains ``text`` with ``page``, and return the number of pages."""
     file = data / "kv" / "data.mdb"
     found = file.read_bytes()
     places = [at for at in range(2 * PAGE, len(found), PAGE) if text in found[at : at + PAGE]]
@@ -32,7 +32,7 @@ def spoil(data: Path, text: bytes, page: bytes) -> int:
 
 
 def wait_written(*clients: Blocking) -> None:
-    """Until LMDB has all keys. What it was given last is also in memory."""
+    """Wait until all keys are flushed to LMDB. The most recent flush also stays in memory."""
     deadline = time.monotonic() + PATIENCE_S
     for client in clients:
         while client.metric("ayder_kv_overlay_bytes"):
@@ -48,7 +48,7 @@ def wait_without_warnings(client: Blocking) -> None:
 
 
 @pytest.mark.parametrize("page", [bytes(PAGE), b"\xa5" * PAGE], ids=["zeros", "noise"])
-def test_a_node_alone_restores_its_keys_from_the_log(tmp_path: Path, page: bytes) -> None:
+def test_a_standalone_node_rebuilds_its_kv_store_from_the_log(tmp_path: Path, page: bytes) -> None:
     with Server(tmp_path, kv__flush_interval_ms=20) as server:
         server.start()
         client = Blocking(server.port)
@@ -73,8 +73,8 @@ def test_a_node_alone_restores_its_keys_from_the_log(tmp_path: Path, page: bytes
         assert server.running and server.lives == 1 and server.stderr.count("store is damaged") == 1
 
 
-def test_a_cluster_serves_keys_that_one_disk_has_damaged(tmp_path: Path) -> None:
-    """On the leader and on a follower at once: whoever has them whole answers, and nobody is started again."""
+def test_a_cluster_keeps_serving_keys_after_kv_store_corruption(tmp_path: Path) -> None:
+    """The leader and a follower are damaged together. A node with intact data responds, and no node restarts."""
     with Cluster(tmp_path, **SETTINGS) as cluster:
         cluster.start()
         keys = Keys(cluster)

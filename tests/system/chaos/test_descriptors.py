@@ -1,4 +1,4 @@
-"""More clients than the process may open files: the log needs descriptors too, and has them."""
+"""With more clients than the open file limit allows, the log can still open the files that it needs."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 RECORDS = 200
 VALUE = b"x" * 2000
-"""So many of them fill several segments, each a new file."""
+"""``RECORDS`` values of this size fill several segments, each of which needs a new file."""
 
 
 def limited(launch: Launch, soft: int, hard: int) -> list[str]:
@@ -25,21 +25,21 @@ def limited(launch: Launch, soft: int, hard: int) -> list[str]:
 
 
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
-def test_silent_clients_do_not_take_the_last_descriptor(launch: Launch, tmp_path: Path) -> None:
+def test_idle_clients_cannot_exhaust_file_descriptors(launch: Launch, tmp_path: Path) -> None:
     with Server(tmp_path, launch) as server, contextlib.ExitStack() as silent:
         server.start(command=limited(launch, 160, 160))
         producer = silent.enter_context(contextlib.closing(http.client.HTTPConnection("127.0.0.1", server.port, timeout=30)))
         for number in range(RECORDS):
             producer.request("POST", "/broker/topics/t/produce?partition=0", VALUE, {"Authorization": "Bearer dev"})
             assert producer.getresponse().read().startswith(b'{"ok":true,"offset":%d,' % number)
-            if not number:  # then come those who have no token and ask for nothing
+            if not number:  # after the first write, open many unauthenticated idle connections
                 for _ in range(200):
                     silent.enter_context(socket.create_connection(("127.0.0.1", server.port)))
         assert len(os.listdir(server.data / "log")) > 4
 
 
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn_alone], ids=lambda launch: launch.name)
-def test_the_process_raises_its_limit_as_far_as_it_may(launch: Launch, tmp_path: Path) -> None:
+def test_the_process_raises_its_open_file_limit_to_the_hard_limit(launch: Launch, tmp_path: Path) -> None:
     with Server(tmp_path, launch) as server, contextlib.ExitStack() as clients:
         server.start(command=limited(launch, 160, 1000))
         for _ in range(200):

@@ -1,4 +1,4 @@
-"""The disks that forget: what POSIX promises stays, nothing else does. A power cut that loses nothing would prove nothing."""
+"""Tests for the fault-injecting disks: a power cut keeps what POSIX guarantees and really loses the rest."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def names(disk: VolatileDisk) -> set[str]:
     return set(disk.directory(ROOT).entries)
 
 
-def test_a_cut_leaves_what_was_synced_and_only_that() -> None:
+def test_a_power_cut_keeps_only_synced_data() -> None:
     disk, chance = VolatileDisk(), random.Random(1)
     file = disk.create(ROOT, "f").inode
     disk.write(file, 0, b"synced")
@@ -35,7 +35,7 @@ def test_a_cut_leaves_what_was_synced_and_only_that() -> None:
     assert names(disk) == {"f"} and disk.file(file).data == b"synced"
 
 
-def test_a_name_is_durable_by_its_directory_only() -> None:
+def test_a_name_is_durable_only_after_a_directory_sync() -> None:
     disk, chance = VolatileDisk(), random.Random(1)
     file = disk.create(ROOT, "new").inode
     disk.write(file, 0, b"x")
@@ -44,7 +44,7 @@ def test_a_name_is_durable_by_its_directory_only() -> None:
     assert names(disk) == set() and file not in disk.inodes
 
 
-def test_a_rename_is_undone_whole() -> None:
+def test_an_unsynced_rename_is_undone_atomically() -> None:
     disk, chance = VolatileDisk(), random.Random(1)
     for name in ("old", "new"):
         disk.sync(disk.create(ROOT, name).inode)
@@ -71,7 +71,7 @@ def test_a_removed_file_comes_back_unless_the_directory_was_synced() -> None:
     assert disk.file(disk.lookup(ROOT, "f").inode).data == b"x"
 
 
-def test_by_chance_any_subset_survives_and_writes_are_torn_at_sectors() -> None:
+def test_a_random_subset_survives_and_writes_are_torn_at_sectors() -> None:
     seen = set()
     for seed in range(200):
         disk = VolatileDisk()
@@ -90,7 +90,7 @@ def test_by_chance_any_subset_survives_and_writes_are_torn_at_sectors() -> None:
     assert any(a != b for a, b, _, _ in seen), "a write is torn"
 
 
-def test_what_a_failed_sync_was_to_write_is_lost_whatever_the_next_one_says() -> None:
+def test_data_covered_by_a_failed_sync_is_lost_even_if_the_next_sync_succeeds() -> None:
     disk, chance = VolatileDisk(), random.Random(1)
     file = disk.create(ROOT, "f").inode
     disk.sync_directory(ROOT)
@@ -117,7 +117,7 @@ def sync_directory(path: Path) -> None:
     os.close(fd)
 
 
-def test_files_work_as_files_do(disk: Disk) -> None:
+def test_ordinary_file_operations_work(disk: Disk) -> None:
     folder = disk.path / "a" / "b"
     folder.mkdir(parents=True)
     data = random.Random(1).randbytes(3_000_001)
@@ -138,7 +138,7 @@ def test_files_work_as_files_do(disk: Disk) -> None:
         (folder / "nothing").read_bytes()
 
 
-def test_a_power_cut_takes_what_was_not_synced(disk: Disk) -> None:
+def test_a_power_cut_discards_unsynced_writes(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(fd, b"synced", 0)
     os.fdatasync(fd)
@@ -150,7 +150,7 @@ def test_a_power_cut_takes_what_was_not_synced(disk: Disk) -> None:
     assert (disk.path / "f").read_bytes() == b"synced"
 
 
-def test_descriptors_that_sync_each_write_do(disk: Disk) -> None:
+def test_o_dsync_writes_survive_a_power_cut(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT | os.O_DSYNC)
     sync_directory(disk.path)
     os.pwrite(fd, b"synced", 0)
@@ -159,7 +159,7 @@ def test_descriptors_that_sync_each_write_do(disk: Disk) -> None:
     assert (disk.path / "f").read_bytes() == b"synced"
 
 
-def test_mapped_files_show_what_was_written_and_what_a_cut_left(disk: Disk) -> None:
+def test_mapped_files_reflect_writes_and_power_cuts(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(fd, b"a" * 8192, 0)
     os.fsync(fd)
@@ -175,7 +175,7 @@ def test_mapped_files_show_what_was_written_and_what_a_cut_left(disk: Disk) -> N
     os.close(fd)
 
 
-def test_a_failed_sync_is_told_once_and_loses(disk: Disk) -> None:
+def test_a_failed_sync_is_reported_once_and_loses_data(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT)
     sync_directory(disk.path)
     os.pwrite(fd, b"x", 0)
@@ -189,7 +189,7 @@ def test_a_failed_sync_is_told_once_and_loses(disk: Disk) -> None:
     assert disk.facts()["failed_syncs"] == 1
 
 
-def test_a_slow_sync_holds_up_nobody_else(disk: Disk) -> None:
+def test_a_slow_sync_does_not_block_other_files(disk: Disk) -> None:
     fd = os.open(disk.path / "f", os.O_RDWR | os.O_CREAT)
     os.pwrite(fd, b"x", 0)
     disk.delay_syncs(3.0, 3.0)
@@ -219,7 +219,7 @@ def test_a_full_disk_writes_what_fits_and_then_nothing(disk: Disk) -> None:
     assert disk.facts()["used_bytes"] == 100_000
 
 
-def test_it_goes_with_whoever_made_it(tmp_path: Path) -> None:
+def test_closing_a_disk_unmounts_it(tmp_path: Path) -> None:
     if missing():
         pytest.skip(missing())
     made = Disk(tmp_path / "disk")

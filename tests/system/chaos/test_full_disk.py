@@ -1,7 +1,7 @@
-"""A disk without room, in real processes: a full tmpfs and a limit on the size of files.
+"""Real processes on a full disk, using small file systems and a file size limit.
 
-S-9: writes are refused as surely not applied, reads and ``/health`` go on, ``/ready`` says why, nothing acknowledged
-is lost, and with room again the node goes on, by itself or after a restart.
+S-9: writes are rejected as not applied, reads and ``/health`` keep working, ``/ready`` gives the reason, and no acknowledged
+record is lost. Once space is available the node accepts writes again, with or without a restart.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ PATIENCE_S = 30.0
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of 2 MiB of its own."""
+    """Mount a 2 MiB tmpfs."""
     disk = tmp_path / "disk"
     disk.mkdir()
     if os.geteuid() != 0:
@@ -52,7 +52,7 @@ def value(n: int, size: int = 2000) -> bytes:
 
 
 def fill(client: Blocking, acknowledged: list[bytes], *, size: int = 2000, most: int = 3000) -> None:
-    """Produce until a write is refused for want of room."""
+    """Produce until a write is rejected because the disk is full."""
     for n in range(len(acknowledged), most):
         reply = client.request("POST", "/broker/topics/t/produce?partition=0", value(n, size))
         if reply.status != 200:
@@ -65,7 +65,7 @@ def fill(client: Blocking, acknowledged: list[bytes], *, size: int = 2000, most:
 
 
 def check_refusing(client: Blocking, acknowledged: list[bytes]) -> None:
-    """Full: alive, readable, ready with a warning, and refusals are true."""
+    """Assert that a full node is healthy, readable and ready with a warning, and that rejected writes have no effect."""
     assert client.get("/health") == {"ok": 1}
     ready = client.request("GET", "/ready")
     assert ready.status == 200 and any("full" in warning for warning in ready.json["warnings"]), ready
@@ -78,7 +78,7 @@ def check_refusing(client: Blocking, acknowledged: list[bytes]) -> None:
 
 
 def check_kept(client: Blocking, acknowledged: list[bytes], start: int = 0) -> None:
-    """Every acknowledged record is where it was said to be, and nothing else is there."""
+    """Assert that the partition holds exactly the acknowledged records, in order."""
     found: list[str] = []
     offset = start
     while True:
@@ -91,7 +91,7 @@ def check_kept(client: Blocking, acknowledged: list[bytes], start: int = 0) -> N
 
 
 def wait_writable(client: Blocking, acknowledged: list[bytes]) -> None:
-    """Until a write is taken again."""
+    """Retry a write until it is accepted."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         n = len(acknowledged)
@@ -105,7 +105,7 @@ def wait_writable(client: Blocking, acknowledged: list[bytes]) -> None:
         time.sleep(0.1)
 
 
-def test_a_full_disk_refuses_and_goes_on_when_there_is_room(small_disk: Path, tmp_path: Path) -> None:
+def test_a_full_disk_rejects_writes_until_space_is_available(small_disk: Path, tmp_path: Path) -> None:
     acknowledged: list[bytes] = []
     with Server(tmp_path / "node") as server:
         server.data = small_disk / "data"
@@ -125,7 +125,7 @@ def test_a_full_disk_refuses_and_goes_on_when_there_is_room(small_disk: Path, tm
 
 
 def test_a_full_disk_survives_sigkill_and_restart(small_disk: Path, tmp_path: Path) -> None:
-    """Full to the last byte, the ballast still holds a new term: the node starts, serves what it has, and refuses writes."""
+    """With no free space, the reserve still allows a new term: the node starts, serves reads and rejects writes."""
     acknowledged: list[bytes] = []
     with Server(tmp_path / "node", http__port=free_ports(1)[0]) as server:
         server.data = small_disk / "data"
@@ -133,12 +133,12 @@ def test_a_full_disk_survives_sigkill_and_restart(small_disk: Path, tmp_path: Pa
         client = Blocking(server.port)
         fill(client, acknowledged)
         server.kill()
-        (server.data / "kv" / "starts").unlink(missing_ok=True)  # as a node has it that lived for more than some seconds
+        (server.data / "kv" / "starts").unlink(missing_ok=True)  # as on a node that has run for more than a few seconds
         free = os.statvfs(small_disk)
         (small_disk / "somebody else's").write_bytes(bytes(free.f_bavail * free.f_bsize))
         server.start()
         check_kept(client, acknowledged)
-        fill(client, acknowledged)  # the rest of the ballast
+        fill(client, acknowledged)  # use up the rest of the reserve
         assert client.get("/health") == {"ok": 1}
         ready = client.request("GET", "/ready")
         assert ready.status == 200 and any("full" in warning for warning in ready.json["warnings"]), ready
@@ -150,7 +150,7 @@ def test_a_full_disk_survives_sigkill_and_restart(small_disk: Path, tmp_path: Pa
 
 @pytest.fixture(params=["tmpfs", "ext4"])
 def disk_of_30_mib(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own; ext4 allocates late, keeps blocks for itself, and keeps what a refused allocation had found."""
+    """Mount a 30 MiB file system. ext4 delays allocation, reserves blocks and keeps those of a failed allocation."""
     disk, image = tmp_path / "disk", tmp_path / "image"
     disk.mkdir()
     if os.geteuid() != 0:
@@ -183,8 +183,8 @@ DEFAULTS = {"storage__segment_bytes": 64 << 20, "storage__segment_blocks": 32_76
 
 
 @pytest.mark.parametrize("kept", [in_soak(20), 500])
-def test_deleting_is_all_that_a_full_disk_needs(disk_of_30_mib: Path, tmp_path: Path, kept: int) -> None:
-    """S-9: the reserve pays for footers and checkpoints, nothing else is called, and writes go on by themselves."""
+def test_deleting_records_is_enough_to_recover_from_a_full_disk(disk_of_30_mib: Path, tmp_path: Path, kept: int) -> None:
+    """S-9: the reserve provides space for footers and checkpoints, and writes resume without any other request."""
     acknowledged: list[bytes] = []
     with Server(tmp_path / "node", **DEFAULTS) as server:
         server.data = disk_of_30_mib / "data"
@@ -208,7 +208,7 @@ def test_deleting_is_all_that_a_full_disk_needs(disk_of_30_mib: Path, tmp_path: 
 
 @pytest.fixture
 def disks_of_three(tmp_path: Path) -> Iterator[dict[str, Path]]:
-    """A file system of 24 MiB for each of three nodes."""
+    """Mount a 24 MiB file system for each of three nodes."""
     if os.geteuid() != 0:
         pytest.skip("mounting a tmpfs needs root")
     disks = {name: tmp_path / "cluster" / name / "disk" for name in ("n1", "n2", "n3")}
@@ -226,8 +226,8 @@ def disks_of_three(tmp_path: Path) -> Iterator[dict[str, Path]]:
             subprocess.run(["umount", "--lazy", str(disk)], check=True)
 
 
-def test_deleting_is_all_that_a_cluster_needs_whose_disks_are_all_full(disks_of_three: dict[str, Path], tmp_path: Path) -> None:
-    """A record that found no room on any disk cannot be withdrawn, and the deletion is committed behind it."""
+def test_deleting_records_is_enough_to_recover_a_cluster_of_full_disks(disks_of_three: dict[str, Path], tmp_path: Path) -> None:
+    """A record that fitted on no disk cannot be withdrawn, so the deletion has to be committed after it."""
     with Cluster(tmp_path / "cluster", **DEFAULTS) as cluster:
         for name, disk in disks_of_three.items():
             cluster.nodes[name].data = disk / "data"
@@ -256,8 +256,8 @@ def test_deleting_is_all_that_a_cluster_needs_whose_disks_are_all_full(disks_of_
             time.sleep(0.1)
 
 
-def test_a_limit_on_file_size_is_a_full_disk(tmp_path: Path) -> None:
-    """The write that meets the limit is short, then EFBIG."""
+def test_a_file_size_limit_is_treated_as_a_full_disk(tmp_path: Path) -> None:
+    """The write that reaches the limit is short, and the next one fails with EFBIG."""
     acknowledged: list[bytes] = []
     with Server(tmp_path / "node") as server:
         server.start(limit_file_bytes=40_000)

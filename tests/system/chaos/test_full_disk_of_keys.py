@@ -1,6 +1,6 @@
-"""Keys on a disk without room, in real processes and on real file systems: puts are refused, reads and deletions go on.
+"""The KV store on a full disk, with real processes and file systems: puts are rejected, but reads and deletes work.
 
-Nothing acknowledged is lost, the node starts on the full disk, and takes puts again once there is room.
+No acknowledged write is lost. The node can start on the full disk, and accepts puts again once space is available.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ KINDS = {
 
 @pytest.fixture(params=["tmpfs", in_soak("ext4")])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Path]:
-    """A file system of 16 MiB, of which somebody else has a quarter."""
+    """Mount a 16 MiB file system, a quarter of which is taken by an unrelated file."""
     place, image = tmp_path / "disk", tmp_path / "image"
     place.mkdir()
     if os.geteuid() != 0:
@@ -57,7 +57,7 @@ def value(number: int) -> bytes:
 
 
 def put_until_refused(client: Blocking, kept: dict[int, bytes]) -> None:
-    """Add what was acknowledged; the refusal says that nothing was written."""
+    """Put keys and add them to ``kept`` until a put is rejected as not applied."""
     for number in range(10_000):
         if number not in kept:
             reply = client.request("PUT", f"/kv/ns/{number}", value(number))
@@ -90,7 +90,7 @@ def wait_writable(client: Blocking, kept: dict[int, bytes]) -> None:
     kept[0] = b"again"
 
 
-def test_a_full_disk_of_keys(disk: Path, tmp_path: Path) -> None:
+def test_the_kv_store_survives_a_full_disk(disk: Path, tmp_path: Path) -> None:
     kept: dict[int, bytes] = {}
     with Server(tmp_path / "node") as server:
         server.data = disk / "data"
@@ -98,7 +98,7 @@ def test_a_full_disk_of_keys(disk: Path, tmp_path: Path) -> None:
         client = Blocking(server.port)
         put_until_refused(client, kept)
         assert len(kept) > 300
-        time.sleep(2.5)  # the changes of the last second are to be written now
+        time.sleep(2.5)  # give the latest changes time to be flushed
         put_until_refused(client, kept)
         ready = client.request("GET", "/ready")
         assert ready.status == 200 and ready.json["warnings"], ready
@@ -121,8 +121,8 @@ def test_a_full_disk_of_keys(disk: Path, tmp_path: Path) -> None:
         assert not list((disk / "data").glob("kv.aside*"))
 
 
-def test_where_only_the_keys_have_no_room_deleted_ones_make_it(tmp_path: Path) -> None:
-    """A limit on the size of files meets LMDB's and no segment. Nobody does anything but deleting keys."""
+def test_deleting_keys_frees_space_when_only_the_kv_store_is_full(tmp_path: Path) -> None:
+    """The file size limit affects the LMDB file but no segment. Deleting keys is the only intervention."""
     kept: dict[int, bytes] = {}
     with Server(tmp_path / "node", kv__history_revisions=20) as server:
         server.start(limit_file_bytes=2 << 20)
@@ -137,7 +137,7 @@ def test_where_only_the_keys_have_no_room_deleted_ones_make_it(tmp_path: Path) -
         before = len(kept)
         wait_writable(client, kept)
         deadline = time.monotonic() + PATIENCE_S
-        while client.metric("ayder_kv_overlay_bytes"):  # the deletions are written
+        while client.metric("ayder_kv_overlay_bytes"):  # wait until the deletions are flushed
             assert time.monotonic() < deadline
             time.sleep(0.1)
         put_until_refused(client, kept)

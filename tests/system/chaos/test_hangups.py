@@ -1,4 +1,4 @@
-"""Clients that hang up in the middle: what was held for them is given back."""
+"""When clients disconnect in the middle of a request, the server releases the resources that it held for them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 CLIENTS = 40
 BODY_PART_BYTES = 1 << 20
 ALLOWED_GROWTH_BYTES = 60 << 20
-"""What malloc may keep. Bodies alone that were not given back would be 40 MiB a round."""
+"""Allowance for memory that malloc retains. Leaked request bodies alone would add 40 MiB per round."""
 AUTHORIZED = b"Host: localhost\r\nAuthorization: Bearer dev\r\n"
 
 
@@ -38,13 +38,13 @@ def upload(connection: socket.socket) -> None:
 
 
 def download(connection: socket.socket) -> None:
-    """Asks for pages and takes none."""
+    """Request several pages and read none of the responses."""
     request = b"GET /broker/topics/t/0/records?limit=1000 HTTP/1.1\r\n" + AUTHORIZED + b"\r\n"
     connection.sendall(request * 8)
 
 
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
-def test_a_client_that_hangs_up_frees_what_it_held(launch: Launch, tmp_path: Path) -> None:
+def test_a_disconnect_frees_the_resources_of_the_client(launch: Launch, tmp_path: Path) -> None:
     with Server(tmp_path, launch) as server:
         server.start()
         client = Blocking(server.port)
@@ -56,7 +56,8 @@ def test_a_client_that_hangs_up_frees_what_it_held(launch: Launch, tmp_path: Pat
                 _hold_and_hang_up(server, client, hold)
             grown.append(_resident(client) - resident)
         assert grown[2] < ALLOWED_GROWTH_BYTES, grown
-        assert client.get("/broker/topics/t/0/records?limit=1")["high_watermark"] == 1000  # no half of a body is a record
+        # no partial body was stored as a record
+        assert client.get("/broker/topics/t/0/records?limit=1")["high_watermark"] == 1000
 
 
 def _hold_and_hang_up(server: Server, client: Blocking, hold: Callable[[socket.socket], None]) -> None:
@@ -72,7 +73,7 @@ def _hold_and_hang_up(server: Server, client: Blocking, hold: Callable[[socket.s
 
 
 def _resident(client: Blocking) -> float:
-    """Of the process that serves (hypercorn's is a child)."""
+    """Return the resident memory, in bytes, of the serving process (under Hypercorn, a child process)."""
     return client.metric("process_resident_memory_bytes")
 
 

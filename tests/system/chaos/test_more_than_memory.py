@@ -1,7 +1,7 @@
-"""More data than the process may allocate: produced, read after a restart, backed up and restored; log and keys both.
+"""A log and a KV store that exceed the memory limit can be written, read after a restart, backed up and restored.
 
-The limit is ``RLIMIT_DATA``: heap and all private writable memory. The map of LMDB and the pages of files are not in it, which is
-what "not in memory" means; ``RLIMIT_AS`` would count the whole map.
+The limit is ``RLIMIT_DATA``, which covers the heap and all private writable memory. It excludes the LMDB map and other
+file-backed pages, whereas ``RLIMIT_AS`` would count the whole map.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark
 
 LIMIT_BYTES = 160 << 20
 STACK_BYTES = 1 << 20
-LOG_BYTES = 9 * LIMIT_BYTES // 8  # and as much of keys; the interpreter alone takes half of the limit
+LOG_BYTES = 9 * LIMIT_BYTES // 8  # the KV store gets the same amount; the interpreter alone uses half of the limit
 VALUE_BYTES = 256 << 10
 BATCH = 12
 LIMITED = ["prlimit", f"--data={LIMIT_BYTES}", f"--stack={STACK_BYTES}", sys.executable, "-m", "ayder"]
@@ -32,7 +32,7 @@ def value_of(number: int) -> bytes:
 
 
 def produce(client: Blocking, count: int) -> None:
-    """That many records, a batch of them a request."""
+    """Produce ``count`` records in batches."""
     client.post("/broker/topics", {"name": "t", "partitions": 1})
     for first in range(0, count, BATCH):
         values = b"\n".join(value_of(number) for number in range(first, min(count, first + BATCH)))
@@ -43,13 +43,13 @@ def produce(client: Blocking, count: int) -> None:
 def put(client: Blocking, count: int) -> None:
     for number in range(count):
         reply = client.request("PUT", f"/kv/ns/{number}", value_of(number))
-        while reply.status == 503:  # the store asks for time to write
+        while reply.status == 503:  # backpressure while the KV store flushes
             reply = client.request("PUT", f"/kv/ns/{number}", value_of(number))
         assert reply.status == 200, reply
 
 
 def check(client: Blocking, count: int) -> None:
-    """Every record, every key."""
+    """Verify the first ``count`` records and keys."""
     offset = 0
     while offset < count:
         page = client.get(f"/broker/topics/t/0/records?offset={offset}&limit=100&max_bytes=1000000")
@@ -92,7 +92,7 @@ COUNT = LOG_BYTES // VALUE_BYTES
 
 @pytest.fixture(scope="module")
 def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
-    """A node whose log and keys were written within the limit, and which was stopped."""
+    """Provide a stopped node whose log and KV store were written under the memory limit."""
     with limited(tmp_path_factory.mktemp("large")) as server:
         client = client_of(server.start(command=LIMITED))
         produce(client, COUNT)
@@ -101,7 +101,7 @@ def filled(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
         yield server
 
 
-def test_all_of_it_is_read_after_a_restart_and_a_backup_is_given(filled: Server) -> None:
+def test_all_data_is_readable_after_a_restart_and_can_be_backed_up(filled: Server) -> None:
     url = filled.start(command=LIMITED)
     check(client_of(url), COUNT)
     download(url, filled.data.parent / "b.tar")
@@ -123,8 +123,8 @@ def client_of(url: str) -> Blocking:
     return Blocking(int(url.rpartition(":")[2]))
 
 
-def test_the_limit_is_one() -> None:
-    """A process that keeps as much as the log holds does not live: the other test would fail if the node did."""
+def test_the_memory_limit_is_enforced() -> None:
+    """A process that holds the whole log in memory fails, so the other tests would fail if the node did so."""
     words = [*LIMITED[:-2], "-c", f"kept = bytearray({LOG_BYTES})"]
     done = subprocess.run(words, capture_output=True, text=True, timeout=60)
     assert done.returncode != 0 and "MemoryError" in done.stderr

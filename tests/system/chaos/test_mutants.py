@@ -1,4 +1,4 @@
-"""Does the SIGKILL loop notice a broken node? Servers with one mistake each, made on purpose, must be found out."""
+"""Mutation tests for the SIGKILL test: it must detect each deliberate bug in a server."""
 
 from __future__ import annotations
 
@@ -20,9 +20,9 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
     [(FORGETS_KEYS, {"L4", "L14"}), (FORGETS_COMMITS, {"L11"}), (ANSWERS_TOO_EARLY, {"L1", "L2", "L6", "L7"})],
     ids=["forgets-keys", "forgets-commits", "answers-too-early"],
 )
-def test_a_broken_node_is_found_out(code: str, expected: set[str], tmp_path: Path) -> None:
+def test_a_mutated_node_is_detected(code: str, expected: set[str], tmp_path: Path) -> None:
     found: set[str] = set()
-    for seed in range(12):  # chance decides what a kill hits; the first anomaly of the kind is enough
+    for seed in range(12):  # what a kill interrupts is random, so one expected anomaly in any run is enough
         try:
             findings = run_sigkill_loop(tmp_path / str(seed), mutant(code), seed=seed, rounds=4)
         except (AssertionError, ServerDied, BaseExceptionGroup) as noticed:
@@ -35,8 +35,8 @@ def test_a_broken_node_is_found_out(code: str, expected: set[str], tmp_path: Pat
 
 
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_an_acknowledgement_before_the_sync_is_found_out_by_a_power_cut(tmp_path: Path) -> None:
-    """It either says itself that its disk lost what it had synced, or an acknowledged record is missing."""
+def test_a_power_cut_detects_an_acknowledgement_before_the_sync(tmp_path: Path) -> None:
+    """Either the node reports that its disk lost synced data, or an acknowledged record is missing."""
 
     def notices(place: Path, seed: int) -> bool:
         try:

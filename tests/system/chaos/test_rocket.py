@@ -1,4 +1,4 @@
-"""Rocket topics in a real process that is killed: a new epoch each life, nothing claimed, nothing of the sealed log touched."""
+"""Rocket topics under SIGKILL: each restart begins a new epoch, no durability is claimed, and sealed data is intact."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ LIVES = 3
 CLIENTS = 6
 
 
-def test_l13_clients_of_a_process_that_dies_meet_honest_epochs(tmp_path: Path) -> None:
+def test_l13_epoch_guarantees_hold_across_sigkill(tmp_path: Path) -> None:
     with Server(tmp_path) as server, contextlib.closing(Recorder(tmp_path / "history.jsonl")) as recorder:
         trio.run(_load_and_kill, server, recorder)
     assert check(recorder.events) == []
@@ -42,7 +42,7 @@ async def _load_and_kill(server: Server, recorder: Recorder) -> None:
             for number in range(CLIENTS):
                 nursery.start_soon(_client, recorder, server.port, f"c{life}-{number}")
             await trio.sleep(0.3)
-            with trio.fail_after(60):  # on a slow machine it takes longer until something has happened
+            with trio.fail_after(60):  # a slow machine needs longer to complete enough operations
                 while _received(recorder) <= 170 * (life + 1):
                     await trio.sleep(0.05)
             recorder.process("killed")
@@ -50,12 +50,12 @@ async def _load_and_kill(server: Server, recorder: Recorder) -> None:
 
 
 def _received(recorder: Recorder) -> int:
-    """Receipts and pages."""
+    """Return the number of successful writes and reads."""
     return sum(isinstance(getattr(event, "result", None), Receipt | Page) for event in recorder.events)
 
 
 async def _client(recorder: Recorder, port: int, name: str) -> None:
-    """Produce and read in turn until the server is gone; from the second page on in the epoch of the first."""
+    """Alternate between producing and reading until the server dies. Later reads request the epoch of the first."""
     connection, epoch, turn = Connection(), None, 0
     while True:
         turn += 1
@@ -88,7 +88,7 @@ def _page(said: dict[str, Any], start: int) -> Page:
 async def _ask(
     recorder: Recorder, connection: Connection, port: int, op: int, method: str, target: str, body: bytes = b""
 ) -> dict[str, Any] | None:
-    """The JSON of a 200 answer; ``None`` when the server is gone, which is recorded."""
+    """Return the JSON body of a 200 response. If the server is gone, record the failure and return ``None``."""
     try:
         reply = await connection.request(port, method, target, body)
     except NotSent:
@@ -103,7 +103,7 @@ async def _ask(
 
 
 def log_bytes(server: Server) -> dict[str, str]:
-    """A digest of each segment's written part: what is allocated ahead is zeros."""
+    """Return a digest of each segment, excluding its preallocated zeros."""
     return {path.name: hashlib.sha256(path.read_bytes().rstrip(b"\0")).hexdigest() for path in server.segments}
 
 
@@ -140,7 +140,7 @@ def test_rk5_a_node_with_rocket_as_default_leaves_the_sealed_directory_alone(tmp
 
 
 def test_rk4_a_full_rocket_topic_does_not_make_the_process_grow(tmp_path: Path) -> None:
-    """Everything at once: small values, keyed values, idempotency keys, until all are refused; then memory as the limit says."""
+    """Send small values, keyed values and idempotency keys until writes are rejected, then check the memory use."""
     limit = 24 << 20
     with Server(tmp_path, topics__rocket_memory_bytes=limit) as server:
         server.start()

@@ -1,4 +1,4 @@
-"""Runs that prove nothing are made again, but not for ever; a run with an anomaly is never made again."""
+"""Inconclusive runs are retried a limited number of times, and a run with an anomaly is never retried."""
 
 from __future__ import annotations
 
@@ -27,23 +27,23 @@ def _proved(tmp_path: Path, *runs: _Found) -> tuple[_Found, list[_Found]]:
     return found, list(left)
 
 
-def test_a_run_that_proved_nothing_is_made_again(tmp_path: Path) -> None:
+def test_an_inconclusive_run_is_retried(tmp_path: Path) -> None:
     found, left = _proved(tmp_path, _Found([], 0), _Found([], 7), _Found([], 8))
     assert (found.bites, len(left)) == (7, 1)
     assert len(list(tmp_path.iterdir())) == 2, "each has a directory of its own"
 
 
-def test_but_not_for_ever(tmp_path: Path) -> None:
+def test_retries_are_limited(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="bites=0"):
         _proved(tmp_path, *[_Found([], 0)] * TRIES, _Found([], 1))
 
 
-def test_an_anomaly_is_not_tried_away(tmp_path: Path) -> None:
+def test_a_run_with_an_anomaly_is_not_retried(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="lost"):
         _proved(tmp_path, _Found(["lost"], 0), _Found([], 7))
 
 
-def test_a_mistake_on_purpose_may_be_noticed_late(tmp_path: Path) -> None:
+def test_a_mutation_may_be_detected_by_the_last_run(tmp_path: Path) -> None:
     seeds: list[int] = []
 
     def third(_place: Path, seed: int) -> bool:
@@ -54,6 +54,6 @@ def test_a_mistake_on_purpose_may_be_noticed_late(tmp_path: Path) -> None:
     assert seeds == list(range(1, TRIES + 1))
 
 
-def test_but_it_must_be_noticed(tmp_path: Path) -> None:
+def test_an_undetected_mutation_fails(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="not noticed"):
         find_out(tmp_path, lambda _place, _seed: False)

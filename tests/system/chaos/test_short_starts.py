@@ -1,4 +1,4 @@
-"""A start that lacks memory or descriptors refuses, says what to change, and changes nothing; the next one finds everything."""
+"""Start-up with too little memory or too few file descriptors fails with advice and leaves the data unchanged."""
 
 from __future__ import annotations
 
@@ -21,17 +21,17 @@ LIMITS = {
     "--nofile=11:11": "Too many open files",
     "--nofile=13:13": "ulimit -n",
 }
-"""Each with what the node says. With more descriptors it comes further."""
+"""The expected message for each limit. With more descriptors, start-up gets further before it fails."""
 
 
 def files_in(data: Path) -> dict[Path, bytes]:
-    """All but the locks."""
+    """Return the contents of every file except the lock files."""
     found = (path for path in sorted(data.rglob("*")) if path.is_file() and path.name not in ("lock", "lock.mdb"))
     return {path: path.read_bytes() for path in found}
 
 
 @short_and_long("rounds", 1, 2)
-def test_a_start_that_lacks_something_leaves_everything_as_it_is(tmp_path: Path, rounds: int) -> None:
+def test_a_start_with_insufficient_resources_changes_nothing(tmp_path: Path, rounds: int) -> None:
     with Server(tmp_path / "node", kv__flush_interval_ms=20) as server:
         server.start()
         client = Blocking(server.port)

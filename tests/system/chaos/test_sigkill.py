@@ -1,5 +1,6 @@
-"""SIGKILL of a loaded server, again and again, at both launches, and power cuts. The long form is
-``python -m tests.system.chaos --minutes M``.
+"""Repeated SIGKILLs and power cuts of a loaded server.
+
+For a long run, use ``python -m tests.system.chaos --minutes M``.
 """
 
 from functools import partial
@@ -19,7 +20,7 @@ ROUNDS = 5
 @pytest.mark.slow
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
 def test_nothing_acknowledged_is_lost_to_sigkill(launch: Launch, tmp_path: Path) -> None:
-    """L1 … L14 of one node."""
+    """Checks L1 … L14 on a standalone node."""
     run = partial(run_sigkill_loop, launch=launch, rounds=ROUNDS)
     findings = prove(tmp_path, lambda place, seed: run(place, seed=seed), Findings.check_worth)
     assert findings.lives > ROUNDS
@@ -29,6 +30,6 @@ def test_nothing_acknowledged_is_lost_to_sigkill(launch: Launch, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.skipif(bool(missing()), reason=missing())
 def test_nothing_acknowledged_is_lost_to_power_cuts(tmp_path: Path) -> None:
-    """The same when what was not synced is gone: F2 of one node."""
+    """Each kill also loses unsynced data (F2 on a standalone node)."""
     run = partial(run_sigkill_loop, launch=by_serve, rounds=ROUNDS, power=True)
     prove(tmp_path, lambda place, seed: run(place, seed=seed), lambda findings: findings.check_worth(power=True))

@@ -1,4 +1,4 @@
-"""Ends that are not SIGKILL: an ordinary stop under load, a second node on the same directory, a disk that cannot sync."""
+"""Exits other than SIGKILL: graceful shutdown under load, a second node on the same directory, and failed syncs."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ sys.exit(main(sys.argv[1:]))
 
 @contextlib.asynccontextmanager
 async def load(server: Server, directory: Path, clients: int = 10) -> AsyncIterator[Traffic]:
-    """A started server under traffic until the block ends; then everything is read and judged."""
+    """Send traffic to a running server during the block, then read everything and check the history."""
     with contextlib.closing(Recorder(directory / "history.jsonl")) as recorder:
         traffic = Traffic(recorder, SEED, server.node_id)
         traffic.server_serves(server.port)
@@ -63,7 +63,7 @@ def acknowledged(recorder: Recorder) -> int:
 
 
 async def until_acknowledged(traffic: Traffic, count: int) -> None:
-    """Until so many writes were taken: below that, an end under load proves little. On a slow machine it takes longer."""
+    """Wait for ``count`` acknowledged writes, so that the server is really under load even on a slow machine."""
     with trio.fail_after(60):
         while acknowledged(traffic.recorder) < count:
             await trio.sleep(0.05)
@@ -72,7 +72,7 @@ async def until_acknowledged(traffic: Traffic, count: int) -> None:
 # -- SIGTERM ----------------------------------------------------------------------------------------------------------
 @LAUNCHES
 async def test_sigterm_under_load_is_a_clean_stop(launch: Launch, tmp_path: Path) -> None:
-    """Exit code 0 within the deadline, every answer was true, nothing acknowledged is lost."""
+    """The server exits with status 0 in time, every response is correct, and no acknowledged write is lost."""
     with Server(tmp_path, launch) as server:
         server.start()
         async with load(server, tmp_path) as traffic:
@@ -91,8 +91,8 @@ async def test_sigterm_under_load_is_a_clean_stop(launch: Launch, tmp_path: Path
 
 
 @LAUNCHES
-def test_sigterm_ends_those_who_wait(launch: Launch, tmp_path: Path) -> None:
-    """Idle connections, long-polls, tails and a body that does not come: none of them holds the node up."""
+def test_sigterm_closes_waiting_connections(launch: Launch, tmp_path: Path) -> None:
+    """Idle connections, long polls, event streams and incomplete uploads do not delay shutdown."""
     with Server(tmp_path, launch) as server, contextlib.ExitStack() as connections:
         server.start()
         client = Blocking(server.port)
@@ -119,10 +119,10 @@ def until_the_end(connection: socket.socket) -> bytes:
     return received
 
 
-# -- one node a directory -----------------------------------------------------------------------------------------------
+# -- one node per directory --------------------------------------------------------------------------------------------
 @EXIT_CODES
 def test_a_second_node_on_the_same_data_is_refused(launch: Launch, tmp_path: Path) -> None:
-    """The second one says so and changes nothing."""
+    """The second node reports the conflict and changes nothing."""
     node_id = "twins"
     with Server(tmp_path / "1", raft__node_id=node_id) as first, Server(tmp_path / "2", launch, raft__node_id=node_id) as second:
         first.start()
@@ -134,11 +134,11 @@ def test_a_second_node_on_the_same_data_is_refused(launch: Launch, tmp_path: Pat
         assert f"is in use by process {first.pid}" in second.stderr
         assert Blocking(first.port).get("/broker/topics/t/0/records")["messages"][0]["value"] == "mine"
         first.kill()
-        second.start()  # the lock went with its holder
+        second.start()  # the lock was released when its holder died
         assert Blocking(second.port).get("/broker/topics/t/0/records")["messages"][0]["value"] == "mine"
 
 
-def test_a_taken_port_is_said_in_words(tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_clearly(tmp_path: Path) -> None:
     with Server(tmp_path / "one") as first:
         first.start()
         with Server(tmp_path / "two", http__port=first.port) as second, pytest.raises(ServerDied, match="already in use"):
@@ -147,8 +147,8 @@ def test_a_taken_port_is_said_in_words(tmp_path: Path) -> None:
 
 
 # -- a disk that cannot sync ----------------------------------------------------------------------------------------------
-async def test_a_failed_sync_ends_the_process(tmp_path: Path) -> None:
-    """S-2: no answer of success after it, exit code not 0, the restart serves everything acknowledged."""
+async def test_a_failed_sync_terminates_the_process(tmp_path: Path) -> None:
+    """S-2: the node exits with a non-zero status, and serves every acknowledged record after a restart."""
     broken = tmp_path / "broken"
     with Server(tmp_path / "node") as server:
         server.start(command=_failing_sync(broken))
@@ -167,14 +167,14 @@ async def test_a_failed_sync_ends_the_process(tmp_path: Path) -> None:
         assert acknowledged(traffic.recorder) > before >= 50, "it served again"
 
 
-def test_no_success_is_answered_once_syncs_fail(tmp_path: Path) -> None:
+def test_no_write_is_acknowledged_once_syncs_fail(tmp_path: Path) -> None:
     broken = tmp_path / "broken"
     with Server(tmp_path / "node") as server:
         server.start(command=_failing_sync(broken))
         client = Blocking(server.port)
         assert client.post("/broker/topics/t/produce?partition=0", b"kept")["offset"] == 0
         broken.touch()
-        with contextlib.suppress(OSError):  # the connection may just end
+        with contextlib.suppress(OSError):  # the connection may close without a response
             reply = client.request("POST", "/broker/topics/t/produce?partition=0", b"in doubt")
             assert reply.status in (500, 503, 504), reply
         assert server.wait() == 1
@@ -185,5 +185,5 @@ def test_no_success_is_answered_once_syncs_fail(tmp_path: Path) -> None:
 
 
 def _failing_sync(trigger: Path) -> list[str]:
-    """An interpreter that runs the node with a disk whose syncs fail while ``trigger`` exists."""
+    """Return a command that runs a node whose syncs fail while the file ``trigger`` exists."""
     return [sys.executable, "-c", FAILING_SYNC.format(trigger=str(trigger))]

@@ -1,6 +1,6 @@
-"""Continuous queries on a node killed at every step there is: what they put out is what a batch over the same records gives.
+"""Continuous queries on a node that crashes at every crash point produce the same output as a batch computation.
 
-And nodes with a mistake each, made on purpose, that must be found out.
+Mutation tests verify that the oracle detects deliberate bugs.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MUTANTS = {
 }
 
 
-def test_each_window_pair_and_row_once_whatever_step_the_node_dies_at(tmp_path: Path) -> None:
+def test_output_is_exactly_once_at_every_crash_point(tmp_path: Path) -> None:
     points = list(ALONE)
     random.Random(SEED).shuffle(points)
     findings = run_lanes(tmp_path, points, seed=SEED)
@@ -38,7 +38,7 @@ def test_each_window_pair_and_row_once_whatever_step_the_node_dies_at(tmp_path: 
     findings.check_worth(points)
 
 
-def test_at_any_instant_too(tmp_path: Path) -> None:
+def test_output_is_exactly_once_after_kills_at_random_times(tmp_path: Path) -> None:
     findings = run_lane(tmp_path, [ANY_INSTANT] * 7, seed=SEED)
     print(f"seed {SEED}: {findings}")
     assert not findings.anomalies, findings.anomalies[:50]
@@ -47,10 +47,10 @@ def test_at_any_instant_too(tmp_path: Path) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("name", list(MUTANTS))
-def test_a_mistake_is_found_out(name: str, tmp_path: Path) -> None:
+def test_a_mutation_is_detected(name: str, tmp_path: Path) -> None:
     code, points = MUTANTS[name]
     anomalies: Sequence[str] = ()
-    for seed in range(3):  # what a kill hits is chance
+    for seed in range(3):  # what a kill interrupts is random
         try:
             anomalies = run_lane(tmp_path / str(seed), points, seed=seed, mistake=code, tries=1).anomalies
         except ServerDied as noticed:

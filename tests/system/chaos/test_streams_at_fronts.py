@@ -1,4 +1,4 @@
-"""Front processes that are killed while they write event streams: who resumes has every record, once and in order."""
+"""When frontend processes are killed, event stream subscribers resume and get every record once and in order."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ PATHS = (b"/broker/topics/t/0/records?offset=0", b"/broker/topics/t/records?from
 
 
 class Readers:
-    """Subscribers that go on after their last event whenever the connection breaks."""
+    """Subscribers that resume after their last event whenever the connection breaks."""
 
     def __init__(self, port: int, chance: random.Random, records: int) -> None:
         self.records = records
@@ -38,7 +38,8 @@ class Readers:
         last_id = ""
         while len(values) < self.records:
             one = await Subscriber.open(self._port, path, last_id)
-            patience = self._chance.randrange(self.records // 3, 2 * self.records)  # then this client hangs up by itself
+            # the client disconnects by itself after this many records
+            patience = self._chance.randrange(self.records // 3, 2 * self.records)
             async with one.stream:
                 while len(values) + len(one.values) < self.records and len(one.values) < patience:
                     if not await one.read(has(len(one.values) + 1)):
@@ -51,7 +52,7 @@ class Readers:
 
 
 async def produce(port: int, readers: Readers) -> None:
-    """Each record once, also when the producer's own front is killed."""
+    """Produce each record exactly once, even if the producer's own frontend process is killed."""
     connection = Connection()
     for number in range(readers.records):
         while number > readers.records // 2 and not readers.broken:  # a fast machine must not finish before the first kill
@@ -76,7 +77,7 @@ async def kill_fronts(server: Server, chance: random.Random) -> None:
 
 
 @short_and_long("records", 400, 1500)
-async def test_streams_survive_their_fronts(tmp_path: Path, records: int) -> None:
+async def test_event_streams_resume_after_frontend_processes_are_killed(tmp_path: Path, records: int) -> None:
     chance = random.Random(SEED)
     with Server(tmp_path, http__workers=2) as server:
         server.start()

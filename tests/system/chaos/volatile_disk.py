@@ -1,12 +1,11 @@
-"""A disk that forgets: what was not synced is gone when its power is cut.
+"""An in-memory model of a disk that loses unsynced data in a power cut. Sans-I/O and not thread-safe.
 
-Owns: files and directories, what of them is durable, what a cut leaves. Must not know: FUSE, processes, what is stored. Sans-I/O;
-one caller at a time.
+The model is as strict as POSIX allows. A file's contents and length become durable only when that file is synced, and a name
+only when its directory is synced. A rename within a directory is atomic. A power cut drops all unsynced operations
+(``keep=0``) or keeps a random subset, and may tear a write at sector boundaries (ALICE, OSDI'14).
 
-Strict, as POSIX allows: a file's bytes and length become durable by a sync of that file, a name by a sync of its directory, and
-nothing by anything else; a rename is one operation. A cut drops every operation since (``keep=0``) or leaves a subset of them by
-chance, the sectors of a write one by one (ALICE, OSDI'14). A sync that fails leaves the pages clean and not on
-the disk, as Linux does (fsync failures, ATC'20): a second one succeeds and the bytes are gone all the same.
+As on Linux, a failed sync marks the pages clean without writing them (fsync failures, ATC'20), so a second sync succeeds
+although the data is lost.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ import attrs
 __all__ = ["ROOT", "SECTOR_BYTES", "Directory", "Done", "File", "Lost", "RecordingDisk", "Tree", "VolatileDisk"]
 
 Tree = dict[str, bytes | None]
-"""Every path with its bytes; ``None``: a directory."""
+"""File contents by path. ``None`` denotes a directory."""
 
 ROOT = 1
 SECTOR_BYTES = 512
@@ -51,7 +50,7 @@ class _Resized:
 
 @attrs.frozen
 class _Named:
-    """``name`` leads to ``inode``; ``instead_of`` is the name it had in the same directory."""
+    """Links ``name`` to ``inode``. For a rename within the directory, ``instead_of`` is the old name."""
 
     name: str
     inode: int
@@ -72,7 +71,7 @@ class _Unnamed:
 
 @attrs.define(eq=False)
 class File:
-    """``data`` is what is read; ``durable`` with all of ``pending`` would be the same, unless a sync failed."""
+    """A file. Reads return ``data``, which equals ``durable`` with ``pending`` applied unless a sync has failed."""
 
     inode: int
     data: bytearray = attrs.field(factory=bytearray)
@@ -83,7 +82,7 @@ class File:
 
 @attrs.define(eq=False)
 class Directory:
-    """Names, and the names a power cut leaves."""
+    """A directory, with its current entries and those that would survive a power cut."""
 
     inode: int
     entries: dict[str, int] = attrs.field(factory=dict)
@@ -94,35 +93,35 @@ class Directory:
 
 @attrs.frozen
 class Lost:
-    """What a cut took: operations, and bytes of writes among them."""
+    """The number of operations that were unsynced at a power cut, and the bytes that they wrote."""
 
     operations: int = 0
     data_bytes: int = 0
 
 
 class VolatileDisk:
-    """All calls raise ``OSError`` as the system calls of the same names do."""
+    """The disk model. Its methods raise ``OSError`` like the system calls of the same names."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
         self.capacity_bytes = capacity_bytes
         self.inodes: dict[int, File | Directory] = {ROOT: Directory(ROOT)}
         self.syncs = 0
-        """Syncs of files that succeeded."""
+        """Number of successful file syncs."""
         self.failed_syncs = 0
         self.refused_writes = 0
-        """For want of room."""
+        """Number of writes that failed with ENOSPC."""
         self._newest = ROOT
 
     # -- names ------------------------------------------------------------------------------------------------------
     def directory(self, inode: int) -> Directory:
-        """Raises ``OSError`` (ENOTDIR, ENOENT)."""
+        """Return the directory with this inode number, or raise ``OSError`` (ENOTDIR, ENOENT)."""
         found = self._inode(inode)
         if not isinstance(found, Directory):
             raise OSError(errno.ENOTDIR, "no directory")
         return found
 
     def file(self, inode: int) -> File:
-        """Raises ``OSError`` (EISDIR, ENOENT)."""
+        """Return the file with this inode number, or raise ``OSError`` (EISDIR, ENOENT)."""
         found = self._inode(inode)
         if not isinstance(found, File):
             raise OSError(errno.EISDIR, "a directory")
@@ -134,14 +133,14 @@ class VolatileDisk:
         return self.inodes[inode]
 
     def lookup(self, parent: int, name: str) -> File | Directory:
-        """What ``name`` leads to."""
+        """Return the file or directory called ``name`` in ``parent``."""
         entries = self.directory(parent).entries
         if name not in entries:
             raise OSError(errno.ENOENT, name)
         return self._inode(entries[name])
 
     def create(self, parent: int, name: str, *, directory: bool = False) -> File | Directory:
-        """A new and empty one."""
+        """Create an empty file or directory."""
         if name in self.directory(parent).entries:
             raise OSError(errno.EEXIST, name)
         self._newest += 1
@@ -151,21 +150,21 @@ class VolatileDisk:
         return made
 
     def link(self, inode: int, parent: int, name: str) -> File | Directory:
-        """Another name for a file."""
+        """Create a hard link."""
         if name in self.directory(parent).entries:
             raise OSError(errno.EEXIST, name)
         self._do(parent, _Named(name, inode))
         return self._inode(inode)
 
     def unlink(self, parent: int, name: str) -> None:
-        """Remove a name; an empty directory's too."""
+        """Remove a file's name or an empty directory."""
         found = self.lookup(parent, name)
         if isinstance(found, Directory) and found.entries:
             raise OSError(errno.ENOTEMPTY, name)
         self._do(parent, _Unnamed(name))
 
     def rename(self, parent: int, name: str, new_parent: int, new_name: str) -> None:
-        """Replaces what had the new name. Between two directories a cut may leave both names, or none."""
+        """Rename, replacing any existing target. Across directories, a power cut may leave both names or neither."""
         inode = self.lookup(parent, name).inode
         if parent == new_parent:
             self._do(parent, _Named(new_name, inode, instead_of=name))
@@ -180,7 +179,7 @@ class VolatileDisk:
 
     # -- bytes ------------------------------------------------------------------------------------------------------
     def write(self, inode: int, offset: int, data: bytes) -> int:
-        """How many bytes found room. Raises ``OSError`` (ENOSPC) when none did."""
+        """Write as much as fits and return the number of bytes. Raise ``OSError`` (ENOSPC) if nothing fits."""
         file = self.file(inode)
         room = max(0, len(file.data) - offset) + self.free_bytes(offset + len(data) > len(file.data))
         if room <= 0 and data:
@@ -190,7 +189,7 @@ class VolatileDisk:
         return min(len(data), room)
 
     def resize(self, inode: int, size: int) -> None:
-        """Cut or extend with zeros. Raises ``OSError`` (ENOSPC)."""
+        """Truncate a file or extend it with zeros. Raise ``OSError`` (ENOSPC) if it does not fit."""
         file = self.file(inode)
         if size > len(file.data) + self.free_bytes(size > len(file.data)):
             self.refused_writes += 1
@@ -203,22 +202,22 @@ class VolatileDisk:
         file.pending.append(operation)
 
     def used_bytes(self) -> int:
-        """Of files that have a name or are open."""
+        """Return the total size of the files that are linked or open."""
         named = {inode for directory in self._directories() for inode in directory.entries.values()}
         files = (one for one in self.inodes.values() if isinstance(one, File))
         return sum(len(file.data) for file in files if file.opened or file.inode in named)
 
     def free_bytes(self, wanted: bool = True) -> int:
-        """Room there is; not counted (0) when nobody wants any."""
+        """Return the free space. If ``wanted`` is false, skip the computation and return 0."""
         return max(0, self.capacity_bytes - self.used_bytes()) if wanted else 0
 
-    # -- what lasts -------------------------------------------------------------------------------------------------
+    # -- durability ----------------------------------------------------------------------------------------------------
     def begin_sync(self, inode: int) -> int:
-        """How many of the file's operations a sync that begins now makes durable."""
+        """Return the number of pending operations that a sync starting now would cover."""
         return len(self.file(inode).pending)
 
     def sync(self, inode: int, count: int | None = None) -> None:
-        """The first ``count`` pending operations of a file (all of them) are durable."""
+        """Make the first ``count`` pending operations of a file durable (by default, all of them)."""
         file = self.file(inode)
         for operation in file.pending[:count]:
             operation.on(file.durable)
@@ -226,12 +225,12 @@ class VolatileDisk:
         self.syncs += 1
 
     def fail_sync(self, inode: int) -> None:
-        """A sync that the disk did not do: nothing pending will ever be durable."""
+        """Simulate a failed sync: the file's pending operations never become durable."""
         self.file(inode).pending.clear()
         self.failed_syncs += 1
 
     def sync_directory(self, inode: int) -> None:
-        """The names in it are durable."""
+        """Make the directory's entries durable."""
         directory = self.directory(inode)
         for operation in directory.pending:
             operation.on(directory.durable)
@@ -239,7 +238,7 @@ class VolatileDisk:
         self._forget()
 
     def cut(self, keep: float, chance: random.Random) -> Lost:
-        """Power is gone and back: what is durable is what there is. Each pending operation survives with probability ``keep``."""
+        """Simulate a power cut. Each pending operation survives with probability ``keep``."""
         operations = data_bytes = 0
         for one in self.inodes.values():
             for pending in one.pending:
@@ -256,13 +255,13 @@ class VolatileDisk:
         self._forget()
         return Lost(operations, data_bytes)
 
-    # -- what a cut would leave -------------------------------------------------------------------------------------
+    # -- previewing a power cut ----------------------------------------------------------------------------------------
     def unsynced(self) -> list[int]:
-        """Files and directories that a cut could take something of."""
+        """Return the inodes that have unsynced operations."""
         return [one.inode for one in self.inodes.values() if one.pending]
 
     def left(self, keep: Callable[[int], float], chance: random.Random) -> Tree:
-        """What a cut now would leave, if each pending operation survives with probability ``keep(inode)``; nothing changes."""
+        """Preview the tree after a power cut in which each pending operation survives with probability ``keep(inode)``."""
         tree: Tree = {}
         self._walk(self.directory(ROOT), "", tree, keep, chance)
         return tree
@@ -278,7 +277,7 @@ class VolatileDisk:
                 tree[place] = bytes(_content(found, keep(inode), chance))
 
     def left_by_a_torn_write(self, inode: int, offset: int, data: bytes) -> Tree:
-        """What a cut in the middle of this write would leave if all before it survives and of it the bytes ``data``."""
+        """Preview the tree after a power cut that keeps all earlier operations and only ``data`` of a torn write."""
         file = self.file(inode)
         file.pending.append(_Written(offset, data))
         try:
@@ -290,7 +289,7 @@ class VolatileDisk:
         return (one for one in self.inodes.values() if isinstance(one, Directory))
 
     def _forget(self) -> None:
-        """Inodes that no name leads to, nor could after a cut, and that nobody has open."""
+        """Drop the inodes that are not open, not linked, and could not be linked again after a power cut."""
         alive = {ROOT}
         for directory in self._directories():
             alive |= {*directory.entries.values(), *directory.durable.values()}
@@ -300,21 +299,21 @@ class VolatileDisk:
 
 
 class Done(NamedTuple):
-    """One call that changed a disk, or made something of it durable."""
+    """A recorded call that changed or synced the disk."""
 
     call: str
     arguments: tuple[Any, ...]
 
 
 class RecordingDisk(VolatileDisk):
-    """Writes down what is done, so that it can be done again, up to any moment, to an empty disk."""
+    """A disk that records its operations, so that any prefix of them can be replayed on an empty disk."""
 
     def __init__(self, capacity_bytes: int = 1 << 30) -> None:
         super().__init__(capacity_bytes)
         self.operations: list[Done] = []
 
     def begin(self, tree: Tree) -> None:
-        """Hold this, durably, and nothing else. Nobody uses the disk meanwhile."""
+        """Replace the disk's contents with a durable copy of ``tree``. The disk must not be in use."""
         self.inodes = {ROOT: Directory(ROOT)}
         self.operations = [Done("number_from", (self._newest,))]
         folders = {"": ROOT}
@@ -330,54 +329,46 @@ class RecordingDisk(VolatileDisk):
             self.sync_directory(inode)
 
     def number_from(self, newest: int) -> None:
-        """Inodes get numbers above this one: the kernel may remember those of an earlier tree."""
+        """Allocate inode numbers above ``newest``, because the kernel may have cached those of an earlier tree."""
         self._newest = newest
 
     def create(self, parent: int, name: str, *, directory: bool = False) -> File | Directory:
-        """See ``VolatileDisk.create``."""
         made = super().create(parent, name, directory=directory)
         self.operations.append(Done("create", (parent, name, directory)))
         return made
 
     def link(self, inode: int, parent: int, name: str) -> File | Directory:
-        """See ``VolatileDisk.link``."""
         linked = super().link(inode, parent, name)
         self.operations.append(Done("link", (inode, parent, name)))
         return linked
 
     def unlink(self, parent: int, name: str) -> None:
-        """See ``VolatileDisk.unlink``."""
         super().unlink(parent, name)
         self.operations.append(Done("unlink", (parent, name)))
 
     def rename(self, parent: int, name: str, new_parent: int, new_name: str) -> None:
-        """See ``VolatileDisk.rename``."""
         super().rename(parent, name, new_parent, new_name)
         self.operations.append(Done("rename", (parent, name, new_parent, new_name)))
 
     def write(self, inode: int, offset: int, data: bytes) -> int:
-        """See ``VolatileDisk.write``."""
         written = super().write(inode, offset, data)
         self.operations.append(Done("write", (inode, offset, data[:written])))
         return written
 
     def resize(self, inode: int, size: int) -> None:
-        """See ``VolatileDisk.resize``."""
         super().resize(inode, size)
         self.operations.append(Done("resize", (inode, size)))
 
     def sync(self, inode: int, count: int | None = None) -> None:
-        """See ``VolatileDisk.sync``."""
         super().sync(inode, count)
         self.operations.append(Done("sync", (inode, count)))
 
     def sync_directory(self, inode: int) -> None:
-        """See ``VolatileDisk.sync_directory``."""
         super().sync_directory(inode)
         self.operations.append(Done("sync_directory", (inode,)))
 
     def do(self, done: Done) -> None:
-        """Do again what was written down. An open file has no name perhaps, so none is forgotten here."""
+        """Replay a recorded call. New files are marked as open, because later calls may use them after an unlink."""
         match done.call:
             case "create":
                 parent, name, directory = done.arguments
@@ -387,7 +378,7 @@ class RecordingDisk(VolatileDisk):
 
 
 def _content(file: File, keep: float, chance: random.Random) -> bytearray:
-    """The bytes of a file after a cut."""
+    """Return the contents of a file after a power cut."""
     content = bytearray(file.durable)
     for survivor in _survivors(file.pending, keep, chance) if keep else ():
         survivor.on(content)
@@ -395,7 +386,7 @@ def _content(file: File, keep: float, chance: random.Random) -> bytearray:
 
 
 def _names(folder: Directory, keep: float, chance: random.Random) -> dict[str, int]:
-    """The names in a directory after a cut."""
+    """Return the entries of a directory after a power cut."""
     names = dict(folder.durable)
     for change in folder.pending:
         if chance.random() < keep:

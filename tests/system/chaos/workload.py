@@ -1,9 +1,8 @@
-"""What clients do to a node that keeps dying: every kind of call, retried where its outcome is unknown, all of it recorded.
+"""Client workload for the single-node chaos test: a recorded mix of produce, read, commit and trim requests.
 
-Owns: the mix of calls and what is sent. Must not know: whether an answer was right (``checker.py``), who kills the server.
-
-A client is one task. After an unknown outcome it goes on when the server serves again: with the same idempotency key if the call
-had one, else not at all. Calls that must be refused are sent on purpose; their records must never be seen.
+Each client is one task. After an unknown outcome, it waits for the server and retries only if the request had an idempotency
+key. Clients also send invalid requests on purpose, whose records must never become visible. ``checker.py`` checks the
+history.
 """
 
 from __future__ import annotations
@@ -39,7 +38,7 @@ from tests.system.chaos.http_client import Connection, NotSent, Reply, Unanswere
 __all__ = ["TOPICS", "Traffic", "read_everything", "set_up_topics"]
 
 TOPICS = {"bulk": 4, "trimmed": 2, "aged": 2}
-"""Partitions by topic. ``trimmed`` is cut by delete-before, ``aged`` by a size limit."""
+"""Number of partitions, by topic. ``trimmed`` is trimmed by delete-before, and ``aged`` by a retention size limit."""
 AGED_MAX_BYTES = 40_000
 GROUPS = ("billing", "search")
 TYPED = {"Content-Type": "application/vnd.ayder.records+ndjson"}
@@ -47,7 +46,7 @@ ANYTHING = 1 << 62
 
 
 class Traffic:
-    """The clients of one run, and what they need to know of the server."""
+    """The clients of one run and their shared knowledge of the server."""
 
     def __init__(self, recorder: Recorder, seed: int, node_id: str) -> None:
         self.recorder = recorder
@@ -57,22 +56,22 @@ class Traffic:
         self.serving = trio.Event()
         self.stopping = False
         self.ends: dict[tuple[str, int], int] = defaultdict(int)
-        """How many records a partition is known to have."""
+        """Number of records that each partition is known to have."""
         self.statuses: Counter[int] = Counter()
 
     def server_serves(self, port: int) -> None:
-        """From now on it listens here."""
+        """Record that the server is listening on ``port``, and wake the clients."""
         self.port = port
         self.recorder.process("serving")
         self.serving.set()
 
     def server_dies(self) -> None:
-        """It is about to be killed."""
+        """Record that the server is about to be killed."""
         self.recorder.process("killed")
         self.serving = trio.Event()
 
     async def client(self, number: int) -> None:
-        """One client, until ``stopping``."""
+        """Run one client until ``stopping`` is set."""
         client = _Client(self, f"c{number}", random.Random(f"{self.seed}-{number}"))
         await client.run()
 
@@ -102,12 +101,12 @@ class _Client:
         finally:
             await self._connection.close()
 
-    # -- one call, recorded -------------------------------------------------------------------------------------------
+    # -- recorded requests ---------------------------------------------------------------------------------------------
     async def _call(
         self, action: Any, method: str, target: str, decode: Callable[[Any], Result], body: bytes = b"",
         headers: Mapping[str, str] | None = None, connection: Connection | None = None,
     ) -> tuple[str, Result | None]:  # fmt: skip
-        """Returns the outcome and, when it is ok, the result."""
+        """Send and record one request. Return the outcome and, on success, the result."""
         op = self._recorder.invoke(self._name, action)
         try:
             reply = await (connection or self._connection).request(self._traffic.port, method, target, body, headers)
@@ -118,7 +117,7 @@ class _Client:
         except Unanswered as error:
             self._recorder.complete(op, "unknown", detail=str(error))
             return "unknown", None
-        if reply.headers.get("ayder-node") != self._traffic.node_id:  # our server is dead and its port another program's
+        if reply.headers.get("ayder-node") != self._traffic.node_id:  # our server is dead, and another program has taken its port
             self._recorder.complete(op, "refused", detail="another server")
             await self._connection.close()
             await trio.sleep(0.02)
@@ -138,7 +137,7 @@ class _Client:
         return ("unknown" if unknown else "busy" if reply.status == 503 else "refused"), None
 
     async def _produce(self, action: Produce, target: str, body: bytes, headers: Mapping[str, str] | None = None) -> str:
-        """Until the outcome is known, if the call has an idempotency key. Returns the last outcome."""
+        """Produce, and return the last outcome. An unknown outcome is retried only if there is an idempotency key."""
         while True:
             outcome, result = await self._call(action, "POST", target, _receipt(action), body, headers)
             if isinstance(result, Receipt):
@@ -150,7 +149,7 @@ class _Client:
             await trio.sleep(0.005)
             await self._traffic.serving.wait()
 
-    # -- what is sent -------------------------------------------------------------------------------------------------
+    # -- writes --------------------------------------------------------------------------------------------------------
     def _value(self, *, text: bool = False) -> bytes:
         self._values += 1
         size = self._chance.choice((0, 10, 60, 60, 300, 2000))
@@ -183,7 +182,7 @@ class _Client:
         )
         if outcome == "ok" and idempotency_key is not None and asked is not None:
             self._spent_key = (topic, idempotency_key, query)
-            if self._chance.random() < 0.2:  # a retry of what was answered
+            if self._chance.random() < 0.2:  # retry a write that was already acknowledged
                 await self._produce(action, f"/broker/topics/{topic}/produce?{query[1:]}", value,
                                     {f"Ayder-Header-{k}": v for k, v in headers.items()})  # fmt: skip
 
@@ -217,7 +216,7 @@ class _Client:
         await self._produce(action, f"/broker/topics/{action.topic}/produce-ndjson", body, _typed_headers(key))
 
     async def _typed_race(self) -> None:
-        """The same batch with the same key on two connections at once, then until its outcome is known."""
+        """Send one batch with the same idempotency key on two connections at once, then retry until its outcome is known."""
         self._keys += 1
         key = f"{self._name}-{self._keys}"
         action, body = self._typed_batch(key)
@@ -234,7 +233,7 @@ class _Client:
         await self._produce(action, target, body, _typed_headers(key))
 
     async def _refused(self) -> None:
-        """Calls that must be refused whole."""
+        """Send a request that must be rejected in full."""
         value = self._value(text=True)
         match self._chance.randrange(4):
             case 0:
@@ -253,7 +252,7 @@ class _Client:
         assert outcome in ("refused", "unknown"), (outcome, action)
 
     async def _reuse_key(self, value: bytes) -> None:
-        """An idempotency key with another body. (Were it taken, the checker would see two effects of one key.)"""
+        """Reuse an idempotency key with a different body. If it were accepted, the checker would report two effects."""
         if self._spent_key is not None:
             topic, key, query = self._spent_key
             action = Produce(topic, (Sent(fingerprint(value)),), key)
@@ -261,7 +260,7 @@ class _Client:
 
     # -- reading and positions ------------------------------------------------------------------------------------------
     async def _consume(self) -> None:
-        """Read on for a group, then commit."""
+        """Read a page as a consumer group, then commit."""
         topic, partition = self._place()
         group = self._chance.choice(GROUPS)
         wait_ms = self._chance.choice((0, 0, 50))
@@ -295,7 +294,7 @@ class _Client:
         await self._call(action, "POST", "/broker/delete-before", lambda said: Trimmed(said["log_start_offset"]), body)
 
 
-# -- answers ------------------------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 def _typed_headers(key: str | None) -> dict[str, str]:
     return TYPED if key is None else {**TYPED, "Idempotency-Key": key}
 
@@ -334,9 +333,9 @@ def _committed(said: Any) -> Committed:
     return Committed(said["ignored"], said["batch_id"])
 
 
-# -- before and after -----------------------------------------------------------------------------------------------------
+# -- set-up and final read ---------------------------------------------------------------------------------------------
 async def set_up_topics(traffic: Traffic) -> None:
-    """Create the topics; from here on ``aged`` may lose anything to its size limit."""
+    """Create the topics, and record that retention may delete any record of ``aged``."""
     connection = Connection()
     for topic, partitions in TOPICS.items():
         retention = {"max_bytes": AGED_MAX_BYTES} if topic == "aged" else {}
@@ -349,7 +348,7 @@ async def set_up_topics(traffic: Traffic) -> None:
 
 
 async def read_everything(traffic: Traffic) -> None:
-    """Record what every partition and group holds now."""
+    """Record the final contents of every partition and the committed offsets of every group."""
     connection = Connection()
     try:
         await _read_everything(traffic, connection)

@@ -1,7 +1,7 @@
-"""``python -m tests.system.cluster --minutes M --cell NAME``: a cluster under load and faults by chance for as long as wanted.
+"""Run cluster chaos tests repeatedly: ``python -m tests.system.cluster --minutes M --cell NAME``.
 
-Without ``--cell`` all cells in turn. Prints one line a run of a minute; exits with 1 at the first anomaly and leaves the
-directory (history, data, logs) as it is.
+Without ``--cell``, all cells run in turn. Each run lasts a minute and prints one line. The first anomaly exits with status 1
+and leaves the history, data and logs in place.
 """
 
 import itertools

@@ -1,4 +1,4 @@
-"""Calls that most scenarios make."""
+"""Requests that most cluster scenarios use."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from tests.system.cluster.local import Cluster
 
 
 def produce(cluster: Cluster, values: list[str], topic: str = "t") -> list[int]:
-    """One record a value, each acknowledged; returns the offsets. Sent again until it is, each is there once all the same."""
+    """Produce one record per value and return the offsets. Idempotency keys make the retries safe."""
     offsets = []
     for value in values:
         target = f"/broker/topics/{topic}/produce?partition=0&idempotency_key={secrets.token_hex(6)}"
@@ -20,18 +20,18 @@ def produce(cluster: Cluster, values: list[str], topic: str = "t") -> list[int]:
 
 
 def create(cluster: Cluster, topic: str = "t") -> None:
-    """A topic of one partition."""
+    """Create a topic with one partition."""
     reply = cluster.insist("POST", "/broker/topics", json.dumps({"name": topic, "partitions": 1}).encode())
     assert reply.status == 200, reply
 
 
 def linearizable(cluster: Cluster, topic: str = "t") -> list[str]:
-    """Everything in the topic, as the leader serves it."""
+    """Return all values in the topic, read from the leader."""
     said = cluster.call("GET", f"/broker/topics/{topic}/0/records?offset=0&limit=10000").json
     return [message["value"] for message in said["messages"]]
 
 
 def local(cluster: Cluster, name: str, topic: str = "t") -> list[str]:
-    """Everything in the topic, as this node holds it."""
+    """Return all values in the topic, read from one node's local state."""
     said = cluster.client(name).get(f"/broker/topics/{topic}/0/records?offset=0&limit=10000&consistency=local")
     return [message["value"] for message in said["messages"]]

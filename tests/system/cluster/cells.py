@@ -1,6 +1,7 @@
-"""The cells: a size, a kind of disk, a set of faults, and what must have happened for a run to be worth something.
+"""Chaos test configurations, called *cells*.
 
-Owns: which faults go together and what each cell demands. Must not know: how faults work, the load.
+A cell specifies the cluster size, the kind of disk, the faults to inject, and the minimum activity for a run to be
+conclusive.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ FAULTS: dict[str, Fault] = {**PROCESS_FAULTS, **NETWORK_FAULTS, **POWER_FAULTS, 
 
 @attrs.frozen(kw_only=True)
 class Cell:
-    """``short`` is the order of the short form; by the clock, faults are drawn from it and from ``more``."""
+    """A chaos test configuration. The short test runs ``short`` in order; timed runs pick from ``short`` and ``more``."""
 
     short: tuple[str, ...]
     more: tuple[str, ...] = ()
@@ -30,16 +31,16 @@ class Cell:
     tls: bool = False
     clients: int = 12
     elections: int = 3
-    """At least; as are the next two."""
+    """Minimum number of elections."""
     records: int = 1000
-    """Acknowledged."""
+    """Minimum number of acknowledged records."""
     local_reads: int = 100
     demands: Mapping[str, int] = attrs.field(factory=dict)
-    """How often each of these must have bitten in the short form."""
+    """Minimum count of each fault effect (``Scene.bites``) in the short test."""
 
     @property
     def faults(self) -> tuple[str, ...]:
-        """All of them."""
+        """All faults of this cell."""
         return (*self.short, *self.more)
 
 

@@ -1,7 +1,4 @@
-"""An authority and a certificate for each node, made anew for each cluster.
-
-Owns: the files. Must not know: TLS. The name in a certificate is the node's id.
-"""
+"""A fresh certificate authority and node certificates for each test cluster. Certificates name the node ID."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ __all__ = ["write_certificates"]
 
 
 def write_certificates(directory: Path, names: Iterable[str]) -> dict[str, dict[str, str]]:
-    """By node: the settings ``tls_ca``, ``tls_certificate`` and ``tls_key`` of ``cluster``, as paths below ``directory``."""
+    """Write the files, and return each node's ``tls_ca``, ``tls_certificate`` and ``tls_key`` cluster settings."""
     authority = trustme.CA()
     folder = directory / "tls"
     folder.mkdir(parents=True)

@@ -1,8 +1,6 @@
-"""The run: clients at work, faults one after the other, then peace; at the end everything is read from every node and judged.
+"""The cluster chaos test: inject faults one at a time under load, heal, read every node and check the history.
 
-Owns: the order of a run and what makes it worth something. Must not know: what clients send, what a fault does, the rules.
-
-A seed fixes what clients send and the order and lengths of faults, not how the two meet.
+The seed determines what clients send and the order and duration of the faults, but not how they interleave.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ PRODUCE_TIMEOUT_MS = 2000
 
 @attrs.define
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[Anomaly]
     faults: dict[str, int]
@@ -54,11 +52,11 @@ class Findings:
     ghosts: int
     statuses: dict[int, int]
     longest_silence_s: float
-    """Between two acknowledged writes."""
+    """Longest interval, in seconds, between two acknowledged writes."""
     seconds: float
 
     def check_worth(self, cell: Cell) -> None:
-        """A run of the short form that proved nothing fails."""
+        """Assert that a run of the short test exercised enough to be conclusive."""
         assert set(self.faults) == set(cell.short), self
         assert self.acknowledged_records >= cell.records and self.acknowledged_while_broken >= 100, self
         assert self.unknown + self.refused >= 1 and self.elections >= cell.elections, self
@@ -70,9 +68,9 @@ class Findings:
 
 
 def run_cell(directory: Path, cell: Cell, *, seed: int, seconds: float | None = None) -> Findings:
-    """The short form, or any faults of the cell until ``seconds`` are over. History, data and logs stay in the directory.
+    """Run the cell's short test, or random faults from the cell for ``seconds``.
 
-    What was on volatile disks does not: only what the nodes logged.
+    The history, data and logs stay in ``directory``, except for data on volatile disks.
     """
     settings = {"http__default_produce_timeout_ms": PRODUCE_TIMEOUT_MS, "logging__level": "info"}
     with Cluster(directory, cell.size, volatile=cell.volatile, tls=cell.tls, **settings) as cluster:
@@ -93,7 +91,7 @@ class _Run:
         self._started = time.monotonic()
         self._done: dict[str, int] = {}
         self._broken: list[tuple[int, int]] = []
-        """Stretches of the history during which something was broken."""
+        """Ranges of history positions during which a fault was active."""
 
     async def run(self, directory: Path) -> Findings:
         with contextlib.closing(Recorder(directory / "history.jsonl")) as recorder:
@@ -131,7 +129,7 @@ class _Run:
         assert not nursery.cancel_scope.cancelled_caught, "clients did not come to an end"
 
     async def _until_enough(self, traffic: ClusterTraffic) -> None:
-        """A slow machine needs longer until a run has something in it; one that never does is told so by ``check_worth``."""
+        """Give a slow machine extra time to reach the minimum counts. If it does not, ``check_worth`` fails."""
         with trio.move_on_after(CALM_DOWN_S):
             while traffic.local_reads < self._cell.local_reads or _acknowledged_records(traffic) < self._cell.records:
                 await trio.sleep(0.5)
@@ -144,7 +142,7 @@ class _Run:
             yield chance.choice(self._cell.faults)
 
     async def _peace(self, scene: Scene, traffic: ClusterTraffic) -> list[Anomaly]:
-        """Heal, agree, read all of every node, judge."""
+        """Heal the network, wait for the nodes to converge, read every node and return the anomalies."""
         scene.network.heal()
         await trio.to_thread.run_sync(self._cluster.wait_agreed, CALM_DOWN_S)
         traffic.port = self._cluster.client_ports[await scene.leader()]
@@ -156,7 +154,7 @@ class _Run:
             *one_leader_a_term(self._cluster.leaders_by_term()),
         ]
 
-    # -- what came of it --------------------------------------------------------------------------------------------
+    # -- results -------------------------------------------------------------------------------------------------------
     def _findings(self, scene: Scene, traffic: ClusterTraffic, anomalies: list[Anomaly]) -> Findings:
         events, links = traffic.recorder.events, scene.network.links.values()
         log = LogOperations(events)

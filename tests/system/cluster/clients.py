@@ -1,10 +1,7 @@
-"""What clients do to a cluster: the mix of ``tests/system/chaos/workload.py``, sent to any node, redirects followed, all of it
-recorded.
+"""Client workload for clusters: the requests of ``tests/system/chaos/workload.py``, sent to any node and recorded.
 
-Owns: which node is asked, what a redirect and a lost answer mean. Must not know: whether an answer was right, who breaks what.
-
-A call and the redirects it follows are one operation: a redirect says that nothing happened. Reads of a node's own state
-(``consistency=local``) are recorded under the client name ``local NODE``, because other rules hold for them.
+A request and its redirects count as one operation, because a redirect means that the request had no effect. Local reads
+(``consistency=local``) are recorded under the client name ``local NODE``, because weaker rules apply to them.
 """
 
 from __future__ import annotations
@@ -25,31 +22,31 @@ __all__ = ["LOCAL", "STARTS", "ClusterTraffic", "read_locally"]
 
 LOCAL = "local "
 STARTS = "starts "
-"""A process event of the history: this node begins a new life."""
+"""Prefix of the history event that marks the start of a node."""
 CALL_S = 8.0
 _MAX_HOPS = 6
 _PAUSE_S = 0.05
 
 
 class ClusterTraffic(Traffic):
-    """The clients of one run. ``ports``: where clients reach each node."""
+    """The clients of one cluster run. ``ports`` holds each node's HTTP port."""
 
     def __init__(self, recorder: Recorder, seed: int, ports: Mapping[str, int]) -> None:
         super().__init__(recorder, seed, "")
         self.ports = dict(ports)
         self.names = {port: name for name, port in ports.items()}
         self.answered_by: Counter[str] = Counter()
-        """Calls that were answered 200, by node."""
+        """Number of 200 responses, by node."""
         self.redirects = 0
         self.local_reads = 0
         self.serving.set()
 
     async def client(self, number: int) -> None:
-        """One client, until ``stopping``."""
+        """Run one client until ``stopping`` is set."""
         await _ClusterClient(self, f"c{number}", random.Random(f"{self.seed}-{number}")).run()
 
     async def local_reader(self, name: str) -> None:
-        """Reads what one node holds, until ``stopping``. Silence is no failure: the node may be dead."""
+        """Make local reads from one node until ``stopping`` is set. The node may be dead, so failed requests are allowed."""
         connection, chance = Connection(), random.Random(f"{self.seed} {name}")
         try:
             while not self.stopping:
@@ -77,7 +74,7 @@ class ClusterTraffic(Traffic):
 
 
 class _ClusterClient(_Client):
-    """Asks the node that answered last; now and then, and when that one is silent, another one."""
+    """A client that stays with the node that responded last, and switches occasionally or when that node fails."""
 
     def __init__(self, traffic: ClusterTraffic, name: str, chance: random.Random) -> None:
         super().__init__(traffic, name, chance)
@@ -126,7 +123,7 @@ class _ClusterClient(_Client):
 
 
 async def read_locally(traffic: ClusterTraffic, name: str) -> dict[tuple[str, int], FinalPartition]:
-    """Everything one node holds, by topic and partition."""
+    """Return one node's local records, by topic and partition."""
     connection = _LocalConnection()
     try:
         return {
@@ -139,7 +136,7 @@ async def read_locally(traffic: ClusterTraffic, name: str) -> dict[tuple[str, in
 
 
 class _LocalConnection(Connection):
-    """Asks each node for what it holds itself."""
+    """A connection that adds ``consistency=local`` to every request."""
 
     async def request(self, port: int, method: str, target: str, *rest: Any, **named: Any) -> Any:
         return await super().request(port, method, f"{target}&consistency=local", *rest, **named)

@@ -1,7 +1,7 @@
-"""A leader that was deposed and does not know it yet: it may refuse, it must not tell what is no longer so (C-4, G-4, R-13).
+"""Scenario: a deposed leader may reject reads but must not return stale data (C-4, G-4, R-13).
 
-It is paused and cut off from its peers; when it wakes up it takes itself for the leader until an election timeout of its own
-clock has passed. All that time clients ask it.
+The leader is paused and isolated from its peers. After it resumes, it considers itself the leader until its own election
+timeout passes. Clients query it throughout that time.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ def change(cluster: Cluster, others: list[str]) -> None:
 
 
 def ask(cluster: Cluster, deposed: str) -> tuple[Counter[int], list[str]]:
-    """What it answers until it knows; returns the statuses and what was wrong."""
+    """Query the deposed leader until it steps down. Return the status counts and the incorrect responses."""
     statuses: Counter[int] = Counter()
     wrong = []
     deadline = time.monotonic() + 3

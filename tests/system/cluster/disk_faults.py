@@ -1,7 +1,4 @@
-"""Faults of disks: power cuts, full ones, failing and slow syncs. They need a cluster on volatile disks.
-
-Owns: what each fault does, and that it bit. Must not know: the load, the judge.
-"""
+"""Disk faults: power cuts, full disks, and failed or slow syncs. They need a cluster on volatile disks."""
 
 from __future__ import annotations
 
@@ -21,7 +18,7 @@ FULL_BEHIND_BYTES = 100_000
 
 # -- power ----------------------------------------------------------------------------------------------------------
 async def cut_followers(scene: Scene) -> None:
-    """A minority that does not lead."""
+    """Cut the power of a minority of followers."""
     names = await scene.followers()
     await scene.cut_power(names)
     await scene.pause_s(0.1, 0.8)
@@ -29,7 +26,7 @@ async def cut_followers(scene: Scene) -> None:
 
 
 async def cut_leader(scene: Scene) -> None:
-    """The leader, and as many more as make a minority."""
+    """Cut the power of the largest minority that includes the leader."""
     leader = await scene.leader()
     more = [name for name in scene.names if name != leader]
     names = [leader, *scene.chance.sample(more, scene.minority - 1)]
@@ -40,22 +37,22 @@ async def cut_leader(scene: Scene) -> None:
 
 
 async def cut_all(scene: Scene) -> None:
-    """Everybody at once; nothing that was not synced is left."""
+    """Cut the power of all nodes at once, losing all unsynced data."""
     await scene.leader()
     await scene.cut_power(scene.names)
     await scene.start(scene.names)
 
 
 async def cut_all_torn(scene: Scene) -> None:
-    """Everybody at once; of what was not synced any subset is left, writes torn at sectors."""
+    """Cut the power of all nodes at once. A random subset of unsynced data survives, with writes torn at sectors."""
     await scene.leader()
     await scene.cut_power(scene.names, keep=scene.chance.choice((0.2, 0.5, 0.8)))
     await scene.start(scene.names)
 
 
-# -- room -----------------------------------------------------------------------------------------------------------
+# -- disk space --------------------------------------------------------------------------------------------------------
 async def full(scene: Scene, *, leader: bool) -> None:
-    """No more room on one disk for a while; then there is again, and the node goes on without a restart."""
+    """Fill one node's disk for a while, then free it. The node must recover without a restart."""
     name = await scene.leader() if leader else (await scene.followers(1))[0]
     disk = scene.cluster.disks[name]
     facts = await trio.to_thread.run_sync(disk.facts)
@@ -76,9 +73,9 @@ async def full(scene: Scene, *, leader: bool) -> None:
 
 # -- syncs ----------------------------------------------------------------------------------------------------------
 async def failing_sync(scene: Scene, *, leader: bool) -> None:
-    """A sync fails: the node ends by itself, with an exit code that says so; the rest goes on (S-2).
+    """Fail a sync. The node must exit with a non-zero status while the others continue (S-2).
 
-    It comes back after a reset of its machine: what that sync was to write is gone.
+    The node restarts after a power cut, so the data that the sync covered is lost.
     """
     name = await scene.leader() if leader else (await scene.followers(1))[0]
     scene.cluster.disks[name].fail_syncs(1)
@@ -92,7 +89,7 @@ async def failing_sync(scene: Scene, *, leader: bool) -> None:
 
 
 async def slow_syncs(scene: Scene) -> None:
-    """Every sync of one or all disks takes 50 to 500 ms."""
+    """Make every sync take 50 to 500 ms on the leader, some followers or all nodes."""
     names = scene.chance.choice(([await scene.leader()], await scene.followers(), scene.names))
     for name in names:
         scene.cluster.disks[name].delay_syncs(0.05, 0.5)

@@ -1,7 +1,4 @@
-"""Server-sent events as a client reads them: the head of the answer, then the lines as they come.
-
-Owns: the framing of one stream. Must not know: what the events mean, what to do when a stream ends.
-"""
+"""A minimal client for server-sent events, which yields the response head and then the lines as they arrive."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ STALL_S = 8.0
 
 @attrs.frozen
 class Head:
-    """The head of an answer."""
+    """The status and headers of a response."""
 
     status: int
     headers: dict[str, str]
@@ -26,7 +23,7 @@ class Head:
 
 @asynccontextmanager
 async def event_lines(port: int, target: str, headers: Mapping[str, str]) -> AsyncIterator[tuple[Head, AsyncIterator[str]]]:
-    """Open a stream: the head of its answer, and its lines if the status is 200. Raises ``EOFError`` where it breaks off."""
+    """Open a stream and yield its head and, for status 200, its lines. Raise ``EOFError`` if the stream is cut short."""
     with trio.fail_after(STALL_S):
         stream = await trio.open_tcp_stream("127.0.0.1", port)
     try:
@@ -70,7 +67,7 @@ class _Reader:
         return taken
 
     async def _more(self) -> None:
-        with trio.fail_after(STALL_S * 2):  # heartbeats come more often
+        with trio.fail_after(STALL_S * 2):  # longer than the heartbeat interval
             data = await self._stream.receive_some(65536)
         if not data:
             raise EOFError("the stream ended")

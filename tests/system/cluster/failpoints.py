@@ -1,7 +1,7 @@
-"""Nodes that kill themselves (SIGKILL) the nth time they come to a chosen step.
+"""Failpoints: make a node SIGKILL itself the nth time that it reaches a chosen step.
 
-Owns: the steps, and the code that arms one. Must not know: when it is used. The code runs in the node's process before its own
-and wraps one function; a node without it has nothing of the kind, so failpoints cost nothing and nothing can set one by mistake.
+The code is injected into the node's process before it starts, and wraps one function. The product itself contains no
+failpoints, so they cost nothing and cannot be enabled by accident.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ _STEPS = {
 }
 _RARE = {"a sync of a file": 16, "a sync of a directory": 16, "a rename": 4}
 _OFTEN = 128
-"""How often a node comes to a step in its first seconds under load, on a slow machine."""
+"""Number of times that a node reaches a common step in its first seconds under load, on a slow machine."""
 POINTS = {f"{when} {step}": (*place, when) for step, place in _STEPS.items() for when in ("before", "after")}
-"""By name: module, class, method, before or after it."""
+"""The (module, class, method, "before" or "after") of each failpoint, by name."""
 
 _TRAP = """
 import importlib, itertools, os, signal
@@ -46,11 +46,11 @@ def trap(module, owner, name, when, nth):
 
 
 def draw_point(chance: random.Random) -> tuple[str, int]:
-    """A point, and the how-manieth time: any order of magnitude that the node will reach soon."""
+    """Return a random failpoint and a log-uniform call number that the node will reach soon."""
     step, when = chance.choice(list(_STEPS)), chance.choice(("before", "after"))
     return f"{when} {step}", int(_RARE.get(step, _OFTEN) ** chance.random())
 
 
 def killed_at(point: str, nth: int) -> str:
-    """Code that makes a node die the ``nth`` time it comes to ``point``."""
+    """Return code that kills a node the ``nth`` time that it reaches ``point``."""
     return f"{_TRAP}trap(*{POINTS[point]!r}, {nth})\n"

@@ -1,8 +1,4 @@
-"""Faults of processes and of the network between them.
-
-Owns: what each fault does, and that it is survivable: a majority is up and connected again when it is over. Must not know: the
-load, the judge.
-"""
+"""Process and network faults. Each is survivable: when it ends, a majority is running and connected."""
 
 from __future__ import annotations
 
@@ -20,7 +16,7 @@ Fault = Callable[[Scene], Awaitable[None]]
 
 # -- processes ------------------------------------------------------------------------------------------------------
 async def kill_followers(scene: Scene) -> None:
-    """SIGKILL of a minority that does not lead; it comes back."""
+    """SIGKILL a minority of followers, then restart them."""
     names = await scene.followers()
     scene.cluster.kill(*names)
     await scene.pause_s(0.1, 1.5)
@@ -28,7 +24,7 @@ async def kill_followers(scene: Scene) -> None:
 
 
 async def kill_leader(scene: Scene) -> None:
-    """SIGKILL of the leader; writes go on before it is back."""
+    """SIGKILL the leader, and restart it after another node has been elected."""
     leader = await scene.leader()
     scene.cluster.kill(leader)
     await scene.leader()
@@ -37,18 +33,18 @@ async def kill_leader(scene: Scene) -> None:
 
 
 async def kill_all(scene: Scene) -> None:
-    """SIGKILL of all at once."""
+    """SIGKILL all nodes at once, then restart them."""
     scene.cluster.kill()
     await scene.start(scene.names)
 
 
 async def kill_at_a_point(scene: Scene) -> None:
-    """A node that kills itself at a chosen step of its work: around a write, a sync, a send, an apply."""
+    """Make a random node crash at a failpoint around a write, sync, send or apply."""
     await _kill_at_a_point(scene, scene.chance.choice(scene.names))
 
 
 async def kill_leader_at_a_point(scene: Scene) -> None:
-    """The one that led does so, and is handed the lead first: it dies with what only a leader does in its hands."""
+    """Restart the leader with a failpoint and transfer leadership back to it, so that it crashes while leading."""
     await _kill_at_a_point(scene, await scene.leader(), leads=True)
 
 
@@ -72,17 +68,17 @@ async def _kill_at_a_point(scene: Scene, name: str, *, leads: bool = False) -> N
 
 
 async def pause_leader_briefly(scene: Scene) -> None:
-    """SIGSTOP for less than an election takes."""
+    """SIGSTOP the leader for less than an election timeout."""
     await _pause_leader(scene, scene.chance.uniform(0.3, 0.9))
 
 
 async def pause_leader(scene: Scene) -> None:
-    """SIGSTOP of the leader for longer than an election takes; it wakes up as one that was deposed."""
+    """SIGSTOP the leader for longer than an election takes, so that it resumes as a deposed leader."""
     await _pause_leader(scene, 3.0)
 
 
 async def pause_leader_long(scene: Scene) -> None:
-    """SIGSTOP of the leader for 20 s."""
+    """SIGSTOP the leader for 20 seconds."""
     await _pause_leader(scene, 20.0)
 
 
@@ -96,9 +92,9 @@ async def _pause_leader(scene: Scene, seconds: float) -> None:
 
 
 async def pause_halves(scene: Scene) -> None:
-    """Two of five are paused and one of the others is cut off its power, then the other two are paused (NATS #7549).
+    """Pause two of five nodes, cut the power of a third, then swap the paused pair for the other two (NATS #7549).
 
-    Only nodes that have seen little of what was acknowledged, and the one that lost what it had not synced, are up then.
+    The only running nodes are then two that missed recent writes and one that lost its unsynced data.
     """
     names = scene.chance.sample(scene.names, len(scene.names))
     first, victim, second = names[: scene.minority], names[scene.minority], names[scene.minority + 1 :]
@@ -123,7 +119,7 @@ async def pause_halves(scene: Scene) -> None:
 
 # -- the network ----------------------------------------------------------------------------------------------------
 async def isolate_leader(scene: Scene) -> None:
-    """Clients reach the leader and the others; these do not reach each other."""
+    """Partition the leader from its peers. Clients can still reach every node."""
     leader = await scene.leader()
     scene.network.isolate([leader])
     await scene.others_lead(leader)
@@ -132,7 +128,7 @@ async def isolate_leader(scene: Scene) -> None:
 
 
 async def mute_leader(scene: Scene) -> None:
-    """What the leader says does not arrive; what it hears does."""
+    """Block the leader's outgoing messages only."""
     leader = await scene.leader()
     for name in scene.names:
         if name != leader:
@@ -143,7 +139,7 @@ async def mute_leader(scene: Scene) -> None:
 
 
 async def deaf_leader(scene: Scene) -> None:
-    """What the leader says arrives; what it is told does not, so it must step down (R-12)."""
+    """Block the leader's incoming messages only, so that it has to step down (R-12)."""
     leader = await scene.leader()
     for name in scene.names:
         if name != leader:
@@ -154,7 +150,7 @@ async def deaf_leader(scene: Scene) -> None:
 
 
 async def bridge(scene: Scene) -> None:
-    """Two halves that only one node reaches both of."""
+    """Split the cluster into two halves, with one node that can reach both."""
     names = scene.chance.sample(scene.names, len(scene.names))
     half = len(names) // 2
     for one in names[:half]:
@@ -167,7 +163,7 @@ async def bridge(scene: Scene) -> None:
 
 
 async def ring(scene: Scene) -> None:
-    """Each node reaches its two neighbours only; in a ring of five every node sees another majority."""
+    """Let each node reach only its two neighbours. In a ring of five, every node sees a different majority."""
     names = scene.chance.sample(scene.names, len(scene.names))
     for number, one in enumerate(names):
         for distance in range(2, len(names) - 1):
@@ -177,7 +173,7 @@ async def ring(scene: Scene) -> None:
 
 
 async def slow_links(scene: Scene) -> None:
-    """Each piece is late."""
+    """Add a random delay to every link."""
     for link in scene.network.links.values():
         link.delay_s = scene.chance.uniform(0.0, 0.05)
     await scene.pause_s(1.0, 2.0)
@@ -185,7 +181,7 @@ async def slow_links(scene: Scene) -> None:
 
 
 async def ghost_and_noise(scene: Scene) -> None:
-    """Old bytes on old connections after new ones were made, and flipped bits."""
+    """Deliver stale bytes on old connections after new ones have been opened, and flip bits."""
     leader = await scene.leader()
     async with trio.open_nursery() as nursery:
         for (source, _), link in scene.network.links.items():

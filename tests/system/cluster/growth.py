@@ -1,4 +1,4 @@
-"""Logs that grow while somebody writes, and leave their beginning behind."""
+"""Helpers that grow a cluster's log and compact its beginning, so that a follower needs a snapshot."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Writer:
         self._thread = threading.Thread(target=self._run)
 
     def write(self, count: int) -> None:
-        """That many records."""
+        """Write ``count`` records."""
         for _ in range(count):
             self._number += 1
             value = f"{self._number} {self._filling}"
@@ -44,7 +44,7 @@ class Writer:
 
     @contextmanager
     def writing(self) -> Iterator[None]:
-        """Meanwhile, one record after the other."""
+        """Write records continuously in a background thread during the block."""
         self._thread.start()
         try:
             yield
@@ -60,14 +60,14 @@ def trim(cluster: Cluster, offset: int) -> None:
 
 
 def collect(cluster: Cluster, name: str) -> int:
-    """Have a node give disk space back; the bytes it freed."""
+    """Compact a node's log and return the number of bytes freed."""
     reply = cluster.client(name).request("POST", "/admin/compact", b"")
     assert reply.status == 200, reply
     return int(reply.json["freed_bytes"])
 
 
 def records(cluster: Cluster, name: str, offset: int) -> dict[str, int]:
-    """Value to offset of everything from ``offset`` on, as this node holds it."""
+    """Return the offset of each value from ``offset`` onwards, read from one node's local state."""
     found: dict[str, int] = {}
     while True:
         said = cluster.client(name).get(f"/broker/topics/t/0/records?offset={offset}&limit=500&consistency=local")
@@ -89,7 +89,7 @@ def first_index(cluster: Cluster, name: str) -> int:
 
 
 def wait_collected(cluster: Cluster, names: list[str], index: int) -> None:
-    """Until none of these has an entry up to ``index`` any more: whoever of them leads, or will."""
+    """Compact these nodes until none has an entry up to ``index``, so that no possible leader can send one."""
 
     def collected() -> bool | None:
         for name in names:
@@ -100,7 +100,10 @@ def wait_collected(cluster: Cluster, names: list[str], index: int) -> None:
 
 
 def leave_behind(cluster: Cluster, writer: Writer) -> tuple[str, list[str], int]:
-    """A follower is killed, the others go on and collect what it lacks: (its name, the others, where the topic begins now)."""
+    """Kill a follower, then write and compact until the entries that it lacks are gone.
+
+    Return the follower's name, the other nodes' names and the topic's new start offset.
+    """
     create(cluster)
     writer.write(15)
     lacks = cluster.wait_agreed().commit_index
@@ -124,7 +127,7 @@ def check_identical(cluster: Cluster, writer: Writer, start: int) -> None:
 
 
 def checkpoints(cluster: Cluster, name: str) -> list[Path]:
-    """Newest last."""
+    """Return a node's checkpoint files, oldest first."""
     return sorted((cluster.nodes[name].data / "checkpoints").glob("checkpoint-*.ckp"))
 
 

@@ -1,8 +1,10 @@
-"""``python -m tests.system.cluster.hand_over --minutes M``: leaders hand over, nodes restart, no client is refused.
+"""Chaos test: leadership transfers and graceful restarts must not fail any request.
 
-Three nodes under the load of ``plain_clients.py``. The leadership is handed over by ``POST /ha/transfer``, and by SIGTERM to one
-node after the other, each started again. With ``--kills`` nodes are killed too: then answers may be unknown and connections may
-break, but no answer may be untrue.
+Run it with ``python -m tests.system.cluster.hand_over --minutes M``.
+
+Three nodes run under the load of ``plain_clients.py``. Leadership moves through ``POST /ha/transfer`` and through restarting
+nodes with SIGTERM. With ``--kills``, nodes are also killed; outcomes may then be unknown and connections may break, but no
+response may be wrong.
 """
 
 from __future__ import annotations
@@ -25,15 +27,15 @@ __all__ = ["hand_overs"]
 
 BETWEEN_S = 0.3
 ELECTION_TIMEOUT_MS = 2_000
-"""On a busy machine a leader is silent for a second now and then, and nobody has handed over."""
+"""Long enough to avoid unplanned elections on a busy machine, where a leader sometimes stalls for a second."""
 PATIENCE_MS = 40_000
-"""``ack=all`` waits for a node that restarts, and on a busy machine a start takes a while."""
+"""Produce timeout. ``ack=all`` waits for a restarting node, which can take a while on a busy machine."""
 
 
 async def hand_overs(
     directory: Path, *, transfers: int, restarts: int, kills: int = 0, each: int = 1, seed: int = 0, pause_s: float = 0.02
 ) -> PlainClients:
-    """Hand over so many times, restart so many nodes, kill so many; returns what the clients were answered."""
+    """Perform the given numbers of transfers, restarts and kills, and return the clients with their results."""
     with Cluster(directory, http__default_produce_timeout_ms=PATIENCE_MS) as cluster:
         cluster.election_timeouts_ms = dict.fromkeys(cluster.names, ELECTION_TIMEOUT_MS)
 
@@ -67,7 +69,7 @@ async def hand_overs(
 
 
 def _transfer(cluster: Cluster) -> None:
-    """Until another node leads: one whose disk is busy may not take over in time."""
+    """Transfer leadership, with retries, because a node with a busy disk may not take over in time."""
     for _ in range(5):
         if cluster.call("POST", "/ha/transfer", b"{}").status == 200:
             return
@@ -75,7 +77,7 @@ def _transfer(cluster: Cluster) -> None:
 
 
 def _held(cluster: Cluster) -> list[str]:
-    """All values of the topic, page after page."""
+    """Return all values in the topic, following pagination."""
     values: list[str] = []
     while True:
         page = cluster.call("GET", f"/broker/topics/t/0/records?offset={len(values)}&limit=10000").json
@@ -85,7 +87,7 @@ def _held(cluster: Cluster) -> list[str]:
 
 
 def main() -> int:
-    """Runs until the time is over; 1 when a client was refused."""
+    """Repeat runs until the time is up. Return 1 if a request failed in a run without kills."""
     parser = argparse.ArgumentParser(prog="python -m tests.system.cluster.hand_over")
     parser.add_argument("--minutes", type=float, default=2.0)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)

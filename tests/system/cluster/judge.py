@@ -1,10 +1,8 @@
-"""Judges the history of a cluster: the rules of one node for all that is linearizable, and what local reads must still keep.
+"""Checker for cluster histories: the single-node rules for linearizable operations, and weaker rules for local reads.
 
-Owns: which rule holds for which reads. Must not know: how the history came about.
-
-A local read may be old, so it is exempt from freshness (L9) and from what is known of positions (L11, T2). It must not show what
-was refused or never sent (L5, L6), differ from any other read (L3), or skip (L7); and until a node starts again, what it shows
-never becomes less (C-4).
+A local read may be stale, so it is exempt from the freshness rule (L9) and the position rules (L11, T2). It must not return a
+record that was rejected or never sent (L5, L6), disagree with another read (L3) or skip offsets (L7). A node's local reads
+must also be monotonic until it restarts (C-4).
 """
 
 from __future__ import annotations
@@ -23,7 +21,7 @@ RULES_OF_ALL_READS = (refused_stay_away, no_phantoms, reads_agree, offsets_are_d
 
 
 def check_cluster(events: Iterable[Event]) -> list[Anomaly]:
-    """Every anomaly of a complete history."""
+    """Return all anomalies in a complete history."""
     events = list(events)
     local = {event.id for event in events if isinstance(event, Invocation) and event.client.startswith(LOCAL)}
     linearizable = LogOperations([event for event in events if getattr(event, "id", None) not in local])
@@ -34,7 +32,7 @@ def check_cluster(events: Iterable[Event]) -> list[Anomaly]:
 
 
 def local_reads_go_on(events: Iterable[Event]) -> Iterator[Anomaly]:
-    """C-4. A node that starts may show less than before: it applies again what it learns to be committed."""
+    """C-4: local reads are monotonic, except across a restart, when the node has to reapply committed entries."""
     asked: dict[int, tuple[str, str, int]] = {}
     ends: dict[str, dict[tuple[str, int], int]] = defaultdict(dict)
     for event in events:
@@ -52,7 +50,7 @@ def local_reads_go_on(events: Iterable[Event]) -> Iterator[Anomaly]:
 
 
 def nodes_agree(held: Mapping[str, Mapping[tuple[str, int], FinalPartition]]) -> Iterator[Anomaly]:
-    """L3 between nodes: when the faults are over, all hold the same."""
+    """L3: all nodes hold the same records after the faults have ended."""
     names = sorted(held)
     for name in names[1:]:
         for key, final in held[names[0]].items():
@@ -64,7 +62,7 @@ def nodes_agree(held: Mapping[str, Mapping[tuple[str, int], FinalPartition]]) ->
 
 
 def one_leader_a_term(leaders: Mapping[int, set[str]]) -> Iterator[Anomaly]:
-    """R-1."""
+    """R-1: each term has at most one leader."""
     for term, names in leaders.items():
         if len(names) > 1:
             yield Anomaly("R1", f"{sorted(names)} led in term {term}")

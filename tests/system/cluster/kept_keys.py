@@ -1,4 +1,4 @@
-"""Keys written to a cluster, with what each node must hold of them."""
+"""A KV workload that tracks the contents that every node should hold."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ SETTINGS: dict[str, Any] = {**SMALL_LOG, "kv__export_bytes": 1 << 20, "kv__flush
 
 
 class Keys:
-    """Puts and deletes, and what must be there because of them."""
+    """Sends puts and deletes, and tracks the expected values and versions in ``held``."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -35,12 +35,12 @@ class Keys:
                 self.held[key] = (value, reply.json["cas"])
 
     def send_again(self) -> None:
-        """Every write there was, to whoever leads now: all have the answers they had."""
+        """Retry every write with its idempotency key, and assert that each gets its original response."""
         for number, (method, target, body, first) in enumerate(self._answered, 1):
             reply = self._cluster.call(method, target, body, headers={"Idempotency-Key": f"write {number}"})
             assert reply.json == {**first, "duplicate": True}, (reply, first)
 
     def on(self, name: str) -> dict[str, tuple[str, int]]:
-        """As this node holds them."""
+        """Return the values and versions in one node's local state."""
         said = self._cluster.client(name).get("/kv/ns?limit=1000&values=1&consistency=local")
         return {one["key"]: (base64.b64decode(one["value"]).decode(), one["cas"]) for one in said["items"]}

@@ -1,10 +1,7 @@
-"""What clients do to the key-value store of a cluster, and what they were told, as histories that ``wgl.py`` judges.
+"""KV clients for a cluster. They record one history per key for the linearizability checker, ``wgl.py``.
 
-Owns: the calls, redirects and lost answers, the clock of the history, which client uses which key. Must not know: whether an
-answer was right, who breaks what.
-
-A client does one thing after the other. One whose outcome is unknown goes on under the same name: its open operation stays open.
-Keys are used up: before a key's history grows beyond what is searched, its clients move to the next one.
+Each client sends one request at a time. After an unknown outcome it continues, and that operation stays open. Clients move to
+a new key before a history grows too long for the checker.
 """
 
 from __future__ import annotations
@@ -32,7 +29,7 @@ NAMESPACE = "war"
 COUNTER = "counter"
 CALL_S = 8.0
 USES_OF_A_KEY = 2000
-"""Each is two operations at most."""
+"""Each use adds at most two operations to the key's history."""
 _MAX_HOPS = 6
 _PAUSE_S = 0.05
 
@@ -40,7 +37,7 @@ _Answer = Wrote | Deleted | Stored | Absent | Mismatch
 
 
 BEHIND_MS = 1_000
-"""So far the times that a node tells may be behind its clock: a key lives that much longer than ``expires_at_ms`` says."""
+"""Maximum lag, in ms, of a node's reported times: a key may outlive its ``expires_at_ms`` by this much."""
 
 
 @attrs.define
@@ -52,11 +49,11 @@ class KvTraffic:
     log: Path
     stopping: bool = False
     histories: dict[str, list[Operation]] = attrs.field(factory=lambda: defaultdict(list))
-    """By key: what ended, or is known to be unknown."""
+    """Operations that completed or have an unknown outcome, by key."""
     statuses: Counter[int] = attrs.field(factory=Counter)
     answered_by: Counter[str] = attrs.field(factory=Counter)
     expired_reads: int = 0
-    """Reads that were told the key had been there and expired."""
+    """Number of reads that reported an expired key."""
     _names: dict[int, str] = attrs.field(factory=dict)
     _used: Counter[str] = attrs.field(factory=Counter)
     _generation: Counter[str] = attrs.field(factory=Counter)
@@ -65,7 +62,7 @@ class KvTraffic:
         self._names = {port: name for name, port in self.ports.items()}
 
     def key(self, group: str) -> str:
-        """The key this group of clients uses now; asking counts as one use."""
+        """Return the current key of a group of clients, and count one use of it."""
         self._used[group] += 1
         if self._used[group] > USES_OF_A_KEY:
             self._used[group] = 1
@@ -73,7 +70,7 @@ class KvTraffic:
         return f"{group}/{self._generation[group]}"
 
     def record(self, key: str, operation: Operation) -> None:
-        """Take down one operation."""
+        """Add an operation to the key's history and to the log file."""
         self.histories[key].append(operation)
         with self.log.open("ab") as file:
             kind = type(operation.action).__name__, *operation.action, type(operation.answer).__name__, *operation.answer
@@ -81,20 +78,20 @@ class KvTraffic:
 
     # -- clients ----------------------------------------------------------------------------------------------------
     async def fighter(self, number: int, group: str) -> None:
-        """Reads, writes over what it read, deletes; until ``stopping``."""
+        """Run a client that reads, overwrites and deletes a contended key until ``stopping`` is set."""
         async with aclosing(_Caller(self, random.Random(f"{self.seed} fighter {number}"), f"f{number}")) as client:
             while not self.stopping:
                 await client.fight(self.key(group))
 
     async def counter(self, number: int) -> None:
-        """Counts a key up by CAS, until ``stopping``."""
+        """Run a client that increments a counter with CAS until ``stopping`` is set."""
         async with aclosing(_Caller(self, random.Random(f"{self.seed} counter {number}"), f"n{number}")) as client:
             while not self.stopping:
                 await client.count(self.key(COUNTER))
                 await trio.sleep(client.chance.uniform(0.0, 0.02))
 
     async def lessee(self, number: int, group: str) -> None:
-        """Takes a key for a short time, looks at it until after it must be gone; until ``stopping``."""
+        """Run a client that writes a key with a short TTL and polls it past its expiry, until ``stopping`` is set."""
         async with aclosing(_Caller(self, random.Random(f"{self.seed} lessee {number}"), f"l{number}")) as client:
             while not self.stopping:
                 await client.lease(self.key(group))
@@ -102,7 +99,7 @@ class KvTraffic:
 
 
 class _Caller:
-    """One client: asks the node that answered last; now and then, and when that one is silent, another one."""
+    """A client that stays with the node that responded last, and switches occasionally or when that node fails."""
 
     def __init__(self, traffic: KvTraffic, chance: random.Random, name: str) -> None:
         self.chance = chance
@@ -115,7 +112,7 @@ class _Caller:
     async def aclose(self) -> None:
         await self._connection.close()
 
-    # -- what it does -----------------------------------------------------------------------------------------------
+    # -- workloads -----------------------------------------------------------------------------------------------------
     async def fight(self, key: str) -> None:
         version = self._version_of(await self.get(key))
         dice = self.chance.random()
@@ -149,7 +146,7 @@ class _Caller:
 
     @staticmethod
     def _version_of(answer: _Answer | None) -> int | None:
-        """What a CAS should expect after this read; ``None``: unknown."""
+        """Return the version that a CAS should expect after this read, or ``None`` if it is unknown."""
         match answer:
             case Stored(version=version):
                 return version
@@ -157,7 +154,7 @@ class _Caller:
                 return 0
         return None
 
-    # -- calls ------------------------------------------------------------------------------------------------------
+    # -- requests ------------------------------------------------------------------------------------------------------
     async def get(self, key: str) -> _Answer | None:
         return await self._do(key, Get(), "GET", "redirect=1")
 
@@ -181,9 +178,9 @@ class _Caller:
             reply = None
         ended = time.perf_counter_ns()
         if reply is not None and (reply.status == 503 or (reply.status == 504 and method == "GET")):
-            return None  # surely nothing happened
+            return None  # the request definitely had no effect
         if reply is None or reply.status in (500, 504):
-            if isinstance(action, Put) and ttl_ms:  # the log's time is at least what the clock said before
+            if isinstance(action, Put) and ttl_ms:  # log time is no earlier than the clock was before the request
                 action = action._replace(expires_at=begun + (ttl_ms - 1) * 1_000_000)
             self._traffic.record(key, Operation(begun, FOREVER, action, Unknown()))
             return None
@@ -211,7 +208,7 @@ class _Caller:
         return Wrote(said["cas"]) if method == "PUT" else Deleted(said["deleted"], said.get("revision"))
 
     async def _call(self, method: str, target: str, body: bytes) -> Reply:
-        """The answer of whoever takes it. Raises ``NotSent``, ``Unanswered``."""
+        """Send a request, following redirects, and return the response. Raise ``NotSent`` or ``Unanswered`` if there is none."""
         if self.chance.random() < 0.05:
             self._port = self._elsewhere()
         for _ in range(_MAX_HOPS):
@@ -243,7 +240,7 @@ class _Caller:
 
 
 def values_of(histories: Mapping[str, Iterable[Operation]]) -> dict[str, dict[str, Any]]:
-    """By key: every value sent, and its version when the client was told."""
+    """Return, for each key, the values that may have been written and their versions (``None`` if unknown)."""
     found: dict[str, dict[str, Any]] = {}
     for key, operations in histories.items():
         found[key] = {

@@ -1,13 +1,11 @@
-"""``python -m tests.system.cluster.kv_war --minutes M``: clients at war over a few keys while nodes die; then every history is
-judged.
+"""KV chaos test: clients contend for a few keys while nodes are killed and paused, then the histories are checked.
 
-Owns: which faults, when; the rules beyond a single key (watchers, the count); what makes a run worth something. Must not know:
-how a key's history is searched (``wgl.py``).
+Run it with ``python -m tests.system.cluster.kv_war --minutes M``. The rules are:
 
-The rules: each key's history is linearizable, expiry included (K-1 … K-5, K-7, TTL-2, TTL-4, TTL-7); every version is given once
-and a write that began after another was acknowledged has the higher one (K-2); the counter's value is the number of its changes,
-and these are the acknowledged wins and perhaps some whose outcome nobody knew; every watcher, on whatever nodes, saw each
-change once and in order, those that were acknowledged included.
+- Each key's history is linearizable, including expiry (K-1 … K-5, K-7, TTL-2, TTL-4, TTL-7).
+- Versions are unique, and a write that began after another was acknowledged has a higher version (K-2).
+- A counter equals its number of changes: all acknowledged increments, and possibly some with an unknown outcome.
+- Every watcher, on any node, sees each change once and in order, including all acknowledged writes.
 """
 
 from __future__ import annotations
@@ -35,7 +33,7 @@ __all__ = ["FAULTS", "SHORT", "Findings", "judge", "run_war"]
 CALM_DOWN_S = 60.0
 PRODUCE_TIMEOUT_MS = 2000
 EXPIRED_READS, CHANGES = 10, 300
-"""A run with fewer proves nothing."""
+"""Minimum counts for a run to be conclusive."""
 FIGHTERS = 16
 GROUPS = ("north", "south")
 COUNTERS = 4
@@ -46,7 +44,7 @@ SHORT = ("kill leader", "kill followers", "pause leader", "kill leader", "kill a
 
 @attrs.define
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[str]
     faults: list[str]
@@ -65,14 +63,14 @@ class Findings:
     seconds: float
 
     def check_worth(self) -> None:
-        """A run that proved nothing fails."""
+        """Assert that the run exercised enough to be conclusive."""
         assert self.operations >= 1000 and self.mismatches >= 100 and self.wins >= 50, self
         assert self.elections >= 3 and self.statuses.get(307, 0) >= 1 and len(self.answered_by) >= 2, self
         assert self.expired_reads >= EXPIRED_READS and self.changes >= CHANGES and self.streams >= 5, self
 
 
 def run_war(directory: Path, *, seed: int, faults: Sequence[str] | None = None, seconds: float = 0.0, size: int = 3) -> Findings:
-    """These faults in this order, or any until ``seconds`` are over. History, data and logs stay in the directory."""
+    """Inject ``faults`` in order, or random faults for ``seconds``. The history, data and logs stay in ``directory``."""
     with Cluster(directory, size, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info") as cluster:
         return trio.run(_War(cluster, seed, faults, seconds, directory).run)
 
@@ -124,7 +122,7 @@ class _War:
         assert not nursery.cancel_scope.cancelled_caught, "clients did not come to an end"
 
     async def _until_enough(self) -> None:
-        """A slow machine needs longer until a run has something in it; one that never does is told so by ``check_worth``."""
+        """Give a slow machine extra time to reach the minimum counts. If it does not, ``check_worth`` fails."""
         with trio.move_on_after(CALM_DOWN_S):
             while len(self._watchers[0].changes) < CHANGES or self._traffic.expired_reads < EXPIRED_READS:
                 await trio.sleep(0.5)
@@ -137,7 +135,7 @@ class _War:
             yield self._chance.choice(list(FAULTS))
 
     def _read_all(self) -> dict[str, Any]:
-        """The list of the namespace with values, as the leader serves it."""
+        """Return the leader's listing of the namespace, with values."""
         reply = self._cluster.call("GET", f"/kv/{NAMESPACE}?limit=1000&values=1")
         assert reply.status == 200 and reply.json["next_after"] is None, reply
         said: dict[str, Any] = reply.json
@@ -156,7 +154,7 @@ class _War:
         await trio.to_thread.run_sync(self._cluster.start, *names)
 
     async def kill_leader(self) -> None:
-        """SIGKILL of the leader; the others go on before it is back."""
+        """SIGKILL the leader, and restart it after another node has been elected."""
         leader = await self._leader()
         self._cluster.kill(leader)
         await self._leader()
@@ -164,7 +162,7 @@ class _War:
         await self._start([leader])
 
     async def kill_followers(self) -> None:
-        """SIGKILL of a minority that does not lead."""
+        """SIGKILL a minority of followers, then restart them."""
         leader = await self._leader()
         others = [name for name in self._cluster.names if name != leader]
         names = self._chance.sample(others, (len(self._cluster.names) - 1) // 2)
@@ -173,21 +171,21 @@ class _War:
         await self._start(names)
 
     async def kill_all(self) -> None:
-        """SIGKILL of all at once."""
+        """SIGKILL all nodes at once, then restart them."""
         self._cluster.kill()
         await self._start(self._cluster.names)
 
     async def pause_leader(self) -> None:
-        """SIGSTOP of the leader until others lead; it wakes up as one that was deposed."""
+        """SIGSTOP the leader for longer than an election takes, so that it resumes as a deposed leader."""
         leader = await self._leader()
         self._cluster.pause(leader)
         await trio.sleep(3.0)
         self._cluster.resume(leader)
 
-    # -- what came of it --------------------------------------------------------------------------------------------
+    # -- results -------------------------------------------------------------------------------------------------------
     def _findings(self, final: dict[str, Any], started: float) -> Findings:
         traffic = self._traffic
-        # A key may expire after the list was read, and then not every watcher has heard of it.
+        # A key may expire after the listing was read, and some watchers may not have seen that change.
         seen = [[one for one in watcher.changes if one["revision"] <= final["revision"]] for watcher in self._watchers]
         anomalies, states = judge(traffic.histories, seen, final)
         operations = [one for history in traffic.histories.values() for one in history]
@@ -220,11 +218,11 @@ FAULTS: dict[str, Callable[[_War], Awaitable[None]]] = {
 }
 
 
-# -- the judge ------------------------------------------------------------------------------------------------------
+# -- checking ----------------------------------------------------------------------------------------------------------
 def judge(
     histories: dict[str, list[Operation]], seen: Sequence[list[dict[str, Any]]], final: dict[str, Any]
 ) -> tuple[list[str], int]:
-    """Every anomaly, and how many states were searched. ``final``: the list of the namespace after all was quiet."""
+    """Return all anomalies and the number of states searched. ``final`` is the namespace listing after the run."""
     anomalies, states = [], 0
     for key, history in histories.items():
         verdict = check_key(history)
@@ -247,7 +245,7 @@ def judge(
 
 
 def versions_go_up(histories: dict[str, list[Operation]]) -> Iterator[str]:
-    """K-2 over all keys: one counter gives every version, once, in real-time order."""
+    """K-2: versions are unique across all keys and increase in real-time order."""
     writes = [
         (one.ended, one.begun, one.answer.version)
         for history in histories.values()
@@ -267,14 +265,14 @@ def versions_go_up(histories: dict[str, list[Operation]]) -> Iterator[str]:
 
 
 def watched_once_in_order(number: int, changes: list[dict[str, Any]]) -> Iterator[str]:
-    """Revisions only grow: nothing twice, nothing out of order."""
+    """Check that a watcher's revisions strictly increase."""
     for before, after in itertools.pairwise(changes):
         if after["revision"] <= before["revision"]:
             yield f"watcher {number} saw revision {after['revision']} behind {before['revision']}"
 
 
 def changes_are_the_writes(histories: dict[str, list[Operation]], changes: list[dict[str, Any]]) -> Iterator[str]:
-    """Every acknowledged write is there with its version; every change is one that somebody asked for."""
+    """Check that every acknowledged write appears with its version, and that every change was requested by a client."""
     by_value = {(one["key"], base64.b64decode(one["value"]).decode()): one for one in changes if one["type"] == "put"}
     if len(by_value) != sum(one["type"] == "put" for one in changes):
         yield "a value was written twice"
@@ -296,7 +294,7 @@ def changes_are_the_writes(histories: dict[str, list[Operation]], changes: list[
 
 
 def final_is_the_last_change(changes: list[dict[str, Any]], final: dict[str, Any]) -> Iterator[str]:
-    """Who applies the changes he watched has what a list shows."""
+    """Check that applying the watched changes gives the final listing."""
     held: dict[str, dict[str, Any]] = {}
     for one in changes:
         if one["revision"] <= final["revision"]:
@@ -313,7 +311,7 @@ def final_is_the_last_change(changes: list[dict[str, Any]], final: dict[str, Any
 
 
 def wins_are_counted(key: str, history: list[Operation], changes: list[dict[str, Any]]) -> Iterator[str]:
-    """Each win counted one up, so the last value is the number of changes; each acknowledged win is among them."""
+    """Check that each change incremented the counter by one, and that no acknowledged increment is missing."""
     counted = [base64.b64decode(one["value"]).decode() for one in changes if one["key"] == key]
     numbers = [int(value.split(" ")[0]) for value in counted]
     if numbers != list(range(1, len(numbers) + 1)):

@@ -1,8 +1,6 @@
-"""Watchers of a namespace: each follows one stream of changes, on any node, and comes back with the last id it saw.
+"""KV watchers, which follow a namespace's changes on random nodes and resume from the last ID that they saw.
 
-Owns: what a stream or a long-poll brings, where to go when a stream ends. Must not know: what the changes mean.
-
-A watcher never skips or repeats by itself: what it holds is what the streams sent, one behind the other.
+A watcher does not filter or deduplicate: it records exactly what the nodes sent, in order.
 """
 
 from __future__ import annotations
@@ -26,23 +24,23 @@ _POLL_MS = 500
 
 @attrs.define
 class Watcher:
-    """One watcher. ``changes`` is all it saw, in order."""
+    """One watcher. ``changes`` holds every change that it received, in order."""
 
     name: str
     namespace: str
     ports: Mapping[str, int]
     chance: random.Random
     poll: bool = False
-    """Long-polls instead of a stream."""
+    """Whether to use long polling instead of an event stream."""
     since: int = 0
     changes: list[dict[str, Any]] = attrs.field(factory=list)
     connections: int = 0
-    """Streams opened, or polls answered."""
+    """Number of streams opened or polls completed."""
     nodes: set[str] = attrs.field(factory=set)
-    """Which nodes sent something."""
+    """The nodes that sent at least one change."""
 
     async def run(self) -> None:
-        """Until cancelled."""
+        """Watch until cancelled."""
         while True:
             node = self.chance.choice(list(self.ports))
             try:

@@ -1,9 +1,7 @@
-"""A cluster of processes on this machine: started, killed, paused, and what can be seen of it from outside.
+"""A cluster of local processes that tests can start, kill, pause and inspect.
 
-Owns: configuration files, the processes. Must not know: what clients do, what is right.
-
-Every node is an ``ayder serve`` with a configuration file of its own. Its peers' addresses in that file may be those of proxies
-(``proxy.py``); clients always reach a node directly. All calls here block: from Trio, in a thread.
+Each node is an ``ayder serve`` process with its own configuration file. Peer addresses in that file may point to proxies
+(``proxy.py``), but clients always connect directly. All methods block, so Trio code should call them in a thread.
 """
 
 from __future__ import annotations
@@ -44,13 +42,13 @@ SEGMENTS = {
     "storage.segment_bytes": "262144",
     "storage.segment_blocks": "1000",
 }
-"""Small, so that segments roll and checkpoints are made; not so small that what a follower misses in seconds is collected."""
+"""Small enough to cause segment rolls and checkpoints, but large enough that a brief outage needs no snapshot."""
 ELECTION_TIMEOUT_MS = 1000
 
 
 @attrs.frozen
 class Standing:
-    """What a node says of itself."""
+    """A node's status, as reported by ``/ready``."""
 
     role: str
     leader: str | None
@@ -61,14 +59,14 @@ class Standing:
 
 
 class Cluster:
-    """``size`` nodes n1, n2, … below one directory. A context manager: nothing runs after it.
+    """``size`` nodes named n1, n2, … under one directory. As a context manager, it stops them all on exit.
 
-    ``settings``: ``section__key=value``, for all nodes and lives. ``volatile``: each node's data is on a disk of its own that
-    forgets what was not synced (``disks.missing()`` must be empty). ``tls``: the nodes prove to each other who they are.
+    ``settings`` are ``section__key=value`` pairs for all nodes. With ``volatile``, each node gets a disk that loses unsynced
+    data in a power cut (``disks.missing()`` must be empty). With ``tls``, peers authenticate each other.
     """
 
     mistake: ClassVar[str] = ""
-    """Code that every node runs before its own: a defect made on purpose (``test_mutants.py``)."""
+    """Code that patches every node before it starts, used to inject a bug (``test_mutants.py``)."""
 
     def __init__(self, directory: Path, size: int = 3, *, volatile: bool = False, tls: bool = False, **settings: object) -> None:
         self.names = tuple(f"n{i}" for i in range(1, size + 1))
@@ -78,11 +76,11 @@ class Cluster:
         self.addresses = {name: ("127.0.0.1", ports[2 * i]) for i, name in enumerate(self.names)}
         self.client_ports = {name: ports[2 * i + 1] for i, name in enumerate(self.names)}
         self.proxied: Mapping[tuple[str, str], int] = {}
-        """Port by (from, to), instead of where ``to`` really listens. Set before nodes start."""
+        """Proxy port by (source, target), used instead of the target's real port. Set it before starting nodes."""
         self.election_timeouts_ms = dict.fromkeys(self.names, ELECTION_TIMEOUT_MS)
-        """By node, from its next start on."""
+        """Election timeout by node. A change takes effect at the node's next start."""
         self.mistakes: dict[str, str] = {}
-        """By node, from its next start on: code that runs before its own, instead of ``mistake``."""
+        """Per-node overrides of ``mistake``. A change takes effect at the node's next start."""
         self._certificates = write_certificates(directory, self.names) if tls else {}
         self.nodes = {name: self._server(name) for name in self.names}
         self.disks: dict[str, Disk] = {}
@@ -96,7 +94,7 @@ class Cluster:
         return Server(directory, launch, **({"raft__node_id": name} | settings))
 
     def _command(self, name: str, config: Path, data: Path, settings: Mapping[str, str]) -> list[str]:
-        """``serve`` without ``--bind``: a member listens where its configuration says that clients reach it."""
+        """Return the ``serve`` command without ``--bind``, so that the node listens on its configured HTTP URL."""
         words = list(by_serve.command(data, settings))
         at = words.index("--bind")
         words[at : at + 2] = ["--config", str(config)]
@@ -128,21 +126,21 @@ class Cluster:
         for disk in self.disks.values():
             disk.close()
 
-    # -- life and death ---------------------------------------------------------------------------------------------
+    # -- process control -----------------------------------------------------------------------------------------------
     def start(self, *names: str) -> None:
-        """Start these nodes (all when none is named) and wait until each answers."""
+        """Start these nodes (by default, all) and wait until each responds."""
         for name in names or self.names:
             self.spawn(name)
         for name in names or self.names:
             self.nodes[name].wait_serving()
 
     def spawn(self, name: str) -> None:
-        """Start and do not wait."""
+        """Start a node without waiting for it."""
         self._configure(name)
         self.nodes[name].spawn()
 
     def kill(self, *names: str) -> None:
-        """SIGKILL these nodes (all when none is named) at once."""
+        """SIGKILL these nodes (by default, all) at once."""
         for name in names or self.names:
             if self.nodes[name].running:
                 self.nodes[name].signal(signal.SIGKILL, whole_group=True)
@@ -150,23 +148,23 @@ class Cluster:
             self.nodes[name].kill()
 
     def cut_power(self, *names: str, keep: float = 0.0, seed: int = 0) -> Lost:
-        """SIGKILL these nodes (all when none is named), and what they had not synced is gone."""
+        """SIGKILL these nodes (by default, all) and discard their unsynced data."""
         self.kill(*names)
         lost = [self.disks[name].cut_power(keep=keep, seed=seed) for name in names or self.names]
         return Lost(sum(one.operations for one in lost), sum(one.data_bytes for one in lost))
 
     def stop(self, *names: str) -> None:
-        """SIGTERM these nodes; they end well."""
+        """SIGTERM these nodes and assert that they exit with status 0."""
         for name in names:
             assert self.nodes[name].terminate() == 0, self.nodes[name].stderr
 
     def pause(self, *names: str) -> None:
-        """SIGSTOP."""
+        """Send SIGSTOP to these nodes."""
         for name in names:
             self.nodes[name].signal(signal.SIGSTOP, whole_group=True)
 
     def resume(self, *names: str) -> None:
-        """SIGCONT."""
+        """Send SIGCONT to these nodes."""
         for name in names:
             self.nodes[name].signal(signal.SIGCONT, whole_group=True)
 
@@ -183,11 +181,11 @@ class Cluster:
 
     @property
     def running(self) -> list[str]:
-        """Names of the nodes whose process lives."""
+        """The names of the nodes that are running."""
         return [name for name in self.names if self.nodes[name].running]
 
     def hand_lead(self, name: str, seconds: float) -> None:
-        """Ask whoever leads to hand over to this node, until it leads or has died of it, or the time is over."""
+        """Request leadership transfers to this node until it is the leader, it dies or ``seconds`` have passed."""
         body = json.dumps({"node_id": name}).encode()
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline and self.nodes[name].running and (leader := self.leader()) != name:
@@ -196,13 +194,13 @@ class Cluster:
                     self.client(leader).request("POST", "/ha/transfer", body, seconds=_ASK_S)
             time.sleep(0.02)
 
-    # -- what they say ----------------------------------------------------------------------------------------------
+    # -- status and requests -------------------------------------------------------------------------------------------
     def client(self, name: str) -> Blocking:
-        """A blocking client of this node."""
+        """Return a blocking client for this node."""
         return Blocking(self.client_ports[name])
 
     def standing(self, name: str) -> Standing | None:
-        """``None`` when the node does not answer."""
+        """Return a node's status, or ``None`` if it does not respond."""
         try:
             reply = self.client(name).request("GET", "/ready", seconds=_ASK_S)
         except (OSError, http.client.HTTPException):
@@ -214,17 +212,17 @@ class Cluster:
         return Standing(*facts)
 
     def leader(self, among: Iterable[str] | None = None) -> str | None:
-        """Who says that it leads and is ready, in the highest term."""
+        """Return the ready leader with the highest term, or ``None``."""
         standings = {name: self.standing(name) for name in among or self.running}
         leading = [(one.term, name) for name, one in standings.items() if one is not None and one.role == "leader" and one.ready]
         return max(leading)[1] if leading else None
 
     def wait_leader(self, among: Iterable[str] | None = None, seconds: float = SETTLE_S) -> str:
-        """Until one of these leads. Raises ``TimeoutError``."""
+        """Wait until one of these nodes is a ready leader, and return its name. Raise ``TimeoutError`` if none is."""
         return wait_for(lambda: self.leader(among), f"no leader among {among or self.running}", seconds)
 
     def wait_agreed(self, seconds: float = SETTLE_S) -> Standing:
-        """Until all nodes that run follow one leader in one term and have applied the same; returns the leader's standing."""
+        """Wait until all running nodes agree on the leader, term and applied index. Return the leader's status."""
 
         def agreed() -> Standing | None:
             standings = [self.standing(name) for name in self.running]
@@ -237,7 +235,7 @@ class Cluster:
         return wait_for(agreed, lambda: f"no agreement: {[self.standing(name) for name in self.running]}", seconds)
 
     def wait_near(self, entries: int, seconds: float = SETTLE_S) -> None:
-        """Until all that run are ready and have applied all but so many of the entries the leader committed."""
+        """Wait until all running nodes are ready and lag the highest commit index by at most ``entries``."""
 
         def near() -> bool | None:
             standings = [self.standing(name) for name in self.running]
@@ -248,7 +246,7 @@ class Cluster:
         wait_for(near, lambda: f"not near: {[self.standing(name) for name in self.running]}", seconds)
 
     def wait_founded(self, seconds: float = SETTLE_S) -> None:
-        """Until every node that runs is ready: none of them is waiting any more for the others to begin, or to repair it."""
+        """Wait until all running nodes are ready, which means that bootstrap and any repair have finished."""
         for name in self.running:
 
             def ready(name: str = name) -> bool | None:
@@ -258,9 +256,9 @@ class Cluster:
             wait_for(ready, f"{name} is not ready", seconds)
 
     def call(self, method: str, target: str, body: bytes = b"", *, headers: Mapping[str, str] | None = None) -> Reply:
-        """A call to whoever leads, as a client makes it that follows redirects; waits for a leader. Raises ``TimeoutError``.
+        """Send a request to the leader, following redirects and waiting for an election if necessary.
 
-        Only what surely did not happen is sent again.
+        A request is retried only if it definitely had no effect. Raise ``TimeoutError`` if no node accepts it.
         """
         deadline = time.monotonic() + SETTLE_S
         names = self.running
@@ -283,7 +281,7 @@ class Cluster:
         raise TimeoutError(f"{method} {target}: nobody took it")
 
     def insist(self, method: str, target: str, body: bytes = b"") -> Reply:
-        """As ``call``, for what may be done twice: also sent again when its outcome is unknown. Raises ``TimeoutError``."""
+        """Send an idempotent request like ``call``, but also retry after an unknown outcome."""
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:
             with contextlib.suppress(OSError, http.client.HTTPException):
@@ -293,14 +291,14 @@ class Cluster:
         raise TimeoutError(f"{method} {target}: nobody knows what became of it")
 
     def named(self, url: str) -> str:
-        """The node a URL leads to."""
+        """Return the name of the node that a URL points to."""
         found = re.match(r"http://127\.0\.0\.1:(\d+)", url)
         assert found, url
         return next(name for name, port in self.client_ports.items() if port == int(found[1]))
 
-    # -- what they wrote down ---------------------------------------------------------------------------------------
+    # -- logs and files ------------------------------------------------------------------------------------------------
     def leaders_by_term(self) -> dict[int, set[str]]:
-        """Who led in each term, by what the nodes logged in all lives. R-1: one each."""
+        """Return the leaders of each term according to the nodes' logs. R-1 allows only one per term."""
         leaders: dict[int, set[str]] = defaultdict(set)
         for name, node in self.nodes.items():
             for found in re.finditer(r" (?:standing|leader changed) term=(\d+) role=leader ", node.all_stderr):
@@ -308,7 +306,7 @@ class Cluster:
         return leaders
 
     def hard_state(self, name: str) -> HardState:
-        """Term and vote on the disk of a node that does not run."""
+        """Return the term and vote stored on the disk of a stopped node."""
         assert not self.nodes[name].running
         store = AofLogStore.open(self.nodes[name].data / "log", monotonic_ns=time.monotonic_ns, node_id=name)
         try:
@@ -317,7 +315,7 @@ class Cluster:
             store.close()
 
     def holders(self, value: bytes) -> list[str]:
-        """The nodes in whose log files these bytes are."""
+        """Return the nodes whose log segments contain these bytes."""
         return [name for name in self.names if any(value in path.read_bytes() for path in self.nodes[name].segments)]
 
 
@@ -325,7 +323,7 @@ _MAIN = "\nimport sys\nfrom ayder.__main__ import main\nsys.exit(main(sys.argv[1
 
 
 def wait_for(ask: Callable[[], _T | None], complaint: str | Callable[[], str], seconds: float) -> _T:
-    """Until ``ask`` gives something. Raises ``TimeoutError``."""
+    """Poll ``ask`` until it returns something other than ``None``, and return that. Raise ``TimeoutError`` on timeout."""
     deadline = time.monotonic() + seconds
     while time.monotonic() < deadline:
         if (answer := ask()) is not None:

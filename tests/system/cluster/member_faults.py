@@ -1,6 +1,6 @@
-"""Storms of the membership: leadership handed over, members removed, added and promoted while nodes die and links are cut.
+"""Membership faults: leadership transfers, removals, additions and promotions, combined with kills and partitions.
 
-Owns: the calls, their retries, and that all are voters again when a storm is over. Must not know: the load, the judge.
+All nodes are voters again when each fault ends.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ __all__ = ["MEMBER_FAULTS"]
 SETTLED_S = 60.0
 _SETTLED = 200
 _REFUSED = (409, 503, 504)
-"""A change in progress, no leader just now, no time; asked again."""
+"""Statuses to retry: a change is in progress, there is no leader, or the request timed out."""
 
 
 async def transfers(scene: Scene) -> None:
-    """Leadership goes round three times."""
+    """Transfer leadership three times."""
     for _ in range(3):
         leader = await scene.leader()
         target = scene.chance.choice([name for name in scene.names if name != leader])
@@ -33,17 +33,17 @@ async def transfers(scene: Scene) -> None:
 
 
 async def replace_follower(scene: Scene) -> None:
-    """A follower is removed, added as a learner and promoted."""
+    """Remove a follower, add it back as a learner and promote it."""
     await _away_and_back(scene, (await scene.followers(1))[0])
 
 
 async def remove_leader(scene: Scene) -> None:
-    """The leader removes itself, another leads, it comes back as a learner and is promoted."""
+    """Remove the leader, wait for a new one, then add the old one back as a learner and promote it."""
     await _away_and_back(scene, await scene.leader())
 
 
 async def replace_while_leader_dies(scene: Scene) -> None:
-    """The leader is killed while a member goes and comes back."""
+    """Kill the leader while a member is being removed and added back."""
     name = (await scene.followers(1))[0]
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_away_and_back, scene, name)
@@ -52,7 +52,7 @@ async def replace_while_leader_dies(scene: Scene) -> None:
 
 
 async def replace_while_cut_off(scene: Scene) -> None:
-    """The one that is removed hears nothing of it: when it hears again it disturbs nobody."""
+    """Remove an isolated follower, which must not disrupt the cluster when it reconnects."""
     name = (await scene.followers(1))[0]
     scene.network.isolate([name])
     await _until(scene, "/ha/membership/remove", name)
@@ -78,19 +78,19 @@ async def _back(scene: Scene, name: str) -> None:
 
 
 async def _until(scene: Scene, path: str, name: str) -> None:
-    """Until it is said to be done: each of these changes may be asked for again when it was done already."""
+    """Retry a membership change until it succeeds. These changes are idempotent."""
     with trio.fail_after(SETTLED_S):
         while await _change(scene, path, name, lambda said: said["ok"]) is not True:
             await trio.sleep(0.05)
 
 
 async def _change(scene: Scene, path: str, name: str, wanted: Callable[[Any], object]) -> object:
-    """One call; ``None`` when it was not answered 200."""
+    """Request a change once. Return ``wanted(body)`` for status 200, or else ``None``."""
     body = json.dumps({"node_id": name}).encode()
     try:
         reply = await trio.to_thread.run_sync(scene.cluster.call, "POST", path, body)
     except OSError:
-        return None  # whoever took it died
+        return None  # the node that received the request died
     assert reply.status in (_SETTLED, *_REFUSED), reply
     return wanted(reply.json) if reply.status == _SETTLED else None
 

@@ -1,8 +1,6 @@
-"""A process that runs alone becomes one of three and is alone again, while clients write and it is killed at each step.
+"""Chaos test: a standalone node grows into a cluster of three and shrinks back, under load, with a kill at each step.
 
-Owns: the configuration files of such nodes, the order of the steps. Must not know: what clients send, what is right.
-
-The first node has the settings of a node alone in every life.
+The first node keeps its standalone settings throughout.
 """
 
 from __future__ import annotations
@@ -34,7 +32,7 @@ _PRODUCE_TIMEOUT_MS = 2000
 
 
 class OneToThree(Cluster):
-    """n1 alone, and n2 and n3 that join it."""
+    """A standalone node n1, and nodes n2 and n3 that are configured to join it."""
 
     def _configure(self, name: str) -> None:
         lines = ["[raft]", f"election_timeout_ms = {self.election_timeouts_ms[name]}"]
@@ -46,7 +44,7 @@ class OneToThree(Cluster):
         (self._directory / name / "ayder.toml").write_text("\n".join([*lines, ""]))
 
     def addition(self, name: str) -> dict[str, Any]:
-        """The body of the call that adds a node."""
+        """Return the body of the request that adds a node."""
         return {
             "node_id": name,
             "advertise_addr": f"127.0.0.1:{self.addresses[name][1]}",
@@ -57,7 +55,7 @@ class OneToThree(Cluster):
 
 @attrs.frozen
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[Anomaly]
     acknowledged: int
@@ -69,7 +67,7 @@ class Findings:
 
 
 def grow_and_shrink(directory: Path, seed: int) -> Findings:
-    """One run; the seed decides when within each step the first node is killed."""
+    """Perform one run. The seed determines when the first node is killed within each step."""
     settings = {"http__default_produce_timeout_ms": _PRODUCE_TIMEOUT_MS, "logging__level": "info"}
     with OneToThree(directory, 3, **settings) as cluster:
         return trio.run(_Run(cluster, seed).run, directory)
@@ -124,7 +122,7 @@ class _Run:
         await self._change("promote", {"node_ids": list(OTHERS)})
 
     async def _lead_in_turn(self) -> None:
-        """The first node is away while the others go on, and comes back with its old settings."""
+        """Kill the first node, let the others continue, then restart it with its original settings."""
         cluster = self._cluster
         await self._kill_first()
         await trio.to_thread.run_sync(cluster.wait_leader, OTHERS)
@@ -138,14 +136,14 @@ class _Run:
         await trio.to_thread.run_sync(cluster.wait_leader, [FIRST])
         cluster.kill(*OTHERS)
         await self._pause(0.3)
-        for _ in range(2):  # in the second life it knows that it is alone
+        for _ in range(2):  # by the second restart, the node knows that it is the only member
             await self._kill_first()
             await self._start_first()
             await trio.to_thread.run_sync(cluster.wait_leader, [FIRST])
             await self._pause(0.3)
 
     async def _change(self, what: str, body: Mapping[str, Any]) -> None:
-        """Ask for it until it is done; the first time, the first node is killed on the way or just after."""
+        """Retry a membership change until it succeeds. The first node is killed during or just after the first attempt."""
         cluster, call = self._cluster, ("POST", f"/ha/membership/{what}", json.dumps(body).encode())
 
         async def ask() -> bool:
@@ -170,7 +168,7 @@ class _Run:
         await trio.to_thread.run_sync(self._cluster.kill, FIRST)
 
     async def _start_first(self) -> None:
-        await trio.sleep(0.1)  # answers of the life before are taken down
+        await trio.sleep(0.1)  # let responses from the previous process be recorded first
         self._recorder.process(STARTS + FIRST)
         await trio.to_thread.run_sync(self._cluster.start, FIRST)
 

@@ -1,10 +1,8 @@
-"""Clients that follow redirects and do nothing else for a cluster: whatever else they are answered is a failure, and is counted.
+"""Simple clients that follow redirects but have no other cluster logic. Any other error is counted as a failure.
 
-Owns: what each kind of client calls, the count of failures. Must not know: what happens to the nodes.
-
-A connection that nobody accepts is no failure: the client asks another node, as it must when it connects while a node is away. A
-redirect is followed, also to such a node. Every value is written once, and never again after a failure, so what the log holds in
-the end tells whether each answer was true.
+A refused connection is not a failure, even after a redirect: the client tries another node, as any client must while a node
+is down. Each value is written once and never retried after a failure, so the final log shows whether each response was
+correct.
 """
 
 from __future__ import annotations
@@ -26,32 +24,32 @@ __all__ = ["KINDS", "PlainClients"]
 
 TOPIC, WORK = "t", "jobs"
 MAX_REDIRECTS = 20
-"""As many as the common clients follow."""
+"""The limit that common HTTP clients use."""
 CALL_S = 60.0
 
 
 @attrs.define(eq=False)
 class PlainClients:
-    """The clients of one run, and what they were answered. ``ports``: where clients reach each node."""
+    """The clients of one run and their results. ``ports`` holds each node's HTTP port."""
 
     ports: list[int]
     seed: int = 0
     pause_s: float = 0.02
     stopping: bool = False
     answers: Counter[str] = attrs.field(factory=Counter)
-    """By kind of client: calls that ended well."""
+    """Number of successful requests, by kind of client."""
     failures: Counter[str] = attrs.field(factory=Counter)
-    """By kind, status and error: all other calls, and streams that broke off."""
+    """Number of failed requests and broken streams, by kind, status and error."""
     refused: int = 0
-    """Connections that no node accepted."""
+    """Number of refused connections."""
     redirects: int = 0
     longest_s: float = 0.0
     acknowledged: list[str] = attrs.field(factory=list)
-    """Values that were answered with 200."""
+    """Values whose write was acknowledged."""
     unsure: set[str] = attrs.field(factory=set)
-    """Values whose answer says that they may have been written, or that did not get one."""
+    """Values whose write has an unknown outcome."""
     seen: list[str] = attrs.field(factory=list)
-    """Values that the event stream brought."""
+    """Values received from the event stream."""
 
     def __str__(self) -> str:
         calls, failed = self.answers.total() + self.failures.total(), self.failures.total()
@@ -60,7 +58,7 @@ class PlainClients:
 
     @asynccontextmanager
     async def at_work(self, each: int = 1) -> AsyncIterator[None]:
-        """So many clients of each kind call during the block, and finish their last calls after it."""
+        """Run ``each`` clients of every kind during the block, then let them finish their last requests."""
         async with trio.open_nursery() as readers:
             readers.start_soon(_Client(self, "tail", 0, random.Random(self.seed)).follow)
             async with trio.open_nursery() as nursery:
@@ -76,7 +74,7 @@ class PlainClients:
             readers.cancel_scope.cancel()
 
     def judge(self, held: list[str]) -> None:
-        """Whether the topic, which holds these values, is as the answers said."""
+        """Assert that ``held``, the topic's final values, is consistent with the responses."""
         kept = set(held)
         assert len(held) == len(kept), f"there twice: {[value for value, times in Counter(held).items() if times > 1]}"
         assert kept.issuperset(self.acknowledged), f"lost: {set(self.acknowledged) - kept}"
@@ -86,7 +84,7 @@ class PlainClients:
 
 @attrs.define(eq=False)
 class _Client:
-    """One client. It asks the node that answered last."""
+    """One client, which stays with the node that responded last."""
 
     clients: PlainClients
     kind: str
@@ -96,10 +94,10 @@ class _Client:
     count: int = 0
     connection: Connection = attrs.field(factory=Connection)
     memory: dict[str, int] = attrs.field(factory=dict)
-    """What it needs to know of its answers."""
+    """State carried between requests, such as an offset or a version."""
 
     async def run(self, step: Callable[[_Client], Awaitable[None]]) -> None:
-        """Call after call, until told to stop."""
+        """Repeat ``step`` until the run is stopping."""
         self.go_elsewhere()
         try:
             while not self.clients.stopping:
@@ -110,13 +108,13 @@ class _Client:
             await self.connection.close()
 
     def go_elsewhere(self) -> None:
-        """Ask another node from now on."""
+        """Switch to another node."""
         self.port = self.chance.choice([port for port in self.clients.ports if port != self.port])
 
     async def call(
         self, method: str, target: str, body: bytes = b"", headers: Mapping[str, str] | None = None, values: tuple[str, ...] = ()
     ) -> Reply | None:
-        """One call, with the redirects it is told to follow; ``None``: it failed, and was counted. ``values`` are written."""
+        """Send a request that writes ``values``, following redirects. On failure, count it and return ``None``."""
         clients, started = self.clients, trio.current_time()
         try:
             reply = await self._redirected(method, target, body, headers)
@@ -133,7 +131,7 @@ class _Client:
         said = reply.json
         if said.get(
             "committed"
-        ):  # it stands; only ``ack=all`` cannot be known where a node is away, or was counted by another leader
+        ):  # committed, but ``ack=all`` cannot be confirmed while a node is down or after a change of leader
             clients.answers["too few copies"] += 1
             clients.acknowledged += values
             return reply
@@ -160,7 +158,7 @@ class _Client:
 
     # -- the event stream -------------------------------------------------------------------------------------------
     async def follow(self) -> None:
-        """Read the topic as one stream; where it ends, go on from there at once."""
+        """Follow the topic as an event stream, resuming immediately whenever the stream ends."""
         self.go_elsewhere()
         self.memory["last"] = -1
         while True:
@@ -175,7 +173,7 @@ class _Client:
                 await trio.sleep(0.02)
 
     async def _stream(self) -> None:
-        """One stream, from behind the last event until it ends."""
+        """Read one stream to its end, starting after the last event received."""
         last = self.memory["last"]
         headers = {"Accept": "text/event-stream"} | ({"Last-Event-ID": str(last)} if last >= 0 else {})
         target, clients = f"/broker/topics/{TOPIC}/0/records?offset=0&redirect=1", self.clients
@@ -202,7 +200,7 @@ class _Client:
         clients.answers["tail"] += 1
 
 
-# -- what they call ---------------------------------------------------------------------------------------------------
+# -- requests ----------------------------------------------------------------------------------------------------------
 async def _produce(client: _Client) -> None:
     value = f"bare-{client.number}-{client.count}"
     await client.call("POST", f"/broker/topics/{TOPIC}/produce?partition=0", value.encode(), values=(value,))
@@ -225,7 +223,7 @@ async def _produce_everywhere(client: _Client) -> None:
 
 
 async def _produce_through_others(client: _Client) -> None:
-    """Whichever node is asked calls the leader for this client."""
+    """Produce through a random node, which forwards the request to the leader."""
     value = f"forwarded-{client.number}-{client.count}"
     client.go_elsewhere()
     await client.call("POST", f"/broker/topics/{TOPIC}/produce?partition=0&forward=1", value.encode(), values=(value,))
@@ -247,7 +245,7 @@ async def _poll(client: _Client) -> None:
 
 
 async def _put(client: _Client) -> None:
-    """Each write names the version of the one before: one that happened twice, or not at all, is found out."""
+    """Put with CAS on the previous version, which exposes a write that was lost or applied twice."""
     version, target = client.memory.get("version", 0), f"/kv/app/key-{client.number}"
     reply = await client.call("PUT", f"{target}?cas={version}", b"%d" % client.count)
     if reply is None:

@@ -1,11 +1,10 @@
-"""The network between the nodes of a local cluster: one TCP proxy for each directed link, and what can go wrong with it.
+"""Network fault injection for a local cluster, with one TCP proxy per directed link.
 
-Owns: sockets between nodes, what becomes of the bytes. Must not know: what the bytes mean, processes.
+A node's connection to a peer carries only that node's messages, so cutting one link gives a one-way partition. As in a real
+network, a cut is silent: connections stay open, and new ones are accepted but carry nothing. When the link heals, the queued
+bytes arrive late but in order, as with TCP.
 
-A node's connection to a peer carries only what that node says, so each link (from, to) is one proxy, and a one-way cut is a cut
-of one link. A cut is silent, as a network's is: connections stay open, new ones are taken and lead nowhere, nobody is told. What
-waited in a cut link arrives when it heals, late but in order, as TCP does it. ``ghost`` is the worse kind: bytes of an old
-connection that arrive after the sender has made a new one.
+A *ghost* is a harsher fault: bytes from an old connection arrive after the sender has opened a new one.
 """
 
 from __future__ import annotations
@@ -27,16 +26,16 @@ _GONE = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 
 @attrs.define(eq=False)
 class _Pair:
-    """A connection of the source, and ours to the target for it."""
+    """A connection from the source node, and the proxy's matching connection to the target."""
 
     source: trio.SocketStream
     target: trio.SocketStream | None = None
     held: list[bytes] | None = None
-    """A ghost: its bytes are kept instead of passed on."""
+    """The bytes held back while this connection is a ghost, or else ``None``."""
 
 
 class Link:
-    """What ``source`` says to ``target``. One proxy, any number of connections."""
+    """The proxy for all connections from ``source`` to ``target``."""
 
     def __init__(self, source: str, target: str, address: tuple[str, int], listener: trio.SocketListener, seed: str) -> None:
         self.source, self.target = source, target
@@ -47,7 +46,7 @@ class Link:
         self.connections = 0
         self.flipped_bytes = 0
         self.ghosts = 0
-        """Old connections whose bytes were delivered after a newer one was there."""
+        """Number of old connections whose bytes were delivered after a newer one had been opened."""
         self._flips = 0
         self._chance = random.Random(seed)
         self._open = trio.Event()
@@ -57,30 +56,30 @@ class Link:
     # -- faults -----------------------------------------------------------------------------------------------------
     @property
     def is_cut(self) -> bool:
-        """Whether nothing passes."""
+        """Whether the link is cut."""
         return not self._open.is_set()
 
     def cut(self) -> None:
-        """Silence, until ``heal``."""
+        """Block all traffic until ``heal`` is called."""
         if not self.is_cut:
             self._open = trio.Event()
 
     def heal(self) -> None:
-        """What waited arrives; no more delay."""
+        """Deliver the queued bytes and remove any delay."""
         self.delay_s = 0.0
         self._open.set()
 
     def reset(self) -> None:
-        """End all connections."""
+        """Close all connections."""
         for pair in self._pairs:
             pair.source.socket.close()
 
     def flip(self, count: int = 1) -> None:
-        """Change one byte in each of the next ``count`` pieces that pass."""
+        """Flip one bit in each of the next ``count`` chunks."""
         self._flips += count
 
     async def ghost(self, hold_s: float, release_after_s: float) -> None:
-        """Hold what the open connections carry, break them at the source, and let the old bytes arrive late."""
+        """Hold back the bytes of the open connections, close them at the source, then deliver the bytes late."""
         old = list(self._pairs)
         for pair in old:
             pair.held = []
@@ -105,11 +104,11 @@ class Link:
                     await pair.target.send_all(b"".join(held))
                 self.ghosts += haunts
         except _GONE:
-            pass  # the target has given the old connection up: what it should do
+            pass  # the target has closed the old connection, as it should
 
     # -- the proxy --------------------------------------------------------------------------------------------------
     async def serve(self, stream: trio.SocketStream) -> None:
-        """One connection of the source."""
+        """Proxy one connection from the source."""
         pair = _Pair(stream)
         self._pairs.add(pair)
         self.connections += 1
@@ -120,7 +119,7 @@ class Link:
                 nursery.start_soon(self._pump, pair, pair.source, pair.target, nursery.cancel_scope)
                 await self._pump(pair, pair.target, pair.source, nursery.cancel_scope)
         except* _GONE:
-            pass  # an end went away
+            pass  # one side disconnected
         finally:
             self._pairs.discard(pair)
             stream.socket.close()
@@ -158,25 +157,25 @@ class Network:
         self.links = dict(links)
 
     def cut(self, source: str, target: str) -> None:
-        """One way."""
+        """Cut the link in one direction."""
         self.links[source, target].cut()
 
     def isolate(self, names: Iterable[str]) -> None:
-        """Both ways between these and all others."""
+        """Cut all links, in both directions, between these nodes and the others."""
         inside = set(names)
         for (source, target), link in self.links.items():
             if (source in inside) != (target in inside):
                 link.cut()
 
     def heal(self) -> None:
-        """Everything passes."""
+        """Heal all links."""
         for link in self.links.values():
             link.heal()
 
 
 @asynccontextmanager
 async def open_network(addresses: Mapping[str, tuple[str, int]], seed: int) -> AsyncIterator[Network]:
-    """Proxies for every ordered pair of ``addresses`` (where each node really listens), for the length of the block."""
+    """Run a proxy for every ordered pair of nodes during the block. ``addresses`` are the real peer addresses."""
     async with trio.open_nursery() as nursery:
         links = {}
         for source in addresses:

@@ -1,10 +1,7 @@
-"""Queues of all three orders in a cluster whose leaders are killed, with workers that crash, or sleep beyond their lease, while
-their topic gets more partitions.
+"""Queue chaos test: leaders are killed, workers crash or outlast their leases, and the topic gains partitions.
 
-Owns: the order of a run, and the judgement. Must not know: what a worker does (``queue_worker.py``).
-
-What must hold: every record is processed; it is acknowledged once or becomes one dead letter, never both; where a queue
-promises an order, records are finished in it.
+It covers all three ordering modes. Every record must be processed, and then either acknowledged once or dead-lettered once.
+An ordered queue must complete its records in order. The worker process is ``queue_worker.py``.
 """
 
 from __future__ import annotations
@@ -29,17 +26,17 @@ __all__ = ["Findings", "judge", "run_war"]
 
 PARTITIONS = 3
 QUEUES = {"none": "work/any", "key": "work/by-key", "partition": "work/in-order"}
-"""By order."""
+"""Queue name, by ordering mode."""
 WORKERS = 2
 ATTEMPTS = 4
 KEYS = ("", "a", "b", "c", "d")
 _PROGRESS_S = 60.0
-"""So long nothing may happen before the queues are empty."""
+"""Maximum time, in seconds, without progress while the queues drain."""
 
 
 @attrs.define
 class Findings:
-    """What a run did, and what was wrong."""
+    """The anomalies and statistics of one run."""
 
     anomalies: list[str]
     events: Counter[str]
@@ -47,12 +44,12 @@ class Findings:
     faults: Counter[str]
 
     def check_worth(self) -> None:
-        """There was something to lose."""
+        """Assert that the run exercised enough to be conclusive."""
         assert self.events["acked"] > 400 and self.dead > 0 and self.events["late"] > 0, self
 
 
 class Workers:
-    """The processes. A context manager: none runs after it."""
+    """The worker processes. As a context manager, it kills them all on exit."""
 
     def __init__(self, cluster: Cluster, log: Path, chance: random.Random) -> None:
         self._ports = ",".join(str(port) for port in cluster.client_ports.values())
@@ -79,7 +76,7 @@ class Workers:
             self._processes[queue, number] = subprocess.Popen(command, stderr=errors)
 
     def crash(self) -> None:
-        """One of each queue is killed, and another takes its name."""
+        """Kill one worker of each queue and start a replacement with the same name."""
         for queue in QUEUES.values():
             number = self._chance.randrange(WORKERS)
             self._processes[queue, number].kill()
@@ -87,7 +84,7 @@ class Workers:
             self._start(queue, number)
 
     def sleep(self, seconds: float) -> None:
-        """One of each queue stands still for so long, and comes back with what it had."""
+        """Pause one worker of each queue for ``seconds``. It resumes with the records that it had received."""
         asleep = [self._processes[queue, self._chance.randrange(WORKERS)] for queue in QUEUES.values()]
         for process in asleep:
             process.send_signal(signal.SIGSTOP)
@@ -96,13 +93,13 @@ class Workers:
             process.send_signal(signal.SIGCONT)
 
     def check(self) -> None:
-        """None ended by itself."""
+        """Assert that no worker has exited by itself."""
         ended = any(process.poll() is not None for process in self._processes.values())
         assert not ended, f"a worker gave up: {self._errors.read_text()}"
 
 
 def run_war(directory: Path, *, seed: int, rounds: int = 2, records: int = 30) -> Findings:
-    """``rounds`` of all faults, with new records before each; then peace, until the queues are empty; then the judgement."""
+    """Produce records and inject every fault ``rounds`` times, then drain the queues and check the outcome."""
     chance, faults, sent = random.Random(seed), Counter[str](), list[dict[str, Any]]()
     log = directory / "workers.ndjson"
     with Cluster(directory) as cluster:
@@ -138,7 +135,7 @@ def _set_up(cluster: Cluster) -> None:
 
 
 def _produce(cluster: Cluster, chance: random.Random, number: int, records: int) -> list[dict[str, Any]]:
-    """Batches of one partition each, of which the topic has one more each time; returns their records with their offsets."""
+    """Grow the topic to ``PARTITIONS + number`` partitions, send a batch to each, and return the records with offsets."""
     sent, partitions = [], PARTITIONS + number
     reply = cluster.insist("PUT", "/broker/topics/work", json.dumps({"partitions": partitions}).encode())
     assert reply.json["partitions"] == partitions, reply
@@ -178,12 +175,12 @@ def _dead_letters(cluster: Cluster) -> list[dict[str, str]]:
     return found
 
 
-# -- the judgement ------------------------------------------------------------------------------------------------
+# -- checking ----------------------------------------------------------------------------------------------------------
 Place = tuple[int, int]
 
 
 def judge(sent: list[dict[str, Any]], events: list[dict[str, Any]], dead: list[dict[str, str]]) -> list[str]:
-    """What was wrong. ``dead``: the headers of all dead letters."""
+    """Return all anomalies. ``dead`` holds the headers of all dead letters."""
     anomalies = []
     for order, queue in QUEUES.items():
         own = [event for event in events if event["queue"] == queue]
@@ -197,7 +194,7 @@ def judge(sent: list[dict[str, Any]], events: list[dict[str, Any]], dead: list[d
 
 
 def _fates(sent: list[dict[str, Any]], events: list[dict[str, Any]], buried: Counter[Place]) -> Iterable[str]:
-    """Every record was processed, and ended once."""
+    """Check that every record was processed, and was acknowledged or dead-lettered exactly once."""
     by_kind: dict[str, Counter[Place]] = defaultdict(Counter)
     for event in events:
         by_kind[event["event"]][event["partition"], event["offset"]] += 1
@@ -218,7 +215,7 @@ def _fates(sent: list[dict[str, Any]], events: list[dict[str, Any]], buried: Cou
 
 
 def _order(order: str, events: list[dict[str, Any]]) -> Iterable[str]:
-    """Records that follow each other were finished one after the other, as the log has it."""
+    """Check that the records of a partition, or of a key, were completed in log order."""
     if order == "none":
         return
     finished: dict[object, list[tuple[int, int]]] = defaultdict(list)

@@ -1,8 +1,7 @@
-"""One worker of a queue, as a process that can be killed and stopped: ``python -m … PORTS QUEUE NAME LOG SEED``.
+"""A queue worker process that tests can kill and pause: ``python -m … PORTS QUEUE NAME LOG SEED``.
 
-Owns: what a worker does, and the line it writes of each record that it gets and of each answer. Must not know: what is right.
-
-It follows redirects, as curl does. A record whose value begins with ``poison`` is given back each time.
+It follows redirects, and logs a line for each record that it receives and for each response. It always nacks a record whose
+value begins with ``poison``.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ LEASE_MS = 1500
 
 
 class Worker:
-    """It knows the ports of all nodes, and asks one until that one sends it elsewhere."""
+    """A worker that uses one node until it is redirected or the node fails."""
 
     def __init__(self, ports: list[int], queue: str, name: str, log: str, seed: int) -> None:
         self._ports = ports
@@ -32,11 +31,11 @@ class Worker:
         self._chance = random.Random(seed)
 
     def note(self, **facts: object) -> None:
-        """One line, whole or not there."""
+        """Append one line to the log atomically."""
         os.write(self._log, json.dumps({"queue": self._queue, "worker": self._name, **facts}).encode() + b"\n")
 
     def call(self, verb: str, body: object = None) -> Reply | None:
-        """``None``: nobody knows whether it happened."""
+        """Send a queue request. Return the response, or ``None`` if the outcome is unknown."""
         data = b"" if body is None else json.dumps(body).encode()
         while True:
             try:
@@ -59,7 +58,7 @@ class Worker:
                 return reply
 
     def run(self) -> None:
-        """Until it is killed."""
+        """Receive and process records until the process is killed."""
         while True:
             got = self.call(f"receive?limit=3&lease_ms={LEASE_MS}&wait_ms=500&worker={self._name}")
             if got is not None:
@@ -68,7 +67,7 @@ class Worker:
                     self.handle(message)
 
     def handle(self, message: dict[str, Any]) -> None:
-        """Process one record, and say so."""
+        """Process one record, ack or nack it, and log the outcome."""
         record = {"partition": message["partition"], "offset": message["offset"], "key": message["key"]}
         self.note(event="got", **record, attempt=message["attempt"], lease=int(message["receipt"][20:], 16))
         time.sleep(self._chance.choice((0, 0, 0.002, 0.01)))

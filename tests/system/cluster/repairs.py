@@ -1,4 +1,4 @@
-"""Nodes that lost their disk, and what tells that they are whole again."""
+"""Helpers for tests in which a node loses its disk and has to be repaired."""
 
 from __future__ import annotations
 
@@ -13,19 +13,19 @@ _LARGE = "x" * 12_000
 
 
 def facts(cluster: Cluster, name: str) -> tuple[int, str]:
-    """Up to where a node has applied, and the hash of what that made."""
+    """Return a node's applied index and state hash."""
     said = cluster.client(name).get("/ha/membership")["membership"]
     return said["applied_index"], said["state_hash"]
 
 
 def wait_same(cluster: Cluster) -> None:
-    """Until all nodes that run have applied the same and hold the same."""
+    """Wait until all running nodes have the same applied index and state hash."""
     cluster.wait_agreed()
     wait_for(lambda: len({facts(cluster, name) for name in cluster.running}) == 1 or None, "the nodes differ", SETTLE_S)
 
 
 def wait_whole(cluster: Cluster, *names: str) -> None:
-    """Until these are ready: repaired and caught up."""
+    """Wait until these nodes are ready, which means that they are repaired and have caught up."""
     for name in names:
 
         def ready(name: str = name) -> bool | None:
@@ -36,13 +36,13 @@ def wait_whole(cluster: Cluster, *names: str) -> None:
 
 
 def a_follower(cluster: Cluster) -> str:
-    """Some node that does not lead."""
+    """Return the name of any follower."""
     leader = cluster.wait_leader()
     return next(name for name in cluster.names if name != leader)
 
 
 def written(cluster: Cluster, count: int = 60) -> list[str]:
-    """Enough records that segments are sealed."""
+    """Create a topic, write enough records to seal some segments, and return their values."""
     create(cluster)
     values = [f"{n}-{_LARGE}" for n in range(count)]
     produce(cluster, values)
@@ -51,7 +51,7 @@ def written(cluster: Cluster, count: int = 60) -> list[str]:
 
 
 class Growing(Cluster):
-    """Three founders and ``n4``, which no configuration of theirs names."""
+    """Three bootstrap members, and a node ``n4`` that is absent from their configuration."""
 
     def __init__(self, directory: Path) -> None:
         super().__init__(directory, 4)
@@ -67,13 +67,13 @@ class Growing(Cluster):
             path.write_text(f'[http]\nhost = "127.0.0.1"\nport = {self.client_ports[name]}\n{text}')
 
     def change(self, what: str, **body: object) -> None:
-        """Have a change of the members made, and wait for it."""
+        """Make a membership change for ``n4`` and wait for it to complete."""
         reply = self.insist("POST", f"/ha/membership/{what}", json.dumps({"node_id": "n4", **body}).encode())
         assert reply.status == 200, reply
 
 
 def replace_disk(cluster: Cluster, name: str) -> None:
-    """Kill a node, replace its disk, start it."""
+    """Kill a node, delete its data directory and restart it."""
     cluster.kill(name)
     shutil.rmtree(cluster.nodes[name].data)
     cluster.start(name)

@@ -1,10 +1,10 @@
-"""Rot: what the disk of a minority had right is wrong, gone, or the whole disk is new (F3).
+"""Corruption faults: data on a minority of disks is damaged or lost, or a whole disk is replaced (F3).
 
-Owns: the damage, done while a node is down, and the proof that it is whole again: it says so, and it reads all it holds. Must not
-know: the load, the judge.
+The damage is done while the node is down. The node counts as recovered when it is ready and can read all of its data. A node
+that finds corruption while reading exits, and is restarted as a supervisor would restart it.
 
-Only bytes are damaged that the node knows to be synced: what was written in the last moments before it died cannot be told from a
-torn tail (S-1). A node that meets rot while it reads stops, and is started again as a supervisor would.
+Only bytes that the node knows to be synced are damaged, because damage to its last writes is indistinguishable from a torn
+tail (S-1).
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ __all__ = ["ROT_FAULTS"]
 
 REPAIRED_S = 60.0
 MOST_STOPS = 4
-"""A node that stops again and again does not repair itself."""
+"""Maximum number of exits. A node that exits more often is not repairing itself."""
 PAGE = 4096
 Damage = Callable[[Path, random.Random], None]
 
 
-# -- what is done to a data directory ---------------------------------------------------------------------------------
+# -- kinds of damage ---------------------------------------------------------------------------------------------------
 def watermark(data: Path) -> Watermark:
-    """Up to where the node knows its log to be synced."""
+    """Return the position up to which the node knows that its log is synced."""
     meta = MetaFile.open(RealFiles(), str(data / "log"), Poison())
     try:
         return meta.state.watermark
@@ -47,7 +47,7 @@ def watermark(data: Path) -> Watermark:
 
 
 def synced_segment(data: Path, chance: random.Random) -> tuple[Path, int]:
-    """A segment, and how many of its bytes are known to be synced."""
+    """Return a random segment and the number of its bytes that are known to be synced."""
     mark = watermark(data)
     sizes = {}
     for path in sorted((data / "log").glob("seg-*.log")):
@@ -65,7 +65,7 @@ def patch(path: Path, position: int, data: bytes) -> None:
 
 
 def flip(path: Path, position: int) -> None:
-    """One bit."""
+    """Flip one bit."""
     patch(path, position, bytes((path.read_bytes()[position] ^ 0x10,)))
 
 
@@ -117,10 +117,10 @@ def replace_disk(data: Path, _chance: random.Random) -> None:
 
 # -- the fault ----------------------------------------------------------------------------------------------------------
 async def rot(scene: Scene, *, what: Damage, leader: bool = False, repairs: bool = True) -> None:
-    """A minority is killed (with ``leader`` the leader too), its disks are damaged, it comes back and reads all it holds.
+    """Kill a minority (including the leader if ``leader`` is set), damage their disks, restart them and read all data.
 
-    ``repairs``: that cannot pass without a repair. Rot in what was deleted since nobody reads: then the log is read from end to
-    end at a start more, as it is after a reader met rot.
+    ``repairs`` means that the damage must trigger a repair. Damage to records that have since been deleted is never read. In
+    that case the log is marked corrupt and the node is restarted, which forces a full scan, just as after a failed read.
     """
     first = await scene.leader()
     others = [name for name in scene.names if name != first]
@@ -149,12 +149,12 @@ async def rot(scene: Scene, *, what: Damage, leader: bool = False, repairs: bool
 
 
 def content(data: Path) -> dict[str, bytes]:
-    """Of all files."""
+    """Return the contents of all files, by path."""
     return {str(path): path.read_bytes() for path in data.rglob("*") if path.is_file()} if data.exists() else {}
 
 
 async def _whole(scene: Scene, name: str) -> bool:
-    """Until it is ready and has read everything; whether it was repaired. One that stops at rot is started again."""
+    """Wait until a node is ready and fully readable, restarting it if it exits. Return whether it was repaired."""
     node = scene.cluster.nodes[name]
     repaired, stops, deadline = False, 0, trio.current_time() + REPAIRED_S
     standing: Standing | None = None
@@ -173,7 +173,7 @@ async def _whole(scene: Scene, name: str) -> bool:
 
 
 def _ready(scene: Scene, name: str) -> object:
-    """What it says of itself."""
+    """Return a node's ``/ready`` response, or the connection error."""
     try:
         return scene.cluster.client(name).request("GET", "/ready").json
     except (OSError, http.client.HTTPException) as error:
@@ -181,7 +181,7 @@ def _ready(scene: Scene, name: str) -> object:
 
 
 def _reads_all(scene: Scene, name: str) -> bool:
-    """Whether it served everything it holds; it stops when that is not possible."""
+    """Return whether a node served all of its records. It exits if it finds corruption."""
     client = scene.cluster.client(name)
     try:
         return all(
@@ -197,7 +197,7 @@ def _reads_partition(ask: Callable[[str, str], Reply], target: str) -> bool:
     query = "from=earliest"
     while True:
         reply = ask("GET", f"{target}&{query}")
-        if reply.status == 416:  # trimmed meanwhile
+        if reply.status == 416:  # the records were trimmed during the read
             query = "from=earliest"
             continue
         if reply.status != 200:

@@ -1,4 +1,4 @@
-"""Scenarios that are run twice: on ayder as it is, and on nodes with a mistake that must spoil them."""
+"""Scenarios that run twice: they must pass on unmodified nodes and fail on mutated ones."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.system.cluster.local import Cluster
 
 
 def a_stale_node_does_not_win(directory: Path) -> None:
-    """A node that missed writes stands for election first; the other one that was not the leader wins, with everything."""
+    """A node that missed writes campaigns first, but the up-to-date follower wins the election."""
     with Cluster(directory) as cluster:
         cluster.start()
         create(cluster)
@@ -25,7 +25,8 @@ def a_stale_node_does_not_win(directory: Path) -> None:
         produce(cluster, missed)
         cluster.kill(first)
         cluster.kill(fresh)
-        cluster.election_timeouts_ms |= {stale: 500, fresh: 3000}  # the stale one asks for votes at least twice before the other
+        # the stale node requests votes at least twice before the other one does
+        cluster.election_timeouts_ms |= {stale: 500, fresh: 3000}
         cluster.start(stale)
         cluster.start(fresh)
         started = time.monotonic()
@@ -42,9 +43,9 @@ def a_stale_node_does_not_win(directory: Path) -> None:
 
 
 def a_leader_without_followers_claims_nothing(directory: Path, how: str) -> None:
-    """Its followers are killed or paused: 503 before the log, 504 with an unknown outcome after; never success."""
+    """With its followers killed or paused, a leader returns 503 (not appended) or 504 (outcome unknown), never 200."""
     with Cluster(directory) as cluster:
-        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 2000)  # time to be asked before it knows
+        cluster.election_timeouts_ms = dict.fromkeys(cluster.names, 2000)  # leave time for requests before the leader steps down
         cluster.start()
         create(cluster)
         produce(cluster, ["kept"])

@@ -1,12 +1,13 @@
-"""``python -m tests.system.cluster.stream_war --minutes M``: continuous queries while leaders die at steps of theirs, or sleep
-there.
+"""Chaos test for continuous queries in a cluster whose leaders are killed or paused at crash points.
 
-Owns: what befalls which node at which point, calls that find the leader. Must not know: what queries put out, what is right
-(``tests/system/chaos/stream_load.py``).
+Run it with ``python -m tests.system.cluster.stream_war --minutes M``. There are three kinds of event:
 
-*Killed*: the leader, at a point of a step; another one goes on. *Deposed*: it is stopped there until another one leads and goes
-on, then wakes up with the step in its hands. *Taking over*: whoever leads next dies as it begins, while the one before is dead.
-At the end the output is compared with a batch over the input, and what each node holds with what the others do.
+- *killed*: the leader crashes during a step, and another node continues.
+- *deposed*: the leader is paused until another node has taken over, then resumes in the middle of its step.
+- *taking over*: the leader is killed, and its successor crashes while starting the queries.
+
+At the end the output is compared with a batch computation over the input (``tests/system/chaos/stream_load.py``), and the
+nodes are compared with each other.
 """
 
 from __future__ import annotations
@@ -45,18 +46,18 @@ Kind = Literal["killed", "deposed", "taking over"]
 
 
 class _Over(Exception):
-    """Nobody waits for this call any more."""
+    """The load phase has ended, so the request is abandoned."""
 
 
 class Event(NamedTuple):
-    """What happens to the leader at which point."""
+    """A fault, and the crash point at which it hits the leader."""
 
     kind: Kind
     point: str
 
     @property
     def name(self) -> str:
-        """For people."""
+        """The name used in reports and by ``--event``."""
         return f"{self.kind} {self.point}"
 
 
@@ -90,10 +91,10 @@ SHORT: Final = (
 
 
 def run_cluster(directory: Path, events: Iterable[Event], *, seed: int, until: float = 0.0, mistake: str = "") -> Findings:
-    """Three nodes, the events in turn, the judgement. ``until``: none begins after this monotonic time.
+    """Run the events in turn on three nodes, then check the output.
 
-    ``mistake`` is code that every node runs before its own. Raises ``AssertionError`` when a query fails or a node ends by
-    itself, ``TimeoutError`` when the cluster does not go on.
+    No event starts after the monotonic time ``until``. ``mistake`` is code that patches every node before it starts. Raise
+    ``AssertionError`` if a query fails or a node exits unexpectedly, or ``TimeoutError`` if the cluster makes no progress.
     """
     directory.mkdir(parents=True, exist_ok=True)
     with Cluster(directory, kv__flush_interval_ms=200, logging__level="info") as cluster:
@@ -129,7 +130,7 @@ class _War:
             self._idle[event.name] += 1
 
     def _meets(self, event: Event) -> bool:
-        """One try. All nodes run afterwards."""
+        """Attempt an event once, and return whether its point was reached. All nodes are running afterwards."""
         leader = self._cluster.wait_leader()
         followers = [name for name in self._cluster.names if name != leader]
         armed = followers if event.kind == "taking over" else [leader]
@@ -153,11 +154,11 @@ class _War:
         return any(not self._orders[name].exists() for name in armed)
 
     def _clear(self, armed: list[str]) -> None:
-        """Nobody is armed any more, and everybody runs."""
+        """Disarm the nodes, and restart or resume any that are not running."""
         for name in armed:
             self._orders[name].unlink(missing_ok=True)
             self._cluster.nodes[name].signal(signal.SIGUSR1)
-        time.sleep(_DIES_S)  # who was about to die does so now
+        time.sleep(_DIES_S)  # let a node that has just reached its point die
         for name, node in self._cluster.nodes.items():
             if not node.running:
                 assert node.exit_code == -signal.SIGKILL, node.stderr[-4000:]
@@ -166,7 +167,7 @@ class _War:
 
     # -- the load ---------------------------------------------------------------------------------------------------
     def _load(self, over: Callable[[], bool], seconds: float, among: Sequence[str] | None = None) -> None:
-        """Batches to whoever leads, now and then a query stopped and let go on, until it is over."""
+        """Send batches to the leader, occasionally pausing and resuming a query, until ``over()`` or for ``seconds``."""
         end = time.monotonic() + seconds
 
         def is_over() -> bool:
@@ -193,7 +194,7 @@ class _War:
         over: Callable[[], bool] = lambda: False,
         among: Sequence[str] | None = None,
     ) -> Any:
-        """The JSON of an answer 200. All that is asked here may be asked twice: it is, until somebody answers or it is over."""
+        """Retry an idempotent request until it gets a 200 response, and return the JSON body. Give up when ``over()``."""
         end = time.monotonic() + _CALL_S
         while time.monotonic() < end:
             reply = self._ask(method, target, body)
@@ -212,7 +213,7 @@ class _War:
         except _LOST:
             return None
 
-    # -- the end ----------------------------------------------------------------------------------------------------
+    # -- final check ---------------------------------------------------------------------------------------------------
     def _judge(self) -> Findings:
         self._cluster.wait_leader()
         found = judge(self._call, self._producer)
@@ -222,7 +223,7 @@ class _War:
         )
 
     def _differences(self) -> Iterator[str]:
-        """What nodes hold differently."""
+        """Yield the differences between the nodes' local states."""
         held = {name: read_found(partial(self._locally, name)) for name in self._cluster.names}
         first = self._cluster.names[0]
         for name in self._cluster.names[1:]:

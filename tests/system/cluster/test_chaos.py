@@ -1,4 +1,4 @@
-"""Clusters under load and faults, each cell in short; in long: ``python -m tests.system.cluster --minutes M --cell NAME``."""
+"""The short chaos test of each cell. For a long run, use ``python -m tests.system.cluster --minutes M --cell NAME``."""
 
 from pathlib import Path
 
@@ -10,14 +10,14 @@ from tests.system.cluster.cells import CELLS, FAULTS
 from tests.system.cluster.chaos import run_cell
 
 QUICK = ("mixed", "power")
-"""What ``make test`` runs. The other cells are for ``make soak``; most of their faults have tests of their own besides."""
+"""The cells in ``make test``. The others run in ``make soak``, and most of their faults also have separate tests."""
 
 
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name if name in QUICK else pytest.param(name, marks=pytest.mark.soak) for name in CELLS])
-def test_a_cluster_keeps_its_word_whatever_happens(name: str, tmp_path: Path) -> None:
-    """L1 … L14 over all nodes, R-1."""
+def test_cluster_guarantees_hold_under_faults(name: str, tmp_path: Path) -> None:
+    """Checks L1 … L14 across all nodes, and R-1."""
     cell = CELLS[name]
     if cell.volatile and missing():
         pytest.skip(missing())

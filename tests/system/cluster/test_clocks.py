@@ -1,4 +1,4 @@
-"""Three real nodes whose wall clocks differ: a node that is a day ahead leads, and nothing ends early or is stamped wrong."""
+"""Clock skew between real nodes: a leader whose clock is a day ahead causes no early expiry or wrong timestamp."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ clocks.wall_clock_ms = lambda: _real() + {shift_ms}
 
 
 def stamp(cluster: Cluster) -> float:
-    """The time that a record gets now."""
+    """Produce a record and return its timestamp in seconds."""
     offset = cluster.insist("POST", "/broker/topics/probes/produce?partition=0", b"x").json["offset"]
     (record,) = cluster.insist("GET", f"/broker/topics/probes/0/records?offset={offset}&limit=1").json["messages"]
     return float(record["timestamp_ms"] / 1000)
@@ -27,7 +27,7 @@ def test_a_leader_whose_clock_is_a_day_ahead(tmp_path: Path) -> None:
         cluster.mistakes["n3"] = _SHIFTED.format(shift_ms=1000 * DAY_S)
         cluster.start()
         cluster.wait_founded()
-        # A new log begins with the clock of its first leader, and is corrected when the others have told theirs.
+        # A new log starts with its first leader's clock, and is corrected once the other nodes have reported theirs.
         wait_for(lambda: abs(stamp(cluster) - time.time()) < 60 or None, "the log keeps the time of its first leader", 60)
         cluster.insist("PUT", "/kv/app/lock?ttl_ms=600000", b"worker-1")
         for leader in ("n3", "n1", "n3"):

@@ -1,4 +1,4 @@
-"""Leaders hand over and nodes restart, and clients that follow redirects, and do nothing more, only wait a little longer."""
+"""Clients that only follow redirects see delays, but no errors, during leadership transfers and restarts."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.cluster.plain_clients import KINDS
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-async def test_no_call_is_refused_while_the_leadership_is_handed_over(tmp_path: Path) -> None:
+async def test_no_request_fails_during_leadership_transfers(tmp_path: Path) -> None:
     clients = await hand_overs(tmp_path, transfers=6, restarts=4)
     print(clients)
     assert not clients.failures, clients

@@ -1,6 +1,6 @@
-"""A node asked in the peers' own language for what it must not do: a second vote in a term, entries of an old term.
+"""A node rejects peer messages that violate Raft: a second vote in one term, and entries from an old term.
 
-The test speaks as a member whose process does not run. Nothing is refused for its form: only Raft's rules stand in the way.
+The test takes the place of a stopped member. Its messages are well formed, so only Raft's rules can reject them.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _Answer = TypeVar("_Answer", bound=Message)
 
 
 class Impostor:
-    """Speaks as one member to another."""
+    """Sends peer messages under the name of a stopped member."""
 
     def __init__(self, network: PeerNetwork, name: str, answers: trio.MemoryReceiveChannel[Message]) -> None:
         self.name = name
@@ -38,7 +38,7 @@ class Impostor:
         self._answers = answers
 
     async def ask(self, node: str, message: Message, kind: type[_Answer]) -> _Answer:
-        """Its next answer of this kind. Sends again: a message may be lost while they connect."""
+        """Return the node's next reply of this kind. The message is resent, because it may be lost while connecting."""
         with trio.fail_after(_ANSWER_S):
             while True:
                 self._network.send(node, message)
@@ -50,7 +50,7 @@ class Impostor:
 
 @asynccontextmanager
 async def speaking_as(cluster: Cluster, name: str) -> AsyncIterator[Impostor]:
-    """The member ``name``, whose own process must not run."""
+    """Connect to the cluster as the member ``name``, whose own process must not be running."""
     assert not cluster.nodes[name].running
     said, answers = trio.open_memory_channel[Message](1000)
 
@@ -58,7 +58,7 @@ async def speaking_as(cluster: Cluster, name: str) -> AsyncIterator[Impostor]:
         said.send_nowait(message)
 
     def nothing_to_append(_peer: str) -> None:
-        """There is no log."""
+        """Do nothing, because the test has no log."""
 
     network = PeerNetwork(
         node_id=name,
@@ -79,7 +79,7 @@ async def speaking_as(cluster: Cluster, name: str) -> AsyncIterator[Impostor]:
 
 
 async def ask_for_vote(cluster: Cluster, candidate: str, voter: str, term: int) -> bool:
-    """Whether ``voter`` gives its vote to ``candidate``, whose log is ahead of everybody's."""
+    """Return whether ``voter`` grants its vote to ``candidate``, which claims the most up-to-date log."""
     async with speaking_as(cluster, candidate) as impostor:
         reply = await impostor.ask(voter, RequestVote(term, candidate, FAR, FAR), VoteReply)
     return reply.granted
@@ -93,7 +93,7 @@ async def test_no_second_vote_in_a_term_after_a_restart(tmp_path: Path) -> None:
         cluster.kill()
         voter = "n2"
         before = cluster.hard_state(voter)
-        cluster.election_timeouts_ms[voter] = 60_000  # it does not stand for election itself
+        cluster.election_timeouts_ms[voter] = 60_000  # keep the voter from starting its own election
         cluster.spawn(voter)
         await trio.to_thread.run_sync(cluster.nodes[voter].wait_serving)
         assert await ask_for_vote(cluster, "n3", voter, before.term + 1), "it votes once in a new term"

@@ -1,4 +1,4 @@
-"""The rules for clusters, on histories written by hand."""
+"""Tests for the cluster checker's rules, using hand-written histories."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def story(tmp_path: Path) -> Iterator[ClusterStory]:
     story.recorder.close()
 
 
-def test_a_local_read_may_be_old(story: ClusterStory) -> None:
+def test_a_local_read_may_be_stale(story: ClusterStory) -> None:
     story.three()
     story.read_on("n2", "x")
     story.read_on("n3", "")
@@ -39,14 +39,14 @@ def test_a_local_read_may_be_old(story: ClusterStory) -> None:
     assert story.codes() == set()
 
 
-def test_a_linearizable_read_may_not(story: ClusterStory) -> None:
+def test_a_stale_linearizable_read_is_detected(story: ClusterStory) -> None:
     story.three()
     story.read("x", end=1)
     story.end("xyz")
     assert story.codes() == {"L9"}
 
 
-def test_a_local_read_of_another_record(story: ClusterStory) -> None:
+def test_inconsistent_local_reads_are_detected(story: ClusterStory) -> None:
     story.three()
     story.read_on("n2", "xy")
     story.read_on("n3", "yx")
@@ -54,7 +54,7 @@ def test_a_local_read_of_another_record(story: ClusterStory) -> None:
     assert story.codes() == {"L3", "L6"}
 
 
-def test_a_local_read_of_what_was_refused(story: ClusterStory) -> None:
+def test_a_local_read_of_a_rejected_record_is_detected(story: ClusterStory) -> None:
     story.three()
     story.refused(story.send("w"))
     story.read_on("n2", "w", start=3)
@@ -62,7 +62,7 @@ def test_a_local_read_of_what_was_refused(story: ClusterStory) -> None:
     assert "L5" in story.codes()
 
 
-def test_a_local_read_of_what_was_undone(story: ClusterStory) -> None:
+def test_a_local_read_of_a_rolled_back_record_is_detected(story: ClusterStory) -> None:
     story.three()
     story.unknown(story.send("w"))
     story.read_on("n2", "w", start=3)
@@ -70,7 +70,7 @@ def test_a_local_read_of_what_was_undone(story: ClusterStory) -> None:
     assert "L6" in story.codes()
 
 
-def test_a_node_that_goes_back(story: ClusterStory) -> None:
+def test_non_monotonic_local_reads_are_detected(story: ClusterStory) -> None:
     story.three()
     story.read_on("n2", "xyz")
     story.read_on("n2", "xy")
@@ -78,7 +78,7 @@ def test_a_node_that_goes_back(story: ClusterStory) -> None:
     assert story.codes() == {"C4"}
 
 
-def test_a_node_that_starts_again(story: ClusterStory) -> None:
+def test_local_reads_may_regress_after_a_restart(story: ClusterStory) -> None:
     story.three()
     story.read_on("n2", "xyz")
     story.recorder.process(STARTS + "n2")
@@ -87,12 +87,12 @@ def test_a_node_that_starts_again(story: ClusterStory) -> None:
     assert story.codes() == set()
 
 
-def test_nodes_that_differ() -> None:
+def test_diverged_nodes_are_detected() -> None:
     same, other = (FinalPartition("t", 0, 0, 2, marks) for marks in (("x", "y"), ("x", "z")))
     assert list(nodes_agree({"n1": {("t", 0): same}, "n2": {("t", 0): same}})) == []
     assert [anomaly.code for anomaly in nodes_agree({"n1": {("t", 0): same}, "n2": {("t", 0): other}})] == ["L3"]
 
 
-def test_two_leaders_in_a_term() -> None:
+def test_two_leaders_in_a_term_are_detected() -> None:
     assert list(one_leader_a_term({1: {"n1"}, 2: {"n2"}})) == []
     assert [anomaly.code for anomaly in one_leader_a_term({1: {"n1"}, 2: {"n1", "n2"}})] == ["R1"]

@@ -1,4 +1,4 @@
-"""Keys and values of one real process: lives that were ended, many keys, and a log that is collected."""
+"""The KV store of a standalone process across SIGKILL: replaced TTLs, many keys and log compaction."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ def server(tmp_path: Path) -> Iterator[Server]:
 
 
 class Client(Blocking):
-    """Calls about keys."""
+    """A client with KV helpers."""
 
     def put(self, key: str, value: bytes, query: str = "") -> dict[str, Any]:
         reply = self.request("PUT", f"/kv/app/{key}{query}", value)
@@ -37,7 +37,7 @@ class Client(Blocking):
         return said
 
     def held(self) -> dict[str, tuple[int, bytes]]:
-        """Every key of the namespace."""
+        """Return the version and value of every key in the namespace."""
         found: dict[str, tuple[int, bytes]] = {}
         after = ""
         while True:
@@ -53,14 +53,14 @@ def client(server: Server) -> Client:
 
 
 def restart(server: Server) -> Client:
-    """SIGKILL, and the next life."""
+    """SIGKILL and restart the server, and return a new client."""
     server.kill()
     server.start()
     return client(server)
 
 
 def put_many(port: int, keys: range) -> dict[str, tuple[int, bytes]]:
-    """One key after the other on one connection."""
+    """Put keys sequentially on one connection, and return their versions and values."""
     connection, done = http.client.HTTPConnection("127.0.0.1", port, timeout=30), {}
     for number in keys:
         value = b"value %d" % number
@@ -73,7 +73,7 @@ def put_many(port: int, keys: range) -> dict[str, tuple[int, bytes]]:
     return done
 
 
-def test_a_time_to_live_that_was_ended_does_not_come_back(server: Server) -> None:
+def test_a_replaced_ttl_does_not_return_after_a_restart(server: Server) -> None:
     mine = client(server)
     mine.put("leased", b"1", "?ttl_ms=1000")
     kept = mine.put("leased", b"2")
@@ -92,8 +92,8 @@ def test_a_time_to_live_that_was_ended_does_not_come_back(server: Server) -> Non
 KEYS = 3000
 
 
-def test_keys_share_no_table_with_anything_and_none_is_forgotten(server: Server) -> None:
-    """As many keys as make segments roll and checkpoints happen; commits, idempotency keys and records stand as before."""
+def test_many_keys_survive_a_restart_and_evict_no_other_state(server: Server) -> None:
+    """The keys cause segment rolls and checkpoints. Committed offsets, idempotency keys and records are unaffected."""
     mine = client(server)
     mine.post("/broker/topics", {"name": "t", "partitions": 1})
     first = mine.post("/broker/topics/t/produce?partition=0&idempotency_key=k", b"record")
@@ -112,8 +112,8 @@ def test_keys_share_no_table_with_anything_and_none_is_forgotten(server: Server)
         assert mine.post("/broker/topics/t/produce-ndjson?partition=0", b"more")["first_offset"] == 1 + life
 
 
-def test_collecting_the_log_takes_no_key(server: Server) -> None:
-    """Keys among records, in segments whose records are all deleted: every collection, then SIGKILL, again and again."""
+def test_log_compaction_loses_no_key(server: Server) -> None:
+    """KV writes share segments with deleted records. Each round runs every kind of compaction and then a SIGKILL."""
     mine = client(server)
     mine.post("/broker/topics", {"name": "t", "partitions": 1})
     written: dict[str, tuple[int, bytes]] = {}

@@ -1,4 +1,4 @@
-"""The rules beyond a single key: each finds what it is for, and nothing in a history that is right."""
+"""Tests for the KV checker's cross-key rules: each detects its anomaly and accepts a valid history."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def item(key: str, cas: int, value: str) -> dict[str, Any]:
 
 
 class Tale:
-    """A war that is right, to be spoilt."""
+    """The results of a valid run, which each test then corrupts."""
 
     def __init__(self) -> None:
         self.histories = {
@@ -66,7 +66,7 @@ class Tale:
         return anomalies
 
 
-def test_what_is_right_is_not_complained_about() -> None:
+def test_a_valid_run_has_no_anomalies() -> None:
     tale = Tale()
     assert tale.verdict(list(tale.changes)) == []
 
@@ -77,7 +77,7 @@ def test_a_history_that_is_not_linearizable() -> None:
     assert any(said.startswith("k: ") and "illegal" in said for said in tale.verdict())
 
 
-def test_a_version_that_was_given_twice_or_out_of_order() -> None:
+def test_a_duplicate_or_out_of_order_version() -> None:
     tale = Tale()
     tale.histories["other"] = [Operation(20, 21, Put("z"), Wrote(2))]
     said = tale.verdict()
@@ -85,13 +85,13 @@ def test_a_version_that_was_given_twice_or_out_of_order() -> None:
     assert any("version 2 was given after 5" in one for one in said)
 
 
-def test_a_change_seen_twice_or_too_late() -> None:
+def test_a_duplicate_or_out_of_order_change() -> None:
     for spoilt in ([0, 1, 1, 2, 3, 4, 5], [0, 2, 1, 3, 4, 5]):
         tale = Tale()
         assert any("watcher 1 saw revision" in said for said in tale.verdict([tale.changes[at] for at in spoilt]))
 
 
-def test_a_watcher_that_missed_one() -> None:
+def test_a_watcher_that_missed_a_change() -> None:
     tale = Tale()
     assert any("watcher 1 differs from watcher 0 at 1" in said for said in tale.verdict(tale.changes[:1] + tale.changes[2:]))
     assert any("watcher 1 differs from watcher 0 at 5" in said for said in tale.verdict(tale.changes[:-1]))
@@ -111,7 +111,7 @@ def test_an_acknowledged_write_that_no_watcher_saw(at: int, complaint: str) -> N
     assert any(complaint in said for said in tale.verdict())
 
 
-def test_a_change_that_nobody_made() -> None:
+def test_a_phantom_change() -> None:
     tale = Tale()
     tale.changes.append(change(7, "put", "k", "phantom"))
     assert any("watchers saw phantom, which nobody wrote" in said for said in tale.verdict())
@@ -125,7 +125,7 @@ def test_a_list_that_differs_from_the_changes() -> None:
     assert tale.verdict() == [], "expired, and not yet swept"
 
 
-def test_wins_that_do_not_add_up() -> None:
+def test_a_lost_counter_increment() -> None:
     tale = Tale()
     tale.changes[5]["value"] = item("", 0, "1 y")["value"]
     tale.histories[COUNTER][1] = Operation(12, FOREVER, Put("1 y", 5), Unknown())

@@ -1,4 +1,4 @@
-"""Keys in a snapshot: a follower that needs entries which are gone has every key afterwards. Real processes, sockets, files."""
+"""A follower that needs compacted entries gets all KV keys with its snapshot. Uses real processes, sockets and files."""
 
 from __future__ import annotations
 

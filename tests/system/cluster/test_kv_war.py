@@ -1,6 +1,4 @@
-"""The key-value store of a cluster of processes under faults, in short. The long form is ``python -m
-tests.system.cluster.kv_war``.
-"""
+"""Short tests of a cluster's KV store under faults. For a long run, use ``python -m tests.system.cluster.kv_war``."""
 
 from __future__ import annotations
 
@@ -18,17 +16,17 @@ from tests.system.cluster.local import Cluster, wait_for
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 LATE_S = 10.0
-"""How long after its time a key may be seen while a leader is elected, at most; a healthy cluster takes a third of a second."""
+"""Maximum delay, in seconds, of an expiry during an election. A healthy cluster takes a third of a second."""
 
 
-def test_a_war_over_a_few_keys_while_leaders_die(tmp_path: Path) -> None:
-    """Sixteen clients, every key linearizable, every win counted, every change watched once."""
+def test_contended_keys_stay_linearizable_while_leaders_die(tmp_path: Path) -> None:
+    """With sixteen contending clients, every increment is counted and every change is watched exactly once."""
     findings = prove(tmp_path, lambda place, seed: run_war(place, seed=seed, faults=SHORT), Findings.check_worth)
     assert findings.faults == list(SHORT)
 
 
-def test_a_key_expires_neither_early_nor_twice_whoever_leads(tmp_path: Path) -> None:
-    """TTL-1 … TTL-4: the leader that took it is gone before its time; gone is gone, on every node, after every restart."""
+def test_a_key_expires_once_and_not_early_across_leader_changes(tmp_path: Path) -> None:
+    """TTL-1 … TTL-4: the leader dies before the key expires. The key then stays absent on all nodes and after restarts."""
     with Cluster(tmp_path) as cluster:
         cluster.start()
         first = cluster.wait_leader()
@@ -57,8 +55,8 @@ def test_a_key_expires_neither_early_nor_twice_whoever_leads(tmp_path: Path) -> 
             assert held == {"lease": (taken["cas"], b"another's"), "stays": (put["cas"] + 1, b"always")}, name
 
 
-def test_without_followers_no_write_of_a_key_is_acknowledged(tmp_path: Path) -> None:
-    """And what was unknown is, once they are back, on all nodes or on none."""
+def test_without_followers_no_kv_write_is_acknowledged(tmp_path: Path) -> None:
+    """Once the followers are back, a write with an unknown outcome is on all nodes or on none."""
     with Cluster(tmp_path) as cluster:
         cluster.start()
         before = cluster.call("PUT", "/kv/app/k", b"before").json
@@ -79,12 +77,12 @@ def test_without_followers_no_write_of_a_key_is_acknowledged(tmp_path: Path) -> 
         assert len(changes) in (1, 2), "of three tries with one condition at most one may have come through"
 
 
-# -- would it notice? -------------------------------------------------------------------------------------------------
+# -- mutation tests ----------------------------------------------------------------------------------------------------
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mistake", [JUDGES_NO_CONDITION, EXPIRES_EARLY, REPEATS_A_CHANGE, CONDITIONS_SEE_THE_EXPIRED])
-def test_a_mistake_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str) -> None:
+def test_a_mutation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str) -> None:
     monkeypatch.setattr(Cluster, "mistake", mistake)
 
     def notices(place: Path, seed: int) -> bool:

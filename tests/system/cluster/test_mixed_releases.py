@@ -27,13 +27,13 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def state_hashes(cluster: Cluster) -> set[tuple[int, str]]:
-    """Of all nodes: the entry applied last, and the hash of the state there."""
+    """Return the distinct (applied index, state hash) pairs of the running nodes."""
     found = [cluster.client(name).get("/ha/membership")["membership"] for name in cluster.running]
     return {(one["applied_index"], one["state_hash"]) for one in found}
 
 
 def wait_equal(cluster: Cluster) -> None:
-    """All nodes stand at one entry with one state."""
+    """Wait until all running nodes have the same applied index and state hash."""
     wait_for(lambda: len(state_hashes(cluster)) == 1 or None, lambda: f"states differ: {state_hashes(cluster)}", 20)
 
 

@@ -1,7 +1,7 @@
-"""Would the scenarios notice? Clusters with one mistake each, made on purpose, must be found out.
+"""Mutation tests for the cluster scenarios: each deliberate bug must be detected.
 
-To vote for any candidate; to vote with an older copy of the disk; to call a write durable that only the leader has; to answer
-reads without asking whether one still leads; to acknowledge before the sync; to go on after a failed sync.
+The bugs are voting for any candidate, voting with a stale data directory, committing without a majority, serving reads
+without confirming leadership, acknowledging before the sync, and ignoring a failed sync.
 """
 
 from __future__ import annotations
@@ -34,34 +34,34 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
-def test_a_vote_without_a_look_at_the_log_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_vote_without_a_log_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", VOTES_FOR_ANYBODY)
     with pytest.raises((AssertionError, TimeoutError, ServerDied)) as caught:
         a_stale_node_does_not_win(tmp_path)
     print(f"found out by {caught.value!r:.300}")
 
 
-def test_the_vote_of_an_older_copy_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_vote_from_a_stale_data_directory_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", OVERLOOKS_OLDER_COPIES)
     with pytest.raises(AssertionError, match="an older copy voted"):
         an_older_copy_elects_nobody(tmp_path)
 
 
-def test_a_commit_without_a_majority_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_commit_without_a_majority_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", COMMITS_ALONE)
     with pytest.raises(AssertionError, match="200"):
         a_leader_without_followers_claims_nothing(tmp_path, "killed")
 
 
-async def test_a_read_without_a_round_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_read_without_a_leadership_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", READS_UNASKED)
     with pytest.raises(BaseExceptionGroup) as caught:
         await a_deposed_leader_tells_nothing_old(tmp_path)
     assert caught.group_contains(AssertionError, match="/broker/groups/g: 200")
 
 
-def test_the_history_of_commits_without_a_majority_is_condemned(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the whole run: a leader that is cut off acknowledges what is gone when it comes back."""
+def test_the_checker_detects_commits_without_a_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In a full chaos run, an isolated leader acknowledges writes that are lost when it rejoins."""
     monkeypatch.setattr(Cluster, "mistake", COMMITS_ALONE)
     cell = attrs.evolve(CELLS["mixed"], short=("isolate leader",) * 2, clients=4, records=0, local_reads=0)
 
@@ -77,15 +77,15 @@ def test_the_history_of_commits_without_a_majority_is_condemned(tmp_path: Path, 
 
 
 @needs_disks
-def test_an_acknowledgement_before_the_sync_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By a power cut of all nodes, and by nothing else: their page caches would have kept what was acknowledged."""
+def test_an_acknowledgement_before_the_sync_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only a power cut of all nodes reveals this bug, because otherwise the page caches keep the data."""
     monkeypatch.setattr(Cluster, "mistake", SYNCS_LATER)
     cell = attrs.evolve(CELLS["power"], short=("cut power of all",) * 2, clients=6, records=0, local_reads=0)
 
     def notices(place: Path, seed: int) -> bool:
         try:
             findings = run_cell(place, cell, seed=seed)
-        except ExceptionGroup as group:  # nodes that say that their disks lost what they had synced
+        except ExceptionGroup as group:  # the nodes report that their disks lost synced data
             noticed, rest = group.split((ServerDied, TimeoutError))
             assert rest is None and noticed is not None, group
             print(f"noticed before the end: {noticed!r:.300}")
@@ -96,7 +96,7 @@ def test_an_acknowledgement_before_the_sync_is_found_out(tmp_path: Path, monkeyp
 
 
 @needs_disks
-def test_a_sync_error_that_is_overlooked_is_found_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_ignored_sync_error_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", OVERLOOKS_FAILED_SYNCS)
     monkeypatch.setattr(scene, "GONE_S", 3.0)
     with pytest.raises(BaseExceptionGroup) as caught:

@@ -1,6 +1,6 @@
-"""Members that come back with an older copy of their data directory: a restored disk snapshot, or a cloned machine.
+"""Members that restart with a stale data directory, from a restored disk snapshot or a cloned machine (ADR 0030).
 
-Processes, real sockets, real files. What the rules are is in ADR 0030.
+The tests use real processes, sockets and files.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 class Copies(Cluster):
-    """Three nodes: the directory of ``back`` is exchanged, ``behind`` misses the last records, ``leader_`` leads and has all."""
+    """Three nodes: ``back`` gets a stale directory, ``behind`` misses the latest records, and ``leader_`` has them all."""
 
     def begin(self, *, exchange_leader: bool = False) -> None:
         self.start()
@@ -35,7 +35,7 @@ class Copies(Cluster):
             self.back, self.leader_ = self.leader_, self.back
 
     def copy(self, *, cold: bool) -> Path:
-        """A copy of the directory of ``back``. Cold: while the node does not run; it is started again."""
+        """Copy the data directory of ``back``. With ``cold``, the node is stopped during the copy."""
         kept = self.nodes[self.back].data.with_name("yesterday")
         if cold:
             self.stop(self.back)
@@ -46,7 +46,7 @@ class Copies(Cluster):
         return kept
 
     def write(self, size: int = 10) -> list[str]:
-        """200 records that ``behind`` misses."""
+        """Stop ``behind``, write 200 records, and return all values in the topic."""
         self.stop(self.behind)
         values = [f"record {number}".ljust(size, "-") for number in range(200)]
         produce(self, values)
@@ -57,18 +57,18 @@ class Copies(Cluster):
         shutil.copytree(kept, self.nodes[self.back].data)
 
     def produce_at(self, name: str, values: list[str]) -> None:
-        """Records by way of one node: one that stands still would not even refuse."""
+        """Produce through a specific node, because a request to a paused node would hang."""
         for value in values:
             reply = self.client(name).request("POST", "/broker/topics/t/produce?partition=0", value.encode())
             assert reply.status == 200, reply
 
     def held(self, name: str) -> list[str]:
-        """Everything that a node has applied, page by page."""
+        """Return all values that a node has applied."""
         found: list[str] = []
         while True:
             target = f"/broker/topics/t/0/records?offset={len(found)}&limit=100&consistency=local"
             reply = self.client(name).request("GET", target)
-            if reply.status == 404:  # it has just been started
+            if reply.status == 404:  # the node has only just started
                 return []
             page = reply.json["messages"]
             if not page:
@@ -76,7 +76,7 @@ class Copies(Cluster):
             found += [message["value"] for message in page]
 
     def said(self, name: str) -> str:
-        """What a node says of itself."""
+        """Return a node's ``/ready`` response as text."""
         return str(self.client(name).request("GET", "/ready").json)
 
 
@@ -85,7 +85,7 @@ class Copies(Cluster):
     [(True, False), in_soak(False, False), (False, True)],
     ids=["cold copy", "hot copy", "hot copy of the leader"],
 )
-def test_an_older_copy_is_recognised_by_the_node_that_has_all_and_repaired(tmp_path: Path, cold: bool, leads: bool) -> None:
+def test_a_stale_directory_is_detected_by_an_up_to_date_node_and_repaired(tmp_path: Path, cold: bool, leads: bool) -> None:
     with Copies(tmp_path) as cluster:
         cluster.begin(exchange_leader=leads)
         kept = cluster.copy(cold=cold)
@@ -105,12 +105,12 @@ def test_an_older_copy_is_recognised_by_the_node_that_has_all_and_repaired(tmp_p
         assert local(cluster, cluster.back) == values
 
 
-def test_an_older_copy_is_recognised_by_who_saw_the_node_start_after_it(tmp_path: Path) -> None:
+def test_a_stale_directory_is_detected_by_a_peer_that_saw_a_later_start(tmp_path: Path) -> None:
     an_older_copy_elects_nobody(tmp_path)
 
 
 def an_older_copy_elects_nobody(directory: Path) -> None:
-    """The node that has all records is down when the older copy comes back, and nothing is lost."""
+    """Nothing is lost if a stale directory returns while the only node with all records is down."""
     with Copies(directory) as cluster:
         cluster.begin()
         kept = cluster.copy(cold=True)
@@ -128,7 +128,7 @@ def an_older_copy_elects_nobody(directory: Path) -> None:
 
 
 def wait_written_down(cluster: Cluster, name: str) -> None:
-    """Until this node's disk says that all it has now is committed; it does once in an election timeout."""
+    """Wait until a node has persisted its current commit index, which it does once per election timeout."""
     committed = cluster.standing(name).commit_index  # type: ignore[union-attr]
     data = cluster.nodes[name].data
     wait_for(lambda: newest_state(StartFile, data).committed_index >= committed or None, "it was not written down", SETTLE_S)
@@ -139,8 +139,8 @@ def wait_written_down(cluster: Cluster, name: str) -> None:
     [in_soak(10, False), (10, True), (12_000, False), in_soak(12_000, True)],
     ids=["killed", "paused", "killed, sealed segments", "paused, sealed segments"],
 )
-def test_who_has_what_the_cluster_lost_stays_out_and_keeps_it(tmp_path: Path, size: int, stands_still: bool) -> None:
-    """Nobody who knew could say so when the older copy voted."""
+def test_a_node_with_entries_the_cluster_lost_stays_out_and_keeps_them(tmp_path: Path, size: int, stands_still: bool) -> None:
+    """No node that could have detected the stale directory was available when it voted."""
     with Copies(tmp_path) as cluster:
         cluster.begin()
         kept = cluster.copy(cold=False)
@@ -174,7 +174,7 @@ def test_who_has_what_the_cluster_lost_stays_out_and_keeps_it(tmp_path: Path, si
         wait_same(cluster)
 
 
-def test_a_clone_is_refused_while_the_other_one_runs(tmp_path: Path) -> None:
+def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
     with Copies(tmp_path) as cluster, Copies(tmp_path / "clone") as elsewhere:
         cluster.begin()
         kept = cluster.copy(cold=True)
@@ -197,14 +197,15 @@ def test_a_clone_is_refused_while_the_other_one_runs(tmp_path: Path) -> None:
         wait_whole(cluster, *cluster.names)
 
 
-def test_a_cluster_restored_from_disk_snapshots_of_different_moments_goes_on(tmp_path: Path) -> None:
+def test_a_cluster_recovers_from_disk_snapshots_taken_at_different_times(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         cluster.wait_founded()
         create(cluster)
         values: list[str] = []
         leader = cluster.wait_leader()
-        for name in sorted(cluster.names, key=lambda name: name == leader):  # the leader remembers more than the others have
+        # copy the leader last, so that it remembers more than the others have
+        for name in sorted(cluster.names, key=lambda name: name == leader):
             produce(cluster, more := [f"before the copy of {name}: {number}" for number in range(30)])
             values += more
             time.sleep(1.5)

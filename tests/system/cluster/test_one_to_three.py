@@ -1,4 +1,4 @@
-"""One process becomes three and one again, killed at each step; nothing that was acknowledged is lost."""
+"""A standalone node grows to three nodes and shrinks back, with a kill at each step, and loses no acknowledged write."""
 
 from __future__ import annotations
 
@@ -17,13 +17,13 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 @pytest.mark.parametrize("round", [0, *(pytest.param(more, marks=pytest.mark.soak) for more in range(1, 6))])
 def test_a_node_grows_and_shrinks_under_load_whenever_it_is_killed(round: int, tmp_path: Path) -> None:
-    """L1 … L14, C4, R1."""
+    """Checks L1 … L14, C4 and R1."""
     del round
     prove(tmp_path, grow_and_shrink, Findings.check_worth)
 
 
-def test_release_0_1_0_does_not_run_the_first_member_alone(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """It may take the node over until the first addition, and finds the other member after it."""
+def test_release_0_1_0_refuses_to_run_a_cluster_member_standalone(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """The old release can run the node until the first member is added. After that, it sees the member and exits."""
     old = old_code(request.getfixturevalue("released"))
     with OneToThree(tmp_path, 2) as cluster:
         cluster.mistakes = {FIRST: old}

@@ -1,4 +1,4 @@
-"""A cluster that was founded twice under one name. Nodes run in this process, on real files."""
+"""A cluster that was bootstrapped twice under the same name. The nodes run in this process, on real files."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ async def values(client: Client) -> list[str]:
     return [message["value"] for message in page["messages"]]
 
 
-async def test_a_disk_of_the_first_founding_keeps_its_records_and_takes_no_part(tmp_path: Path) -> None:
+async def test_a_disk_from_an_earlier_bootstrap_keeps_its_records_and_does_not_participate(tmp_path: Path) -> None:
     async with three_nodes(tmp_path) as cluster:
         await cluster.leader.post("/broker/topics/t/produce?partition=0", b"old")
         old_term = (await cluster.settle()).node.driver.consensus.last_term

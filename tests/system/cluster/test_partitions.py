@@ -1,4 +1,4 @@
-"""Cut links: what a leader without a majority took is nowhere to be seen, and who comes back does not disturb."""
+"""Network partitions: an isolated leader's writes are never visible, and a returning node causes no disruption."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.system.cluster.proxy import open_network
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-async def test_what_was_never_committed_is_seen_nowhere_and_undone(tmp_path: Path) -> None:
+async def test_an_uncommitted_write_is_never_visible_and_is_rolled_back(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         async with open_network(cluster.addresses, seed=3) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}
@@ -39,7 +39,7 @@ async def test_what_was_never_committed_is_seen_nowhere_and_undone(tmp_path: Pat
 
 
 async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path) -> None:
-    """Without pre-vote it would come back with a higher term and win or disturb."""
+    """Without pre-vote, the node would return with a higher term and force an election."""
     with Cluster(tmp_path) as cluster:
         async with open_network(cluster.addresses, seed=12) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}
@@ -50,7 +50,7 @@ async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path
             cut_off = next(name for name in cluster.names if name != leader)
             network.isolate([cut_off])
             await trio.to_thread.run_sync(produce, cluster, [f"m-{n}" for n in range(5)])
-            await trio.sleep(4.0)  # time for two elections, if it held any
+            await trio.sleep(4.0)  # long enough for two elections, if the node started any
             lonely = await trio.to_thread.run_sync(cluster.standing, cut_off)
             assert lonely is not None
             assert (lonely.leader, lonely.term, lonely.ready) == (None, before.term, False)

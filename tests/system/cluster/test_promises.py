@@ -1,4 +1,4 @@
-"""What a cluster of real processes promises across power cuts, restarts and changes of leader, for records and for keys."""
+"""Guarantees for records and KV keys across power cuts, restarts and leader changes, in a cluster of real processes."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ ROOT = Path(__file__).parents[3]
 @pytest.mark.chaos
 @pytest.mark.slow
 @pytest.mark.skipif(bool(missing()), reason=missing())
-def test_what_was_acknowledged_survives_a_power_cut_of_all_nodes(tmp_path: Path) -> None:
-    """The cut comes with the answer: what was only in page caches is gone."""
+def test_acknowledged_writes_survive_a_power_cut_of_all_nodes(tmp_path: Path) -> None:
+    """The power is cut right after the response, so anything that was only in a page cache is lost."""
     with Cluster(tmp_path, volatile=True) as cluster:
         marks = [f"acknowledged-in-turn-{turn}" for turn in range(3)]
         for turn, mark in enumerate(marks):
@@ -42,8 +42,8 @@ def test_what_was_acknowledged_survives_a_power_cut_of_all_nodes(tmp_path: Path)
 
 @pytest.mark.chaos
 @pytest.mark.slow
-def test_no_node_leads_because_it_came_first(tmp_path: Path) -> None:
-    """The first of the list, up first, alone, and the quickest to stand: it waits for a majority and follows whoever has more."""
+def test_a_node_does_not_become_leader_by_starting_first(tmp_path: Path) -> None:
+    """The first node starts alone with the shortest timeout, yet waits for a majority and follows a more complete log."""
     with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
@@ -98,7 +98,7 @@ def others(cluster: Cluster, *names: str) -> list[str]:
 
 
 def change(cluster: Cluster, what: str, name: str, status: int) -> dict[str, object]:
-    """Each may be asked for again: when nobody knows what became of it, or it waits for a member to be heard of."""
+    """Request a membership change, retrying after an unknown outcome or an unexpected 409."""
     deadline = time.monotonic() + SETTLE_S
     while True:
         reply = cluster.insist("POST", f"/ha/membership/{what}", json.dumps({"node_id": name}).encode())
@@ -118,7 +118,7 @@ def membership(cluster: Cluster) -> dict[str, Any]:
 @pytest.mark.chaos
 @pytest.mark.slow
 def test_a_write_takes_milliseconds_and_a_read_writes_nothing(tmp_path: Path) -> None:
-    """A read is no entry of the log and nothing on a follower's disk."""
+    """A read appends no log entry and changes no node's segments."""
     with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
@@ -138,7 +138,7 @@ def test_a_write_takes_milliseconds_and_a_read_writes_nothing(tmp_path: Path) ->
 
 
 def digests(cluster: Cluster) -> dict[str, str]:
-    """Of all log segments of all nodes."""
+    """Return a digest of every log segment on every node."""
     files = [path for name in cluster.names for path in cluster.nodes[name].segments]
     return {str(path): hashlib.sha256(path.read_bytes()).hexdigest() for path in files}
 
@@ -146,7 +146,7 @@ def digests(cluster: Cluster) -> dict[str, str]:
 @pytest.mark.chaos
 @pytest.mark.slow
 def test_nothing_is_applied_before_it_is_committed_nor_twice(tmp_path: Path) -> None:
-    """A commit that moves back and forth (``reset``): what the leader shows is the order of the log, each value once."""
+    """As a committed offset is reset back and forth, the leader shows the values in log order, each at most once."""
     with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
@@ -190,7 +190,7 @@ def test_nothing_is_applied_before_it_is_committed_nor_twice(tmp_path: Path) -> 
 
 @pytest.mark.chaos
 @pytest.mark.slow
-def test_a_key_shows_no_value_before_it_is_committed_and_never_an_older_one_again(tmp_path: Path) -> None:
+def test_kv_reads_show_only_committed_values_and_are_monotonic(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         leader = str(cluster.wait_agreed().leader)
@@ -227,7 +227,7 @@ def test_a_key_shows_no_value_before_it_is_committed_and_never_an_older_one_agai
 
 
 def shown(cluster: Cluster, name: str) -> tuple[int, bytes]:
-    """Version and value of the key, as this node holds it."""
+    """Return the key's version and value from one node's local state."""
     said = cluster.client(name).get("/kv/app/key?consistency=local")
     return int(said["cas"]), base64.b64decode(said["value"])
 
@@ -238,13 +238,13 @@ def move(cluster: Cluster, name: str, offset: int) -> Reply:
 
 
 def committed(cluster: Cluster, name: str) -> int:
-    """What this node shows of the group's position."""
+    """Return the group's committed offset from one node's local state."""
     said = cluster.client(name).get("/broker/consume/t/g/0?offset=0&limit=1&consistency=local")
     return int(said["committed_offset"])
 
 
 def test_no_private_key_is_in_the_repository() -> None:
-    """Keys of tests are made when they are needed."""
+    """Tests generate their keys when they need them."""
     marks = [b"-----BEGIN " + kind + b"PRIVATE KEY-----" for kind in (b"", b"RSA ", b"EC ", b"ENCRYPTED ", b"OPENSSH ")]
     looked = 0
     for path in files_of_the_project():
@@ -256,7 +256,7 @@ def test_no_private_key_is_in_the_repository() -> None:
 
 
 def files_of_the_project() -> list[Path]:
-    """All but what a tool or a run made: hidden folders (but .ci) and what is ignored at the top."""
+    """Return the project's files, excluding build output, data and hidden top-level entries other than .ci."""
     ignored = {"data", "build", "dist"}
     tops = [top for top in ROOT.iterdir() if top.name not in ignored and (not top.name.startswith(".") or top.name == ".ci")]
     return [

@@ -1,4 +1,4 @@
-"""Workers that crash, or come back too late, while leaders are killed: every record ends once, in the order that was promised."""
+"""Every queued record completes once, in the guaranteed order, while workers crash or stall and leaders are killed."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.system.cluster.queue_war import run_war
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-def test_every_record_ends_once_and_in_order(tmp_path: Path) -> None:
+def test_every_record_completes_once_and_in_order(tmp_path: Path) -> None:
     findings = run_war(tmp_path, seed=SEED)
     print(f"seed {SEED}: {findings}")
     assert not findings.anomalies, findings.anomalies[:50]

@@ -1,4 +1,4 @@
-"""Nodes of the released version in one cluster with new ones: they get no message that they do not know."""
+"""Clusters that mix release 0.1.0 with this version: the old nodes never receive a message that they do not know."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 @pytest.fixture
 def released(tmp_path: Path) -> Path:
-    """The source of the released version."""
+    """Provide the source tree of release 0.1.0."""
     source = tmp_path / "released"
     source.mkdir()
     return released_source("0.1.0", source)
 
 
 def running(released: Path) -> str:
-    """Has a node run that source, in an interpreter that has not imported this one's."""
+    """Return code that makes a node run the released source in a fresh interpreter."""
     program = f"import sys; sys.path.insert(0, {str(released)!r}); from ayder.__main__ import main; sys.exit(main(sys.argv[1:]))"
     return f"import os, sys; os.execv(sys.executable, [sys.executable, '-c', {program!r}, *sys.argv[1:]])"
 
@@ -59,7 +59,7 @@ def test_a_cluster_is_upgraded_and_rolled_back_node_by_node(tmp_path: Path, rele
 
 
 def test_a_new_node_among_released_ones_gets_its_vote_and_leads(tmp_path: Path, released: Path) -> None:
-    """They remember nothing, and are not waited for."""
+    """Old nodes keep no record of their peers' starts, so the new node does not wait for one."""
     with Cluster(tmp_path) as cluster:
         cluster.mistakes = dict.fromkeys(cluster.names[1:], running(released))
         cluster.start()

@@ -1,6 +1,6 @@
-"""Disks that rot or are replaced, and nodes that come later: the cluster mends itself, and nobody is told what is not so.
+"""A cluster repairs corrupt or replaced disks and admits new nodes without returning wrong data (ADR 0019).
 
-Processes, real sockets, real files; nothing is waited for longer than needed. What the rules are is in ADR 0019.
+The tests use real processes, sockets and files.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 def flip(path: Path, *positions: int) -> None:
-    """Turn bits over where the disk had them right."""
-    with path.open("r+b") as file:  # in place: whoever reads meanwhile finds every other byte
+    """Flip one bit at each position."""
+    with path.open("r+b") as file:  # modify in place, so that a concurrent reader sees the other bytes intact
         for position in positions:
             file.seek(position)
             byte = file.read(1)[0] ^ 0x40
@@ -31,7 +31,7 @@ def flip(path: Path, *positions: int) -> None:
 
 
 def must_vote(cluster: Cluster, name: str, values: list[str]) -> None:
-    """The repaired node and one other are a majority, and hold everything."""
+    """Assert that the repaired node and one other form a majority that holds all values."""
     leader = cluster.wait_leader()
     gone = next(one for one in cluster.names if one not in (name, leader)) if leader == name else leader
     cluster.kill(gone)
@@ -41,7 +41,7 @@ def must_vote(cluster: Cluster, name: str, values: list[str]) -> None:
     wait_same(cluster)
 
 
-def test_rot_in_the_open_segment_or_in_the_meta_file_is_repaired_at_the_next_start(tmp_path: Path) -> None:
+def test_corruption_in_the_open_segment_or_meta_file_is_repaired_at_the_next_start(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         values = written(cluster)
@@ -64,13 +64,13 @@ def test_rot_in_the_open_segment_or_in_the_meta_file_is_repaired_at_the_next_sta
 
 
 def produce_more(cluster: Cluster, text: str) -> list[str]:
-    """Records that the stopped node misses."""
+    """Write five more records and return their values."""
     values = [f"{text} {n}" for n in range(5)]
     produce(cluster, values)
     return values
 
 
-def test_rot_in_a_sealed_segment_is_never_served_and_repaired_after_a_restart(tmp_path: Path) -> None:
+def test_corruption_in_a_sealed_segment_is_never_served_and_is_repaired_after_a_restart(tmp_path: Path) -> None:
     with Cluster(tmp_path, storage__tail_cache_bytes=0, storage__read_cache_bytes=0) as cluster:
         cluster.start()
         values = written(cluster)
@@ -92,8 +92,8 @@ def test_rot_in_a_sealed_segment_is_never_served_and_repaired_after_a_restart(tm
         must_vote(cluster, name, values)
 
 
-def test_rot_in_a_sealed_segment_that_nobody_reads_is_found_and_repaired(tmp_path: Path) -> None:
-    """The node stops by itself, is started again as a supervisor would, and is whole again; no client asked for anything."""
+def test_corruption_in_an_unread_segment_is_found_by_scrubbing_and_repaired(tmp_path: Path) -> None:
+    """Without any client read, the node exits, is restarted as by a supervisor, and recovers."""
     with Cluster(tmp_path, storage__scrub_interval_hours=0.0005) as cluster:
         cluster.start()
         values = written(cluster)
@@ -111,7 +111,7 @@ def test_rot_in_a_sealed_segment_that_nobody_reads_is_found_and_repaired(tmp_pat
         must_vote(cluster, name, values)
 
 
-def test_a_replaced_disk_is_filled_again_and_votes_only_after_that(tmp_path: Path) -> None:
+def test_a_node_with_a_replaced_disk_votes_only_after_it_is_repaired(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         values = written(cluster)
@@ -122,7 +122,7 @@ def test_a_replaced_disk_is_filled_again_and_votes_only_after_that(tmp_path: Pat
         cluster.spawn(name)
         reply = wait_for(lambda: refused(cluster, name), "an empty disk says nothing of it", SETTLE_S)
         assert "until the other nodes elect a leader" in reply, reply
-        time.sleep(3)  # one node is left of three: the empty one must not make it two
+        time.sleep(3)  # only one intact node is running, and the empty one must not complete a majority
         assert cluster.leader() is None
         cluster.start(other)
         wait_whole(cluster, name)
@@ -132,7 +132,7 @@ def test_a_replaced_disk_is_filled_again_and_votes_only_after_that(tmp_path: Pat
 
 
 def refused(cluster: Cluster, name: str) -> str | None:
-    """Why a node says that it is not ready, once it hears no leader."""
+    """Return a node's ``/ready`` response as text if it reports that there is no leader, or else ``None``."""
     try:
         reply = cluster.client(name).request("GET", "/ready")
     except OSError:
@@ -141,7 +141,7 @@ def refused(cluster: Cluster, name: str) -> str | None:
     return text if reply.status == 503 and "no leader" in text else None
 
 
-def test_a_node_that_no_configuration_names_joins_votes_and_is_found(tmp_path: Path) -> None:
+def test_a_node_absent_from_the_configuration_joins_votes_and_stays_reachable(tmp_path: Path) -> None:
     with Growing(tmp_path) as cluster:
         cluster.start("n1", "n2", "n3")
         values = written(cluster, 20)
@@ -159,7 +159,7 @@ def test_a_node_that_no_configuration_names_joins_votes_and_is_found(tmp_path: P
         values += produce_more(cluster, "four")
         cluster.start(leader)
         wait_same(cluster)
-        for name in cluster.names:  # the addresses are in the log: a restart of all finds them there
+        for name in cluster.names:  # the addresses are in the log, so they survive a restart of all nodes
             cluster.kill(name)
         cluster.start()
         wait_same(cluster)
@@ -171,7 +171,7 @@ def test_a_node_that_no_configuration_names_joins_votes_and_is_found(tmp_path: P
         wait_same(cluster)
 
 
-def test_a_replaced_disk_and_one_whose_checkpoints_rot_get_a_snapshot_where_the_beginning_is_gone(tmp_path: Path) -> None:
+def test_an_empty_disk_or_corrupt_checkpoints_are_repaired_by_snapshot_after_compaction(tmp_path: Path) -> None:
     with Cluster(tmp_path, **growth.SMALL_LOG) as cluster:
         cluster.start()
         writer = growth.Writer(cluster)
@@ -180,7 +180,7 @@ def test_a_replaced_disk_and_one_whose_checkpoints_rot_get_a_snapshot_where_the_
         wait_whole(cluster, away)
         assert growth.metric(cluster, away, "ayder_raft_snapshots_installed_total") >= 1
         growth.check_identical(cluster, writer, start)
-        cluster.kill(others[0])  # what was empty is half of the majority now
+        cluster.kill(others[0])  # the repaired node is now needed for a majority
         writer.write(3)
         for path in growth.checkpoints(cluster, others[0]):
             growth.rot(path)

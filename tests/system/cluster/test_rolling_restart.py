@@ -1,8 +1,8 @@
-"""A new version is rolled out: one node after the other is stopped with SIGTERM and started again, and no client hears a failure.
+"""Rolling restart: each node in turn is stopped with SIGTERM and restarted, and no client sees a failure.
 
-A client here does what any HTTP client is told to do: it follows redirects, goes to another node when one does not take its
-connection, and sends again what says of itself that it was not applied and when to come back. What is not allowed: an answer
-whose outcome is unknown, a connection that breaks with a request on it, a write that is lost or there twice.
+The clients behave as any HTTP client should: they follow redirects, try another node if a connection is refused, and retry a
+request that is reported as not applied. An unknown outcome, a connection that breaks during a request, and a lost or
+duplicated write all fail the test.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PATIENCE_S = 20.0
 
 @attrs.define(eq=False)
 class Client:
-    """Writes numbered records until told to stop. Failures: ``Unanswered``, any answer but 200, 307 and 503 ``not_applied``."""
+    """Writes numbered records until stopped. Any result other than 200, 307 or 503 ``not_applied`` fails the test."""
 
     number: int
     ports: list[int]
@@ -52,7 +52,7 @@ class Client:
             await connection.close()
 
     async def _produce(self, connection: Connection, port: int, value: str) -> int:
-        """Until it is acknowledged; returns the port of who did."""
+        """Retry a write until it is acknowledged, and return the port of the node that acknowledged it."""
         while True:
             try:
                 reply = await connection.request(port, "POST", "/broker/topics/t/produce?partition=0", value.encode())
@@ -92,7 +92,7 @@ async def test_a_rolling_restart_fails_no_request(tmp_path: Path) -> None:
                 await trio.to_thread.run_sync(cluster.wait_near, 100)
             await trio.sleep(0.5)
             led.add(await trio.to_thread.run_sync(cluster.wait_leader))
-            with trio.fail_after(60):  # on a slow machine it takes longer until enough was written to tell
+            with trio.fail_after(60):  # a slow machine needs longer to write enough records
                 while sum(len(client.acknowledged) for client in clients) < 500:
                     await trio.sleep(0.05)
             for client in clients:
@@ -110,7 +110,7 @@ async def test_a_rolling_restart_fails_no_request(tmp_path: Path) -> None:
 
 
 def linearizable_all(cluster: Cluster) -> list[str]:
-    """Page after page."""
+    """Return all values in the topic, following pagination."""
     values: list[str] = []
     while True:
         page = cluster.call("GET", f"/broker/topics/t/0/records?offset={len(values)}&limit=10000").json

@@ -1,7 +1,4 @@
-"""Clusters of processes with one fault each: restarts, stale and missing members, long histories, no followers.
-
-Real sockets, real files; nothing is waited for longer than needed.
-"""
+"""Clusters of real processes with one fault each: restarts, stale or missing members, long logs and no followers."""
 
 from __future__ import annotations
 
@@ -22,7 +19,7 @@ from tests.system.cluster.scenarios import a_leader_without_followers_claims_not
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-# -- terms and votes are remembered ----------------------------------------------------------------------------
+# -- terms and votes are persistent ------------------------------------------------------------------------------------
 def test_terms_and_votes_survive_a_restart_of_all_nodes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         votes: dict[tuple[str, int], set[str]] = {}
@@ -44,17 +41,17 @@ def test_terms_and_votes_survive_a_restart_of_all_nodes(tmp_path: Path) -> None:
         assert len(by_term) >= 3 and all(len(leaders) == 1 for leaders in by_term.values()), by_term
 
 
-# -- what a majority acknowledged outlives its leader --------------------------------------------------------
+# -- acknowledged writes survive the leader ----------------------------------------------------------------------------
 def test_a_stale_node_does_not_win_and_nothing_acknowledged_is_lost(tmp_path: Path) -> None:
     a_stale_node_does_not_win(tmp_path)
 
 
-# -- fail-over does not depend on history --------------------------------------------------------------------------
+# -- failover time does not depend on log length -----------------------------------------------------------------------
 _WRITERS = 4
 
 
 def fill(port: int, records: int, _writer: int) -> None:
-    """One record a call, one call after the other, on one connection."""
+    """Send single-record requests sequentially on one connection."""
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
     for _ in range(records):
         connection.request("POST", "/broker/topics/t/produce?partition=0", b"x", {"Authorization": "Bearer dev"})
@@ -65,7 +62,7 @@ def fill(port: int, records: int, _writer: int) -> None:
 
 
 def fail_over_s(directory: Path, entries: int) -> float:
-    """Seconds from the leader's SIGKILL to the next acknowledged write, on a log of this many records."""
+    """Return the seconds from the leader's SIGKILL to the next acknowledged write, for a log of ``entries`` records."""
     with Cluster(directory, storage__segment_bytes=8 << 20, storage__segment_blocks=20_000) as cluster:
         cluster.start()
         create(cluster)
@@ -82,15 +79,14 @@ def fail_over_s(directory: Path, entries: int) -> float:
 
 
 @pytest.mark.soak
-def test_fail_over_takes_as_long_with_a_long_history(tmp_path: Path) -> None:
-    """It does not grow with the number of entries."""
+def test_failover_time_does_not_grow_with_the_log(tmp_path: Path) -> None:
     short, long = fail_over_s(tmp_path / "short", 100), fail_over_s(tmp_path / "long", 2_000)
     print(f"fail-over after 100 records: {short:.2f} s, after 2,000: {long:.2f} s")
     assert long < 10 * max(short, 1.0)
 
 
-# -- a hole heals ----------------------------------------------------------------------------------------------
-def test_a_restart_of_all_nodes_heals_the_one_that_missed_writes(tmp_path: Path) -> None:
+# -- a lagging node catches up -----------------------------------------------------------------------------------------
+def test_a_lagging_node_catches_up_after_a_restart_of_all_nodes(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
@@ -105,7 +101,7 @@ def test_a_restart_of_all_nodes_heals_the_one_that_missed_writes(tmp_path: Path)
         cluster.start()
         cluster.wait_agreed()
         assert all(local(cluster, name) == first + second for name in cluster.names)
-        for _ in range(5):  # and as the leader, which it becomes because it is the quickest
+        for _ in range(5):  # also check it as the leader, which it becomes because its timeout is the shortest
             leader = cluster.wait_leader()
             if leader == lagging:
                 break
@@ -123,7 +119,7 @@ def test_committed_offsets_outlive_the_leader(tmp_path: Path) -> None:
         cluster.start()
         create(cluster)
         produce(cluster, [f"m-{n}" for n in range(5)])
-        cluster.wait_agreed()  # a follower that heard of no leader yet could not name one
+        cluster.wait_agreed()  # a follower cannot redirect until it knows the leader
         leader = cluster.wait_leader()
         follower = next(name for name in cluster.names if name != leader)
         body = json.dumps({"topic": "t", "group": "g", "partition": 0, "offset": 2}).encode()
@@ -137,8 +133,8 @@ def test_committed_offsets_outlive_the_leader(tmp_path: Path) -> None:
         assert [message["value"] for message in page["messages"]] == ["m-3", "m-4"]
 
 
-# -- what is claimed, and what is not -------------------------------------------------------------
-def test_what_was_acknowledged_is_on_a_majority_when_all_are_killed(tmp_path: Path) -> None:
+# -- acknowledgements require a majority -------------------------------------------------------------------------------
+def test_acknowledged_writes_are_on_a_majority_when_all_nodes_are_killed(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         for turn in range(3):
             cluster.start()
@@ -154,13 +150,12 @@ def test_what_was_acknowledged_is_on_a_majority_when_all_are_killed(tmp_path: Pa
 
 
 @pytest.mark.parametrize("how", ["killed", "paused"])
-def test_without_followers_nothing_is_claimed(tmp_path: Path, how: str) -> None:
-    """503 before the log, 504 with an unknown outcome after; never success."""
+def test_without_followers_no_write_is_acknowledged(tmp_path: Path, how: str) -> None:
     a_leader_without_followers_claims_nothing(tmp_path, how)
 
 
-# -- a node that is not in its own list -----------------------------------------------------------------------
-def test_a_misconfigured_node_does_not_run_alone(tmp_path: Path) -> None:
+# -- a node missing from its own member list ---------------------------------------------------------------------------
+def test_a_misconfigured_node_does_not_run_standalone(tmp_path: Path) -> None:
     with (
         Cluster(tmp_path, raft__node_id="n9") as cluster,
         pytest.raises(ServerDied, match=r"exit code [1-9].*n9.*cluster\.nodes"),

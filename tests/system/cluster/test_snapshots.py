@@ -1,4 +1,4 @@
-"""A follower that needs entries which are gone gets a snapshot: processes, real sockets, real files."""
+"""A follower that needs compacted entries gets a snapshot. Uses real processes, sockets and files."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from tests.system.cluster.local import Cluster, wait_for
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-def test_a_follower_that_was_away_while_the_log_was_collected_gets_a_snapshot(tmp_path: Path) -> None:
+def test_a_follower_that_was_down_during_compaction_gets_a_snapshot(tmp_path: Path) -> None:
     with Cluster(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
@@ -45,7 +45,7 @@ def test_a_follower_that_was_away_while_the_log_was_collected_gets_a_snapshot(tm
 
 
 class Gated(Cluster):
-    """A snapshot's first four pieces leave a node at once; each of the others waits for the gate, or three seconds."""
+    """A cluster that sends four snapshot chunks at once, then delays each by three seconds until the gate file exists."""
 
     def __init__(self, directory: Path, **settings: Any) -> None:
         super().__init__(directory, **settings)
@@ -65,12 +65,12 @@ class Gated(Cluster):
 
 
 def received(cluster: Cluster, name: str) -> list[str]:
-    """The parts that are complete in ``incoming``."""
+    """Return the names of the complete snapshot parts in a node's ``incoming`` directory."""
     incoming = cluster.nodes[name].data / "incoming"
     return sorted(path.name for path in incoming.rglob("*") if re.fullmatch(r"seg-\w+\.log|checkpoint-\w+\.ckp", path.name))
 
 
-def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Path) -> None:
+def test_a_follower_killed_during_a_snapshot_transfer_resumes_it(tmp_path: Path) -> None:
     with Gated(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
@@ -94,7 +94,7 @@ def test_killed_in_the_middle_of_a_transfer_it_goes_on_where_it_was(tmp_path: Pa
 
 
 def test_the_leader_is_killed_in_the_middle_of_a_transfer(tmp_path: Path) -> None:
-    """Two of three are left, and one of them lacks everything: the other one must win and give it a snapshot."""
+    """One of the two remaining nodes has fallen too far behind, so the other must be elected and send it a snapshot."""
     with Gated(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
@@ -110,8 +110,8 @@ def test_the_leader_is_killed_in_the_middle_of_a_transfer(tmp_path: Path) -> Non
         check_identical(cluster, writer, start)
 
 
-def test_killed_in_the_middle_of_the_switch_a_start_completes_it(tmp_path: Path) -> None:
-    """Whichever second name it was about to give: log, state and vote are one again."""
+def test_an_interrupted_snapshot_installation_is_completed_at_the_next_start(tmp_path: Path) -> None:
+    """The node crashes between hard links. After a restart, its log, state and vote are consistent."""
     with Cluster(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
@@ -130,7 +130,7 @@ def test_killed_in_the_middle_of_the_switch_a_start_completes_it(tmp_path: Path)
 
 
 class WrongBytes(Cluster):
-    """The first time that part 2 of a snapshot is read, it is another one."""
+    """A cluster whose nodes corrupt part 2 of a snapshot the first time that they read it."""
 
     mistake = (
         "from ayder.storage.snapshots.snapshot_set import PinnedSet\n"
@@ -145,7 +145,7 @@ class WrongBytes(Cluster):
     )
 
 
-def test_a_part_that_arrives_wrong_is_fetched_again(tmp_path: Path) -> None:
+def test_a_corrupt_snapshot_part_is_fetched_again(tmp_path: Path) -> None:
     with WrongBytes(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
@@ -156,13 +156,13 @@ def test_a_part_that_arrives_wrong_is_fetched_again(tmp_path: Path) -> None:
         check_identical(cluster, writer, start)
 
 
-def test_a_rotten_checkpoint_on_one_of_three_makes_nothing_vanish(tmp_path: Path) -> None:
-    """NATS 7556: there, a snapshot that did not read made the node delete the stream."""
+def test_a_corrupt_checkpoint_loses_no_data(tmp_path: Path) -> None:
+    """In NATS #7556, an unreadable snapshot made the node delete the stream."""
     with Cluster(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)
         away, others, start = leave_behind(cluster, writer)
-        for name in others:  # whoever leads must neither send it nor begin with it
+        for name in others:  # the leader must neither send the corrupt checkpoint nor start from it
             rot(checkpoints(cluster, name)[-1])
         cluster.start(away)
         wait_for(lambda: metric(cluster, away, "ayder_raft_snapshots_installed_total") or None, "no snapshot", 30)
@@ -173,7 +173,7 @@ def test_a_rotten_checkpoint_on_one_of_three_makes_nothing_vanish(tmp_path: Path
         check_identical(cluster, writer, start)
 
 
-def test_both_checkpoints_of_one_of_three_rotten_the_others_keep_everything(tmp_path: Path) -> None:
+def test_corruption_of_all_checkpoints_on_one_node_does_not_affect_the_others(tmp_path: Path) -> None:
     with Cluster(tmp_path, **SMALL_LOG) as cluster:
         cluster.start()
         writer = Writer(cluster)

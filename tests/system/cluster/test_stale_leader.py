@@ -1,4 +1,4 @@
-"""A leader that was deposed and does not know it yet: it may refuse, it must not tell what is no longer so (C-4, G-4, R-13)."""
+"""A deposed leader that has not yet noticed may reject reads, but must not return stale data (C-4, G-4, R-13)."""
 
 from pathlib import Path
 
@@ -9,5 +9,5 @@ from tests.system.cluster.deposed_leader import a_deposed_leader_tells_nothing_o
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-async def test_a_deposed_leader_tells_nothing_old(tmp_path: Path) -> None:
+async def test_a_deposed_leader_serves_no_stale_reads(tmp_path: Path) -> None:
     await a_deposed_leader_tells_nothing_old(tmp_path)

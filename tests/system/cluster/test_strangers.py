@@ -1,4 +1,4 @@
-"""A node that was away while others joined: one of them leads now, and no configuration of ours says where it is."""
+"""A node was down while another joined and became the leader, so its configuration lacks the leader's address."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.cluster.repairs import Growing, a_follower, replace_disk, wait
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-def test_a_node_that_missed_the_coming_of_its_leader_finds_it(tmp_path: Path) -> None:
+def test_a_node_finds_a_leader_that_joined_while_it_was_down(tmp_path: Path) -> None:
     with Growing(tmp_path) as cluster:
         cluster.start("n1", "n2", "n3")
         values = written(cluster, 20)
@@ -40,5 +40,5 @@ def test_a_node_that_missed_the_coming_of_its_leader_finds_it(tmp_path: Path) ->
 
 
 def reasons(cluster: Cluster, name: str) -> list[str]:
-    """Why a node says that it is not ready."""
+    """Return the reasons that a node gives for not being ready."""
     return list(cluster.client(name).request("GET", "/ready").json["reasons"])

@@ -1,4 +1,4 @@
-"""Continuous queries in a cluster whose leaders die, or sleep, at steps of theirs: the output is what a batch would give."""
+"""Continuous queries match a batch computation while leaders are killed or paused at crash points."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.system.cluster.stream_war import SHORT, Event, run_cluster
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
-def test_each_window_pair_and_row_once_whatever_step_the_leader_dies_at(tmp_path: Path) -> None:
+def test_output_is_exactly_once_when_leaders_fail_at_crash_points(tmp_path: Path) -> None:
     findings = run_cluster(tmp_path, SHORT, seed=SEED)
     print(f"seed {SEED}: {findings.table()}\nidle: {findings.idle}")
     assert not findings.anomalies, findings.anomalies[:50]
@@ -21,7 +21,7 @@ def test_each_window_pair_and_row_once_whatever_step_the_leader_dies_at(tmp_path
 
 
 @pytest.mark.soak
-def test_a_leader_that_begins_without_what_was_remembered_is_found_out(tmp_path: Path) -> None:
+def test_a_leader_that_does_not_load_operator_state_is_detected(tmp_path: Path) -> None:
     events = (Event("killed", "after: a step is judged"),) * 2
     findings = run_cluster(tmp_path, events, seed=1, mistake=FORGETS)
     print(findings.anomalies[:3])

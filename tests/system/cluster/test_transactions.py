@@ -1,4 +1,4 @@
-"""Leaders are killed under transactions: on every node each of them is there whole and once, in one order in all its topics."""
+"""While leaders are killed, each transaction is applied atomically, once, and in the same order on all nodes."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ TOPICS = ("debits", "credits")
 
 
 def transfer(cluster: Cluster, mark: str) -> None:
-    """A record in both topics and a key, sent until it is acknowledged."""
+    """Retry a transaction that writes a record to both topics and a KV key, until it is acknowledged."""
     operations = [{"produce": {"topic": topic, "partition": 0, "value": mark}} for topic in TOPICS]
     operations.append({"put": {"namespace": "app", "key": mark, "value": mark, "cas": 0}})
     body = json.dumps({"operations": operations, "idempotency_key": mark}).encode()

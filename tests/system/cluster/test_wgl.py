@@ -1,4 +1,4 @@
-"""The linearizability checker: histories it must refuse, histories it must accept, and random ones with and without a lie."""
+"""Tests for the linearizability checker: invalid histories, valid ones, and random ones with and without an error."""
 
 from __future__ import annotations
 
@@ -160,13 +160,13 @@ GOOD: dict[str, Sequence[Operation]] = {
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_a_bad_history_is_refused(name: str) -> None:
+def test_a_bad_history_is_rejected(name: str) -> None:
     assert check_key(BAD[name]).outcome == "illegal"
 
 
 @pytest.mark.parametrize("name", BAD)
-def test_every_operation_of_a_bad_history_matters(name: str) -> None:
-    """With one operation less it is fine: what is refused is the anomaly, not the telling of it."""
+def test_a_bad_history_is_valid_without_one_of_its_operations(name: str) -> None:
+    """This shows that the checker rejects the anomaly itself and not the way the history is written."""
     history = sorted(BAD[name], key=lambda one: one.begun)
     kept = [[*history[:at], *history[at + 1 :]] for at in range(len(history))]
     assert any(check_key(fewer).ok for fewer in kept)
@@ -182,13 +182,13 @@ def test_the_verdict_says_where_it_got_stuck() -> None:
     assert verdict.placed == 2 and [one.begun for one in verdict.stuck_before] == [4]
 
 
-def test_what_cannot_be_decided_is_not_passed() -> None:
+def test_an_undecided_history_does_not_pass() -> None:
     history = random_history(1, clients=4, count=200)
     assert check_key(history, max_states=20).outcome == "undecided"
     assert not check_key(history, max_states=20).ok
 
 
-def test_histories_beyond_the_limits_are_turned_down() -> None:
+def test_histories_beyond_the_limits_are_rejected() -> None:
     with pytest.raises(ValueError, match="at most 5000"):
         check_key([put(2 * n, 2 * n + 1, f"v{n}", n + 1) for n in range(5001)])
     with pytest.raises(ValueError, match="at most 10"):
@@ -201,7 +201,7 @@ def test_histories_beyond_the_limits_are_turned_down() -> None:
 
 # -- random histories of a correct store ------------------------------------------------------------------------------
 class _Store:
-    """What a correct store does at the moment an operation takes effect."""
+    """A reference model of a correct store, for one key."""
 
     def __init__(self, chance: random.Random) -> None:
         self._chance = chance
@@ -232,7 +232,7 @@ class _Store:
 
 
 def random_history(seed: int, *, clients: int = 5, count: int = 60, unknown: float = 0.1) -> list[Operation]:
-    """Each client does one thing after the other; each takes effect at some moment of its time, or, if nobody knows, perhaps."""
+    """Generate a valid history of sequential clients. Operations with an unknown outcome take effect half of the time."""
     chance = random.Random(seed)
     store = _Store(chance)
     history: list[Operation] = []
@@ -281,7 +281,7 @@ def test_histories_of_a_correct_store_are_accepted(first: int) -> None:
 
 
 def _lies(history: list[Operation], chance: random.Random) -> list[Operation]:
-    """The same history with one answer that no correct store gives at any moment."""
+    """Return the history with one response replaced by one that a correct store could never give."""
     at = chance.choice([n for n, one in enumerate(history) if not isinstance(one.answer, Unknown)])
     lie: Answer
     match history[at].answer:
@@ -301,14 +301,14 @@ def _lies(history: list[Operation], chance: random.Random) -> list[Operation]:
 
 
 @pytest.mark.parametrize("first", range(0, 100, 20))
-def test_one_lie_in_a_random_history_is_found(first: int) -> None:
+def test_one_wrong_response_in_a_random_history_is_detected(first: int) -> None:
     for seed in range(first, first + 20):
         history = _lies(random_history(seed, unknown=0.0), random.Random(seed))
         assert check_key(history).outcome == "illegal", seed
 
 
-def test_swapped_answers_of_two_reads_are_found() -> None:
-    """The subtle kind: every single answer was right, at another time."""
+def test_swapped_responses_of_two_reads_are_detected() -> None:
+    """This case is subtle, because each response would have been correct at a different time."""
     found = tried = 0
     for seed in range(100):
         history = random_history(seed, unknown=0.0)
@@ -328,7 +328,7 @@ def test_swapped_answers_of_two_reads_are_found() -> None:
 
 
 def brute_force(history: Sequence[Operation]) -> bool:
-    """The definition itself, for a handful of operations without expiry: some order, some subset of the unknown."""
+    """Check a tiny history without expiry by trying every order of every subset of the unknown operations."""
     known = [one for one in history if not isinstance(one.answer, Unknown)]
     unsure = [one for one in history if isinstance(one.answer, Unknown) and not isinstance(one.action, Get)]
     subsets = chain.from_iterable(combinations(unsure, n) for n in range(len(unsure) + 1))
@@ -337,7 +337,7 @@ def brute_force(history: Sequence[Operation]) -> bool:
 
 def _explains(order: Sequence[Operation]) -> bool:
     latest = -1
-    for one in order:  # real time: nobody comes before one that ended before he began
+    for one in order:  # real-time order: an operation cannot precede one that ended before it began
         if one.ended < latest:
             return False
         latest = max(latest, one.begun)
@@ -345,7 +345,7 @@ def _explains(order: Sequence[Operation]) -> bool:
 
 
 def _replays(order: Sequence[Operation], at: int, value: str | None, version: int, floor: int) -> bool:
-    """Versions of unknown writes are tried one by one: the histories here use versions below 30."""
+    """Return whether this order explains the responses. Unknown writes try every version below 30, which suffices here."""
     if at == len(order):
         return True
     one = order[at]
@@ -375,7 +375,7 @@ def _replays(order: Sequence[Operation], at: int, value: str | None, version: in
 
 
 def test_the_search_agrees_with_the_definition() -> None:
-    """Small histories, half of them with an answer taken from another place."""
+    """Compare the search with brute force on small histories, half of which have a misplaced response."""
     outcomes = {True: 0, False: 0}
     for seed in range(1000):
         chance = random.Random(seed)

@@ -1,16 +1,17 @@
-"""Judges what clients saw of one key: is there an order of all operations, within their real times, that a register explains?
+"""Linearizability checker for one KV key, modelled as a register with a value, a version and an expiry time.
 
-Owns: the model of a key (value, version, expiry), the search. Must not know: HTTP, how a history came about.
+It uses Wing and Gong's search with Lowe's memoisation. The search builds a linearization one operation at a time; a candidate
+is any operation that began before the earliest end of an unplaced operation.
 
-The search is Wing and Gong's with Lowe's memory of configurations: operations are put in line one by one; what may come next is
-whatever began before anything still unplaced ended. Two kinds of operations have no end: those whose outcome nobody knows, and
-the expiry of a value, which begins at the moment the server named. They may be placed any time from their beginning, or never;
-and only where the operation behind them notices, because a line without them is as good otherwise. That keeps hundreds of
+Two kinds of operation are *open* (they have no end): those with an unknown outcome, and the expiry of a value, which begins
+at the time that the server reported. An open operation may be placed at any time after it begins, or never. It is placed only
+where it affects the next operation, because otherwise the linearization is equally valid without it. This keeps hundreds of
 unknown outcomes cheap.
 
-A version the server gave must exceed every one the key had before (K-2). That of a write nobody was told the version of is
-whatever the first one who sees it says. Source: Wing & Gong, *Testing and Verifying Concurrent Objects* (1993); Lowe, *Testing
-for Linearizability* (2017).
+Each version must exceed all earlier versions of the key (K-2). The version of an unacknowledged write is taken from the first
+operation that observes it.
+
+References: Wing & Gong, *Testing and Verifying Concurrent Objects* (1993); Lowe, *Testing for Linearizability* (2017).
 """
 
 from __future__ import annotations
@@ -31,68 +32,68 @@ MAX_OPERATIONS = 5_000
 MAX_CONCURRENT = 10
 FOREVER = 1 << 62
 _UNTOLD = -1
-"""A version nobody was told yet."""
+"""Placeholder for a version that no client has observed yet."""
 _UNREAD = "(a value nobody read)"
 
 
-# -- what was asked -------------------------------------------------------------------------------------------------
+# -- requests ----------------------------------------------------------------------------------------------------------
 class Put(NamedTuple):
-    """``expected``: the version the key must have, 0 for none, ``None`` for any. A value is written by one operation only."""
+    """A put of a unique value. ``expected`` is the required version: 0 for an absent key, or ``None`` for any."""
 
     value: str
     expected: int | None = None
     expires_at: int | None = None
-    """On the clock of the history, ns: before it the value must not go away by itself."""
+    """The earliest time at which the value may expire, in nanoseconds on the history's clock."""
 
 
 class Delete(NamedTuple):
-    """``expected`` as for ``Put``."""
+    """A delete. ``expected`` has the same meaning as for ``Put``."""
 
     expected: int | None = None
 
 
 class Get(NamedTuple):
-    """Value and version; or the version alone."""
+    """A read of the value and version, or of the version only."""
 
 
-# -- what was answered ----------------------------------------------------------------------------------------------
+# -- responses ---------------------------------------------------------------------------------------------------------
 class Wrote(NamedTuple):
-    """A put that happened."""
+    """A successful put."""
 
     version: int
 
 
 class Deleted(NamedTuple):
-    """A delete that was carried out; ``found``: there was something. ``version``: the one it took, if that is told."""
+    """A successful delete. ``found`` is whether the key existed, and ``version`` is the delete's own, if reported."""
 
     found: bool
     version: int | None = None
 
 
 class Stored(NamedTuple):
-    """What a get found; ``value`` is ``None`` where only the version was asked for."""
+    """A get that found the key. ``value`` is ``None`` if only the version was requested."""
 
     value: str | None
     version: int
 
 
 class Absent(NamedTuple):
-    """What a get did not find."""
+    """A get that did not find the key."""
 
 
 class Mismatch(NamedTuple):
-    """A condition that did not hold: the version is ``current``, 0 where there is nothing."""
+    """A failed condition. ``current`` is the actual version, or 0 if the key is absent."""
 
     current: int
 
 
 class Unknown(NamedTuple):
-    """Nobody knows."""
+    """An unknown outcome."""
 
 
 @attrs.frozen
 class Operation:
-    """One operation on the key. ``ended`` is ``FOREVER`` when the outcome is unknown. Times in ns of one clock."""
+    """One operation on the key. Times are nanoseconds on one clock; ``ended`` is ``FOREVER`` for an unknown outcome."""
 
     begun: int
     ended: int
@@ -102,36 +103,36 @@ class Operation:
 
 @attrs.frozen
 class Verdict:
-    """What the search came to. Undecided is a failure too."""
+    """The result of a search. An undecided result counts as a failure."""
 
     outcome: str
     """``ok``, ``illegal`` or ``undecided``."""
     states: int
     placed: int
-    """How many operations with a known outcome the longest line held."""
+    """Number of operations with a known outcome in the longest partial linearization."""
     stuck_before: tuple[Operation, ...] = ()
-    """Behind the longest line: those of which one should have come next."""
+    """The candidates that could not be placed after the longest partial linearization."""
 
     @property
     def ok(self) -> bool:
-        """A line was found."""
+        """Whether a linearization was found."""
         return self.outcome == "ok"
 
 
 class State(NamedTuple):
-    """The key between two operations. ``value`` is ``None`` while there is nothing."""
+    """The state of the key between two operations. ``value`` is ``None`` if the key is absent."""
 
     value: str | None = None
     version: int = 0
-    """0: nothing there; ``_UNTOLD``: above ``floor``."""
+    """0 if the key is absent, or ``_UNTOLD`` for an unknown version above ``floor``."""
     floor: int = 0
-    """No later write may have this version or a lower one."""
+    """Every later write must have a higher version than this."""
     expires_at: int | None = None
 
 
 # -- the model ------------------------------------------------------------------------------------------------------
 def _seen(state: State, version: int, owners: dict[int, str]) -> State | None:
-    """The state for one who saw ``version`` in it; ``None``: he cannot have."""
+    """Return the state after a client has observed ``version``, or ``None`` if that observation is impossible."""
     if state.value is None:
         return state if version == 0 else None
     if state.version != _UNTOLD:
@@ -167,7 +168,7 @@ def _delete(state: State, delete: Delete, answer: Deleted | Unknown, owners: dic
 
 
 def _step(state: State, operation: Operation, version: int, owners: dict[int, str]) -> State | None:
-    """The key after ``operation``; ``None`` where it cannot have answered so. ``version``: that of an unknown put."""
+    """Return the state after ``operation``, or ``None`` if its response is impossible. Unknown puts use ``version``."""
     action, answer = operation.action, operation.answer
     if isinstance(answer, Mismatch):
         return None if getattr(action, "expected", None) in (None, answer.current) else _seen(state, answer.current, owners)
@@ -186,7 +187,7 @@ def _step(state: State, operation: Operation, version: int, owners: dict[int, st
 
 # -- the search -----------------------------------------------------------------------------------------------------
 def _need(operation: Operation) -> int:
-    """The highest floor at which the operation can still be placed."""
+    """Return the highest floor at which the operation can still be placed."""
     expected = None if isinstance(operation.action, Get) else operation.action.expected
     match operation.answer:
         case Stored(version=version) | Mismatch(current=version):
@@ -197,17 +198,17 @@ def _need(operation: Operation) -> int:
 
 
 class _Place(NamedTuple):
-    """A line so far: everything that depends on it."""
+    """A search configuration: everything about a partial linearization that affects how it can be extended."""
 
     first: int
-    """Every operation with an end before this one is placed."""
+    """Index of the first completed operation that has not been placed."""
     placed: int
-    """Bits: which of those from ``first`` on are placed too."""
+    """Bit mask of the completed operations from ``first`` onwards that have been placed."""
     open_placed: int
-    """Bits: which of those without an end are placed."""
+    """Bit mask of the open operations that have been placed."""
     state: State
     before: State | None
-    """Where the last one placed has no end: the state it found. The next one must tell the two apart."""
+    """The state before the last operation, if that one was open. The next operation must distinguish it from ``state``."""
 
 
 class _Search:
@@ -224,10 +225,10 @@ class _Search:
         }
         self.versions = [told.get(one.action.value, _UNTOLD) if isinstance(one.action, Put) else _UNTOLD for one in self.open]
         self.twin_before = [at > 0 and one.action == self.open[at - 1].action for at, one in enumerate(self.open)]
-        """Of several that are alike the one that began first is as good as any: the others come behind it."""
+        """Whether each open operation equals its predecessor. Equal operations are only tried in the order they began."""
         self.needs = [_need(one) for one in self.closed]
         self.needs_behind = [*accumulate(reversed(self.needs), min, initial=FOREVER)][::-1]
-        """At each place: the lowest need of those from there on."""
+        """For each index, the minimum of ``needs`` from that index onwards."""
         self.furthest: tuple[int, _Place] = (0, _Place(0, 0, 0, State(), None))
 
     def run(self) -> Verdict:
@@ -250,7 +251,7 @@ class _Search:
         return self._failed("illegal", len(seen)) if self.closed else Verdict("ok", 1, 0)
 
     def _too_late(self, place: _Place) -> bool:
-        """Whether the key has passed a version that somebody unplaced saw or wrote."""
+        """Return whether the key has passed a version that an unplaced operation observed or wrote."""
         floor, behind = place.state.floor, place.first + place.placed.bit_length()
         if self.needs_behind[behind] < floor:
             return True
@@ -267,7 +268,7 @@ class _Search:
         return Verdict(outcome, states, count, tuple(self.closed[at] for at in candidates))
 
     def _candidates(self, place: _Place) -> tuple[list[int], int]:
-        """Which of those with an end may come next, the first to end first; and when the first unplaced one ended."""
+        """Return the completed operations that may come next, earliest end first, and the earliest unplaced end time."""
         closed, found, ended = self.closed, list[int](), FOREVER
         at = place.first
         while at < len(closed) and closed[at].begun <= ended:
@@ -280,7 +281,7 @@ class _Search:
         return found, ended
 
     def _next(self, place: _Place) -> Iterator[_Place]:
-        """Every line one longer. What has an end comes first: most of what is unknown never happened."""
+        """Yield each one-step extension. Completed operations come first, because most unknown ones never took effect."""
         candidates, ended = self._candidates(place)
         state, before = place.state, place.before
         for at in candidates:
@@ -311,10 +312,11 @@ class _Search:
 
 
 def _alike(operations: Sequence[Operation], told: Container[str]) -> list[Operation]:
-    """Those with an unknown outcome, equal ones side by side, the first to begin first.
+    """Return the writes with an unknown outcome, with equal ones grouped together and ordered by start time.
 
-    Nobody can tell puts apart whose value nobody read, so they are given one value, and one expiry: the earliest of any. (A
-    version that was only ever seen by a mismatch may thus vanish before its own time; no value that was read does.)
+    Puts whose value was never read are indistinguishable, so they all get one value and the earliest of their expiry times.
+    As a result, a version that was seen only in a mismatch may be allowed to expire early, but a value that was read never
+    is.
     """
     unsure = [one for one in operations if isinstance(one.answer, Unknown) and not isinstance(one.action, Get)]
     unread = [one.action for one in unsure if isinstance(one.action, Put) and one.action.value not in told]
@@ -330,7 +332,7 @@ def _alike(operations: Sequence[Operation], told: Container[str]) -> list[Operat
 
 
 def check_key(operations: Sequence[Operation], *, max_states: int = MAX_STATES) -> Verdict:
-    """Search for a line. Raises ``ValueError`` for a history beyond the limits, or one in which two puts wrote the same value."""
+    """Search for a linearization. Raise ``ValueError`` if the history exceeds the limits or repeats a put's value."""
     if len(operations) > MAX_OPERATIONS:
         raise ValueError(f"{len(operations)} operations; at most {MAX_OPERATIONS} are searched")
     values = [operation.action.value for operation in operations if isinstance(operation.action, Put)]
@@ -344,7 +346,7 @@ def check_key(operations: Sequence[Operation], *, max_states: int = MAX_STATES) 
 
 
 def _most_at_once(operations: Sequence[Operation]) -> int:
-    """Of those that ended."""
+    """Return the maximum number of completed operations that were in progress at once."""
     moments = [(one.begun, 1) for one in operations if one.ended < FOREVER] + [
         (one.ended, -1) for one in operations if one.ended < FOREVER
     ]
