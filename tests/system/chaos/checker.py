@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 
-from tests.system.chaos.epoch_rules import apart, epochs_are_honest
+from tests.system.chaos.epoch_rules import epochs_are_honest, split_by_storage
 from tests.system.chaos.history import Event, Page, Produce, Read, Receipt
 from tests.system.chaos.operations import Anomaly, LogOperations, Operation, RunningMax
 from tests.system.chaos.position_rules import POSITION_RULES
@@ -25,7 +25,7 @@ __all__ = ["Anomaly", "check"]
 
 def check(events: Iterable[Event]) -> list[Anomaly]:
     """Return all anomalies in a complete history."""
-    sealed, rocket = apart(events)
+    sealed, rocket = split_by_storage(events)
     log = LogOperations(sealed)
     return [*(anomaly for rule in RULES for anomaly in rule(log)), *epochs_are_honest(LogOperations(rocket))]
 
@@ -71,7 +71,7 @@ def one_effect(log: LogOperations) -> Iterator[Anomaly]:
             yield Anomaly("L4", f"key {key} of {topic} was acknowledged as new more than once")
 
 
-def refused_stay_away(log: LogOperations) -> Iterator[Anomaly]:
+def rejected_writes_are_absent(log: LogOperations) -> Iterator[Anomaly]:
     """L5: a rejected record is never visible, even briefly."""
     for mark, senders in log.senders.items():
         if mark in log.places and all(one.outcome == "refused" for one in senders):
@@ -240,7 +240,7 @@ def _had_a_first(log: LogOperations, operation: Operation) -> bool:
 RULES: tuple[Callable[[LogOperations], Iterator[Anomaly]], ...] = (
     acknowledged_records,
     one_effect,
-    refused_stay_away,
+    rejected_writes_are_absent,
     no_phantoms,
     reads_agree,
     reads_are_fresh,

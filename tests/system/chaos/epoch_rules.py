@@ -19,13 +19,13 @@ from collections.abc import Iterable, Iterator
 from tests.system.chaos.history import Completion, Event, Invocation, Page, ProcessEvent, Receipt
 from tests.system.chaos.operations import Anomaly, LogOperations, RunningMax
 
-__all__ = ["apart", "epochs_are_honest"]
+__all__ = ["epochs_are_honest", "split_by_storage"]
 
 Key = tuple[str, int, str]
 """Topic, partition, epoch."""
 
 
-def apart(events: Iterable[Event]) -> tuple[list[Event], list[Event]]:
+def split_by_storage(events: Iterable[Event]) -> tuple[list[Event], list[Event]]:
     """Split a history into sealed-topic and rocket-topic events. A topic is rocket if any response named an epoch."""
     events = list(events)
     topics = {event.id: event.action.topic for event in events if isinstance(event, Invocation)}

@@ -77,7 +77,7 @@ def mutant(code: str) -> Launch:
     return attrs.evolve(by_serve, name="mutant", command=command)
 
 
-OVERLOOKS_OLDER_COPIES = """
+IGNORES_STALE_DIRECTORIES = """
 from ayder.raft.rollback import RollbackCheck
 reported = RollbackCheck.reported
 
@@ -93,12 +93,12 @@ from ayder.raft.raft_log import RaftLog
 RaftLog.is_up_to_date = lambda self, last_index, last_term: True
 """
 
-COMMITS_ALONE = """
+COMMITS_WITHOUT_MAJORITY = """
 import ayder.raft.membership as membership
 membership.joint_committed_index = lambda incoming, outgoing, match_index: max(match_index.values())
 """
 
-OVERLOOKS_FAILED_SYNCS = """
+IGNORES_FAILED_SYNCS = """
 from ayder.storage.files import RealFiles
 def careless(sync):
     def overlooks(fd):
@@ -110,7 +110,7 @@ def careless(sync):
 RealFiles.fdatasync, RealFiles.fsync = careless(RealFiles.fdatasync), careless(RealFiles.fsync)
 """
 
-READS_UNASKED = """
+SKIPS_READ_BARRIER = """
 from ayder.broker.broker import Broker
 async def no_barrier(self):
     pass
@@ -118,7 +118,7 @@ Broker.read_barrier = no_barrier
 """
 
 
-JUDGES_NO_CONDITION = """
+IGNORES_CAS = """
 import ayder.kv.state_machine as kv
 decode = kv.decode_put
 kv.decode_put = lambda *where: decode(*where)._replace(expected=-1)

@@ -12,19 +12,19 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol, TypeVar
 
-__all__ = ["SEED", "TRIES", "find_out", "prove"]
+__all__ = ["SEED", "TRIES", "assert_detected", "prove"]
 
 TRIES = 3
 SEED = int(os.environ.get("CHAOS_SEED", "1"))
 """The seed of the chaos tests: fixed in ``make test``, and different in each round of ``make soak``."""
 
 
-class _Judged(Protocol):
+class _HasAnomalies(Protocol):
     @property
     def anomalies(self) -> Sequence[object]: ...
 
 
-_Findings = TypeVar("_Findings", bound=_Judged)
+_Findings = TypeVar("_Findings", bound=_HasAnomalies)
 
 
 def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: Callable[[_Findings], None]) -> _Findings:
@@ -51,7 +51,7 @@ def prove(directory: Path, run: Callable[[Path, int], _Findings], check_worth: C
     raise AssertionError("unreachable: the last try returns or raises")
 
 
-def find_out(directory: Path, run: Callable[[Path, int], bool]) -> None:
+def assert_detected(directory: Path, run: Callable[[Path, int], bool]) -> None:
     """Repeat ``run`` until it detects a deliberate bug. Raise ``AssertionError`` if none of ``TRIES`` runs does."""
     for seed in range(1, TRIES + 1):
         place = directory / f"{seed}"

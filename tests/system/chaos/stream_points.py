@@ -23,7 +23,7 @@ import attrs
 from ayder.kv.commands import STREAM_STATE, namespace_prefix
 from tests.system.cluster.failpoints import POINTS
 
-__all__ = ["ALL_POINTS", "ALONE", "LATE_STEP", "OUTPUTS", "Point", "agent", "install", "order"]
+__all__ = ["ALL_POINTS", "LATE_STEP", "OUTPUTS", "STANDALONE_POINTS", "Point", "agent", "install", "order"]
 
 OUTPUTS: Final = ("counts", "joined", "passed", "totals")
 """The output topics of the workload's continuous queries."""
@@ -103,7 +103,7 @@ _STEPS: Final[dict[str, tuple[str, str, str, Where, int]]] = {
 _AT_START: Final = ("a checkpoint is loaded", "keys catch up with the log")
 LATE_STEP: Final = "a late step was refused"
 _EVERYWHERE: Final = {name: Point(*place, most=4 if "rename" in name else 32) for name, place in POINTS.items()}
-ALONE: Final[dict[str, Point]] = {
+STANDALONE_POINTS: Final[dict[str, Point]] = {
     **{name: point for name, point in _EVERYWHERE.items() if not name.endswith("a message to a peer")},
     **{
         f"{when}: {step}": Point(module, owner, method, when, where, most, step in _AT_START)
@@ -115,7 +115,7 @@ ALONE: Final[dict[str, Point]] = {
     LATE_STEP: Point(*_TABLE, "apply", "after", _command("StreamStep"), 1, result=_did_not_count),
 }
 """The crash points that a standalone node can reach, by name."""
-ALL_POINTS: Final = {**ALONE, **_EVERYWHERE}
+ALL_POINTS: Final = {**STANDALONE_POINTS, **_EVERYWHERE}
 """All crash points, including those that only cluster members reach."""
 
 

@@ -34,7 +34,7 @@ from tests.support.server import Launch, Server, ServerDied, by_serve
 from tests.system.chaos.disks import Disk
 from tests.system.chaos.http_client import Blocking
 from tests.system.chaos.stream_load import QUERIES, TOPICS, Producer, all_is_read, anomalies_of, read_found, sentinels
-from tests.system.chaos.stream_points import ALONE, agent, order
+from tests.system.chaos.stream_points import STANDALONE_POINTS, agent, order
 from tests.system.seed_loop import argument_parser, run_seeds
 
 __all__ = ["ANY_INSTANT", "Findings", "run_lane", "run_lanes"]
@@ -166,11 +166,11 @@ class _Lane:
         if point == ANY_INSTANT:
             self._live_until_killed()
             return
-        nth = int(2 ** self._chance.uniform(0, math.log2(ALONE[point].most + 0.99)))
+        nth = int(2 ** self._chance.uniform(0, math.log2(STANDALONE_POINTS[point].most + 0.99)))
         for _ in range(self._tries):
-            if ALONE[point].at_start:
+            if STANDALONE_POINTS[point].at_start:
                 self._make_restart_long()
-            if self._dies_at(point, nth, 1.0 if ALONE[point].at_start else LIFE_S):
+            if self._dies_at(point, nth, 1.0 if STANDALONE_POINTS[point].at_start else LIFE_S):
                 return
             nth = 1
 
@@ -251,7 +251,7 @@ class _Lane:
     def _judge(self) -> Findings:
         self._server.start()
         try:
-            found = judge(self._call, self._producer)
+            found = check_output(self._call, self._producer)
         except _LOST as lost:
             with contextlib.suppress(subprocess.TimeoutExpired):
                 self._server.wait(10.0)  # wait for the exit, so that stderr contains the reason
@@ -273,7 +273,7 @@ def resume_all(call: Callable[..., Any]) -> None:
         call("POST", f"/streams/{name}/resume")
 
 
-def judge(call: Callable[..., Any], producer: Producer) -> Findings:
+def check_output(call: Callable[..., Any], producer: Producer) -> Findings:
     """Wait for the queries to catch up, then check their output. Raise ``AssertionError`` if a query has failed."""
     resume_all(call)
     while producer.unanswered:
@@ -311,11 +311,13 @@ def deaths_table(runs: Iterable[Findings]) -> str:
 def main() -> int:
     parser = argument_parser("tests.system.chaos.stream_war")
     parser.add_argument("--power", action="store_true", help="lose unsynced data at each crash (needs root and /dev/fuse)")
-    parser.add_argument("--point", action="append", choices=sorted(ALONE), help="may be given several times (default: all)")
+    parser.add_argument(
+        "--point", action="append", choices=sorted(STANDALONE_POINTS), help="may be given several times (default: all)"
+    )
     options = parser.parse_args()
 
     def run(directory, seed, deadline):
-        points = list(options.point or [*ALONE, *[ANY_INSTANT] * 5])
+        points = list(options.point or [*STANDALONE_POINTS, *[ANY_INSTANT] * 5])
         random.Random(seed).shuffle(points)
         return run_lane(directory, points, seed=seed, power=options.power, until=deadline)
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.server import ServerDied
 from tests.system.chaos.disks import missing
 from tests.system.chaos.mistakes import ANSWERS_TOO_EARLY, FORGETS_COMMITS, FORGETS_KEYS, SYNCS_LATER, mutant
-from tests.system.chaos.seeded import find_out
+from tests.system.chaos.seeded import assert_detected
 from tests.system.chaos.sigkill import run_sigkill_loop
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
@@ -48,4 +48,4 @@ def test_a_power_cut_detects_an_acknowledgement_before_the_sync(tmp_path: Path) 
             return True
         return bool({anomaly.code for anomaly in findings.anomalies} & {"L1", "L2"})
 
-    find_out(tmp_path, notices)
+    assert_detected(tmp_path, notices)

@@ -8,7 +8,7 @@ from pathlib import Path
 import attrs
 import pytest
 
-from tests.system.chaos.seeded import TRIES, find_out, prove
+from tests.system.chaos.seeded import TRIES, assert_detected, prove
 
 
 @attrs.define
@@ -50,10 +50,10 @@ def test_a_mutation_may_be_detected_by_the_last_run(tmp_path: Path) -> None:
         seeds.append(seed)
         return seed == TRIES
 
-    find_out(tmp_path, third)
+    assert_detected(tmp_path, third)
     assert seeds == list(range(1, TRIES + 1))
 
 
 def test_an_undetected_mutation_fails(tmp_path: Path) -> None:
     with pytest.raises(AssertionError, match="not noticed"):
-        find_out(tmp_path, lambda _place, _seed: False)
+        assert_detected(tmp_path, lambda _place, _seed: False)

@@ -14,7 +14,7 @@ import pytest
 from tests.support.server import ServerDied
 from tests.system.chaos.mistakes import FORGETS, INDEX_FIRST, KEYS_DISAGREE, NO_FENCE, OFFSETS_FIRST, REPLAYS, ROWS_FIRST
 from tests.system.chaos.seeded import SEED
-from tests.system.chaos.stream_points import ALONE, LATE_STEP
+from tests.system.chaos.stream_points import LATE_STEP, STANDALONE_POINTS
 from tests.system.chaos.stream_war import ANY_INSTANT, run_lane, run_lanes
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -30,7 +30,7 @@ MUTANTS = {
 
 
 def test_output_is_exactly_once_at_every_crash_point(tmp_path: Path) -> None:
-    points = list(ALONE)
+    points = list(STANDALONE_POINTS)
     random.Random(SEED).shuffle(points)
     findings = run_lanes(tmp_path, points, seed=SEED)
     print(f"seed {SEED}: {findings.table()}\nidle lives: {findings.idle}")

@@ -68,7 +68,7 @@ async def produce(port: int, readers: Readers) -> None:
     await connection.close()
 
 
-async def kill_fronts(server: Server, chance: random.Random) -> None:
+async def kill_frontends(server: Server, chance: random.Random) -> None:
     while True:
         await trio.sleep(chance.uniform(0.5, 2))
         fronts = fronts_of(server)  # type: ignore[arg-type]
@@ -85,7 +85,7 @@ async def test_event_streams_resume_after_frontend_processes_are_killed(tmp_path
         readers = Readers(server.port, chance, records)
         with trio.fail_after(200):
             async with trio.open_nursery() as killing:
-                killing.start_soon(kill_fronts, server, chance)
+                killing.start_soon(kill_frontends, server, chance)
                 async with trio.open_nursery() as nursery:
                     for number in range(SUBSCRIBERS):
                         nursery.start_soon(readers.follow, PATHS[number % 2], 0.02 * (number % 5))

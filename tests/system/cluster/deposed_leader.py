@@ -64,7 +64,7 @@ def ask(cluster: Cluster, deposed: str) -> tuple[Counter[int], list[str]]:
     return statuses, wrong
 
 
-async def a_deposed_leader_tells_nothing_old(directory: Path) -> None:
+async def a_deposed_leader_serves_no_stale_reads(directory: Path) -> None:
     with Cluster(directory, http__default_produce_timeout_ms=200) as cluster:
         async with open_network(cluster.addresses, seed=1) as network:
             cluster.proxied = {names: link.port for names, link in network.links.items()}

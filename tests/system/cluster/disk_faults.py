@@ -11,9 +11,9 @@ from tests.system.cluster.scene import Scene
 
 __all__ = ["DISK_FAULTS", "POWER_FAULTS"]
 
-BITE_S = 20.0
-ROOM_BYTES = 1 << 30
-FULL_BEHIND_BYTES = 100_000
+FILL_TIMEOUT_S = 20.0
+CAPACITY_BYTES = 1 << 30
+HEADROOM_BYTES = 100_000
 
 
 # -- power ----------------------------------------------------------------------------------------------------------
@@ -56,9 +56,9 @@ async def full(scene: Scene, *, leader: bool) -> None:
     name = await scene.leader() if leader else (await scene.followers(1))[0]
     disk = scene.cluster.disks[name]
     facts = await trio.to_thread.run_sync(disk.facts)
-    disk.limit(facts["used_bytes"] + FULL_BEHIND_BYTES)
+    disk.limit(facts["used_bytes"] + HEADROOM_BYTES)
     try:
-        with trio.fail_after(BITE_S):
+        with trio.fail_after(FILL_TIMEOUT_S):
             while (await trio.to_thread.run_sync(disk.facts))["refused_writes"] == facts["refused_writes"]:
                 await trio.sleep(0.05)
         scene.bites["full disks"] += 1
@@ -67,7 +67,7 @@ async def full(scene: Scene, *, leader: bool) -> None:
             scene.bites["full leaders that were followed"] += 1
         await scene.pause_s(0.5, 1.5)
     finally:
-        disk.limit(ROOM_BYTES)
+        disk.limit(CAPACITY_BYTES)
     assert scene.cluster.nodes[name].running, "a full disk ended the node"
 
 

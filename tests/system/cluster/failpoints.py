@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import random
 
-__all__ = ["draw_point", "killed_at"]
+__all__ = ["killed_at", "random_point"]
 
 _FILES = "ayder.storage.files", "RealFiles"
 _STEPS = {
@@ -45,7 +45,7 @@ def trap(module, owner, name, when, nth):
 """
 
 
-def draw_point(chance: random.Random) -> tuple[str, int]:
+def random_point(chance: random.Random) -> tuple[str, int]:
     """Return a random failpoint and a log-uniform call number that the node will reach soon."""
     step, when = chance.choice(list(_STEPS)), chance.choice(("before", "after"))
     return f"{when} {step}", int(_RARE.get(step, _OFTEN) ** chance.random())

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from tests.system.cluster.failpoints import draw_point, killed_at
+from tests.system.cluster.failpoints import killed_at, random_point
 from tests.system.cluster.scene import Scene
 
 __all__ = ["NETWORK_FAULTS", "PROCESS_FAULTS", "Fault"]
@@ -49,7 +49,7 @@ async def kill_leader_at_a_point(scene: Scene) -> None:
 
 
 async def _kill_at_a_point(scene: Scene, name: str, *, leads: bool = False) -> None:
-    point, nth = draw_point(scene.chance)
+    point, nth = random_point(scene.chance)
     scene.cluster.kill(name)
     if leads:
         await scene.leader()

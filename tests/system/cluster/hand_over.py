@@ -23,7 +23,7 @@ from tests.system.cluster.calls import create
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.plain_clients import PlainClients
 
-__all__ = ["hand_overs"]
+__all__ = ["run_transfers"]
 
 BETWEEN_S = 0.3
 ELECTION_TIMEOUT_MS = 2_000
@@ -32,7 +32,7 @@ PATIENCE_MS = 40_000
 """Produce timeout. ``ack=all`` waits for a restarting node, which can take a while on a busy machine."""
 
 
-async def hand_overs(
+async def run_transfers(
     directory: Path, *, transfers: int, restarts: int, kills: int = 0, each: int = 1, seed: int = 0, pause_s: float = 0.02
 ) -> PlainClients:
     """Perform the given numbers of transfers, restarts and kills, and return the clients with their results."""
@@ -98,7 +98,7 @@ def main() -> int:
         kills = 0 if not options.kills or (seed - options.seed) % 2 else 4
         with tempfile.TemporaryDirectory() as directory:
             counts = {"transfers": 20, "restarts": 6, "kills": kills, "each": 3}
-            clients = trio.run(lambda: hand_overs(Path(directory), seed=seed, pause_s=0.01, **counts))  # noqa: B023
+            clients = trio.run(lambda: run_transfers(Path(directory), seed=seed, pause_s=0.01, **counts))  # noqa: B023
         print(f"seed {seed}, {kills} kills: {clients}", flush=True)
         if clients.failures and not kills:
             return 1

@@ -10,14 +10,14 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 
-from tests.system.chaos.checker import RULES, Anomaly, no_phantoms, offsets_are_dense, reads_agree, refused_stay_away
+from tests.system.chaos.checker import RULES, Anomaly, no_phantoms, offsets_are_dense, reads_agree, rejected_writes_are_absent
 from tests.system.chaos.history import Completion, Event, FinalPartition, Invocation, Page, ProcessEvent, Read
 from tests.system.chaos.operations import LogOperations
 from tests.system.cluster.clients import LOCAL, STARTS
 
-__all__ = ["check_cluster", "local_reads_go_on", "nodes_agree", "one_leader_a_term"]
+__all__ = ["check_cluster", "local_reads_are_monotonic", "nodes_agree", "one_leader_a_term"]
 
-RULES_OF_ALL_READS = (refused_stay_away, no_phantoms, reads_agree, offsets_are_dense)
+RULES_OF_ALL_READS = (rejected_writes_are_absent, no_phantoms, reads_agree, offsets_are_dense)
 
 
 def check_cluster(events: Iterable[Event]) -> list[Anomaly]:
@@ -28,10 +28,10 @@ def check_cluster(events: Iterable[Event]) -> list[Anomaly]:
     everything = LogOperations(events)
     strict = [anomaly for rule in RULES for anomaly in rule(linearizable)]
     loose = [anomaly for rule in RULES_OF_ALL_READS for anomaly in rule(everything)]
-    return [*strict, *(anomaly for anomaly in loose if anomaly not in strict), *local_reads_go_on(events)]
+    return [*strict, *(anomaly for anomaly in loose if anomaly not in strict), *local_reads_are_monotonic(events)]
 
 
-def local_reads_go_on(events: Iterable[Event]) -> Iterator[Anomaly]:
+def local_reads_are_monotonic(events: Iterable[Event]) -> Iterator[Anomaly]:
     """C-4: local reads are monotonic, except across a restart, when the node has to reapply committed entries."""
     asked: dict[int, tuple[str, str, int]] = {}
     ends: dict[str, dict[tuple[str, int], int]] = defaultdict(dict)

@@ -36,7 +36,7 @@ _PAUSE_S = 0.05
 _Answer = Wrote | Deleted | Stored | Absent | Mismatch
 
 
-BEHIND_MS = 1_000
+MAX_CLOCK_LAG_MS = 1_000
 """Maximum lag, in ms, of a node's reported times: a key may outlive its ``expires_at_ms`` by this much."""
 
 
@@ -187,7 +187,7 @@ class _Caller:
         answer = self._understood(reply, method)
         if isinstance(action, Put) and ttl_ms and isinstance(answer, Wrote):
             expires_at_ms = reply.json["expires_at_ms"]
-            assert expires_at_ms >= begun_unix_ms + ttl_ms - BEHIND_MS, (reply, begun_unix_ms)
+            assert expires_at_ms >= begun_unix_ms + ttl_ms - MAX_CLOCK_LAG_MS, (reply, begun_unix_ms)
             action = action._replace(expires_at=ended + expires_at_ms * 1_000_000 - time.time_ns())
         self._traffic.record(key, Operation(begun, ended, action, answer))
         return answer

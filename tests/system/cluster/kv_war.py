@@ -28,7 +28,7 @@ from tests.system.cluster.local import Cluster
 from tests.system.cluster.wgl import FOREVER, Delete, Deleted, Operation, Put, Unknown, Wrote, check_key
 from tests.system.seed_loop import argument_parser, run_seconds, run_seeds
 
-__all__ = ["FAULTS", "SHORT", "Findings", "judge", "run_war"]
+__all__ = ["FAULTS", "SHORT", "Findings", "check_run", "run_kv_chaos"]
 
 CALM_DOWN_S = 60.0
 PRODUCE_TIMEOUT_MS = 2000
@@ -69,13 +69,15 @@ class Findings:
         assert self.expired_reads >= EXPIRED_READS and self.changes >= CHANGES and self.streams >= 5, self
 
 
-def run_war(directory: Path, *, seed: int, faults: Sequence[str] | None = None, seconds: float = 0.0, size: int = 3) -> Findings:
+def run_kv_chaos(
+    directory: Path, *, seed: int, faults: Sequence[str] | None = None, seconds: float = 0.0, size: int = 3
+) -> Findings:
     """Inject ``faults`` in order, or random faults for ``seconds``. The history, data and logs stay in ``directory``."""
     with Cluster(directory, size, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info") as cluster:
-        return trio.run(_War(cluster, seed, faults, seconds, directory).run)
+        return trio.run(_Run(cluster, seed, faults, seconds, directory).run)
 
 
-class _War:
+class _Run:
     def __init__(self, cluster: Cluster, seed: int, faults: Sequence[str] | None, seconds: float, directory: Path) -> None:
         self._cluster = cluster
         self._faults = faults
@@ -187,7 +189,7 @@ class _War:
         traffic = self._traffic
         # A key may expire after the listing was read, and some watchers may not have seen that change.
         seen = [[one for one in watcher.changes if one["revision"] <= final["revision"]] for watcher in self._watchers]
-        anomalies, states = judge(traffic.histories, seen, final)
+        anomalies, states = check_run(traffic.histories, seen, final)
         operations = [one for history in traffic.histories.values() for one in history]
         counters = [history for key, history in traffic.histories.items() if key.startswith(COUNTER)]
         kinds = [type(one.answer).__name__ for one in operations]
@@ -210,16 +212,16 @@ class _War:
         )
 
 
-FAULTS: dict[str, Callable[[_War], Awaitable[None]]] = {
-    "kill leader": _War.kill_leader,
-    "kill followers": _War.kill_followers,
-    "kill all": _War.kill_all,
-    "pause leader": _War.pause_leader,
+FAULTS: dict[str, Callable[[_Run], Awaitable[None]]] = {
+    "kill leader": _Run.kill_leader,
+    "kill followers": _Run.kill_followers,
+    "kill all": _Run.kill_all,
+    "pause leader": _Run.pause_leader,
 }
 
 
 # -- checking ----------------------------------------------------------------------------------------------------------
-def judge(
+def check_run(
     histories: dict[str, list[Operation]], seen: Sequence[list[dict[str, Any]]], final: dict[str, Any]
 ) -> tuple[list[str], int]:
     """Return all anomalies and the number of states searched. ``final`` is the namespace listing after the run."""
@@ -328,7 +330,7 @@ def main() -> int:
     options = parser.parse_args()
 
     def run(directory, seed, deadline):
-        return run_war(directory, seed=seed, seconds=run_seconds(deadline), size=options.nodes)
+        return run_kv_chaos(directory, seed=seed, seconds=run_seconds(deadline), size=options.nodes)
 
     return run_seeds(options, run, lambda runs: f"{sum(one.operations for one in runs)} operations")
 

@@ -31,7 +31,7 @@ from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.chaos.volatile_disk import Lost
 from tests.system.cluster.certificates import write_certificates
 
-__all__ = ["Cluster", "Standing", "wait_for"]
+__all__ = ["Cluster", "NodeStatus", "wait_for"]
 
 _T = TypeVar("_T")
 
@@ -47,7 +47,7 @@ ELECTION_TIMEOUT_MS = 1000
 
 
 @attrs.frozen
-class Standing:
+class NodeStatus:
     """A node's status, as reported by ``/ready``."""
 
     role: str
@@ -199,7 +199,7 @@ class Cluster:
         """Return a blocking client for this node."""
         return Blocking(self.client_ports[name])
 
-    def standing(self, name: str) -> Standing | None:
+    def standing(self, name: str) -> NodeStatus | None:
         """Return a node's status, or ``None`` if it does not respond."""
         try:
             reply = self.client(name).request("GET", "/ready", seconds=_ASK_S)
@@ -209,7 +209,7 @@ class Cluster:
             return None
         said = reply.json
         facts = said["role"], said["leader"], said["term"], said["commit_index"], said["applied_index"], said["ready"]
-        return Standing(*facts)
+        return NodeStatus(*facts)
 
     def leader(self, among: Iterable[str] | None = None) -> str | None:
         """Return the ready leader with the highest term, or ``None``."""
@@ -221,10 +221,10 @@ class Cluster:
         """Wait until one of these nodes is a ready leader, and return its name. Raise ``TimeoutError`` if none is."""
         return wait_for(lambda: self.leader(among), f"no leader among {among or self.running}", seconds)
 
-    def wait_agreed(self, seconds: float = SETTLE_S) -> Standing:
+    def wait_agreed(self, seconds: float = SETTLE_S) -> NodeStatus:
         """Wait until all running nodes agree on the leader, term and applied index. Return the leader's status."""
 
-        def agreed() -> Standing | None:
+        def agreed() -> NodeStatus | None:
             standings = [self.standing(name) for name in self.running]
             if any(one is None for one in standings):
                 return None

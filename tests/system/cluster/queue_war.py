@@ -22,7 +22,7 @@ import attrs
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.queue_worker import LEASE_MS
 
-__all__ = ["Findings", "judge", "run_war"]
+__all__ = ["Findings", "check_run", "run_queue_chaos"]
 
 PARTITIONS = 3
 QUEUES = {"none": "work/any", "key": "work/by-key", "partition": "work/in-order"}
@@ -98,7 +98,7 @@ class Workers:
         assert not ended, f"a worker gave up: {self._errors.read_text()}"
 
 
-def run_war(directory: Path, *, seed: int, rounds: int = 2, records: int = 30) -> Findings:
+def run_queue_chaos(directory: Path, *, seed: int, rounds: int = 2, records: int = 30) -> Findings:
     """Produce records and inject every fault ``rounds`` times, then drain the queues and check the outcome."""
     chance, faults, sent = random.Random(seed), Counter[str](), list[dict[str, Any]]()
     log = directory / "workers.ndjson"
@@ -122,7 +122,7 @@ def run_war(directory: Path, *, seed: int, rounds: int = 2, records: int = 30) -
             _wait_empty(cluster, workers)
         dead = _dead_letters(cluster)
     events = [json.loads(line) for line in log.read_text().splitlines()]
-    return Findings(judge(sent, events, dead), Counter(event["event"] for event in events), len(dead), faults)
+    return Findings(check_run(sent, events, dead), Counter(event["event"] for event in events), len(dead), faults)
 
 
 def _set_up(cluster: Cluster) -> None:
@@ -179,7 +179,7 @@ def _dead_letters(cluster: Cluster) -> list[dict[str, str]]:
 Place = tuple[int, int]
 
 
-def judge(sent: list[dict[str, Any]], events: list[dict[str, Any]], dead: list[dict[str, str]]) -> list[str]:
+def check_run(sent: list[dict[str, Any]], events: list[dict[str, Any]], dead: list[dict[str, str]]) -> list[str]:
     """Return all anomalies. ``dead`` holds the headers of all dead letters."""
     anomalies = []
     for order, queue in QUEUES.items():

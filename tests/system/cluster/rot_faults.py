@@ -24,13 +24,13 @@ from ayder.storage.meta import MetaFile, Watermark
 from tests.system.chaos.http_client import Reply
 from tests.system.chaos.workload import TOPICS
 from tests.system.cluster.faults import Fault
-from tests.system.cluster.local import Standing
+from tests.system.cluster.local import NodeStatus
 from tests.system.cluster.scene import Scene
 
 __all__ = ["ROT_FAULTS"]
 
 REPAIRED_S = 60.0
-MOST_STOPS = 4
+MAX_EXITS = 4
 """Maximum number of exits. A node that exits more often is not repairing itself."""
 PAGE = 4096
 Damage = Callable[[Path, random.Random], None]
@@ -157,12 +157,12 @@ async def _whole(scene: Scene, name: str) -> bool:
     """Wait until a node is ready and fully readable, restarting it if it exits. Return whether it was repaired."""
     node = scene.cluster.nodes[name]
     repaired, stops, deadline = False, 0, trio.current_time() + REPAIRED_S
-    standing: Standing | None = None
+    standing: NodeStatus | None = None
     while True:
         assert trio.current_time() < deadline, f"{name} is not whole: {standing}, {_ready(scene, name)}"
         repaired = repaired or "cannot vote until a leader has repaired it" in node.stderr
         if not node.running:
-            assert node.exit_code not in (0, None) and stops < MOST_STOPS, node.stderr
+            assert node.exit_code not in (0, None) and stops < MAX_EXITS, node.stderr
             stops += 1
             scene.bites["stopped at rot"] += 1
             await scene.spawn(name)

@@ -29,7 +29,7 @@ import attrs
 from tests.system.chaos.http_client import Reply
 from tests.system.chaos.stream_load import QUERIES, Found, Producer, read_found
 from tests.system.chaos.stream_points import agent, order
-from tests.system.chaos.stream_war import Findings, deaths_table, judge, set_up
+from tests.system.chaos.stream_war import Findings, check_output, deaths_table, set_up
 from tests.system.cluster.local import Cluster
 from tests.system.seed_loop import argument_parser, run_seeds
 
@@ -98,10 +98,10 @@ def run_cluster(directory: Path, events: Iterable[Event], *, seed: int, until: f
     """
     directory.mkdir(parents=True, exist_ok=True)
     with Cluster(directory, kv__flush_interval_ms=200, logging__level="info") as cluster:
-        return _War(cluster, directory, seed, mistake).run(events, until or float("inf"))
+        return _Run(cluster, directory, seed, mistake).run(events, until or float("inf"))
 
 
-class _War:
+class _Run:
     def __init__(self, cluster: Cluster, directory: Path, seed: int, mistake: str) -> None:
         self._cluster = cluster
         self._orders = {name: directory / f"{name}.orders" for name in cluster.names}
@@ -216,7 +216,7 @@ class _War:
     # -- final check ---------------------------------------------------------------------------------------------------
     def _judge(self) -> Findings:
         self._cluster.wait_leader()
-        found = judge(self._call, self._producer)
+        found = check_output(self._call, self._producer)
         self._cluster.wait_agreed()
         return attrs.evolve(
             found, anomalies=[*found.anomalies, *self._differences(), *self._twins()], deaths=self._met, idle=self._idle

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from tests.system.cluster.kv_clients import COUNTER
-from tests.system.cluster.kv_war import judge
+from tests.system.cluster.kv_war import check_run
 from tests.system.cluster.wgl import FOREVER, Delete, Deleted, Get, Operation, Put, Stored, Unknown, Wrote
 
 
@@ -61,7 +61,7 @@ class Tale:
         }
 
     def verdict(self, *others: list[dict[str, Any]]) -> list[str]:
-        anomalies, states = judge(self.histories, [self.changes, *others], self.final)
+        anomalies, states = check_run(self.histories, [self.changes, *others], self.final)
         assert states > 0
         return anomalies
 

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.chaos.mistakes import CONDITIONS_SEE_THE_EXPIRED, EXPIRES_EARLY, JUDGES_NO_CONDITION, REPEATS_A_CHANGE
-from tests.system.chaos.seeded import find_out, prove
-from tests.system.cluster.kv_war import SHORT, Findings, run_war
+from tests.system.chaos.mistakes import CONDITIONS_SEE_THE_EXPIRED, EXPIRES_EARLY, IGNORES_CAS, REPEATS_A_CHANGE
+from tests.system.chaos.seeded import assert_detected, prove
+from tests.system.cluster.kv_war import SHORT, Findings, run_kv_chaos
 from tests.system.cluster.local import Cluster, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
@@ -21,7 +21,7 @@ LATE_S = 10.0
 
 def test_contended_keys_stay_linearizable_while_leaders_die(tmp_path: Path) -> None:
     """With sixteen contending clients, every increment is counted and every change is watched exactly once."""
-    findings = prove(tmp_path, lambda place, seed: run_war(place, seed=seed, faults=SHORT), Findings.check_worth)
+    findings = prove(tmp_path, lambda place, seed: run_kv_chaos(place, seed=seed, faults=SHORT), Findings.check_worth)
     assert findings.faults == list(SHORT)
 
 
@@ -81,20 +81,20 @@ def test_without_followers_no_kv_write_is_acknowledged(tmp_path: Path) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("mistake", [JUDGES_NO_CONDITION, EXPIRES_EARLY, REPEATS_A_CHANGE, CONDITIONS_SEE_THE_EXPIRED])
+@pytest.mark.parametrize("mistake", [IGNORES_CAS, EXPIRES_EARLY, REPEATS_A_CHANGE, CONDITIONS_SEE_THE_EXPIRED])
 def test_a_mutation_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mistake: str) -> None:
     monkeypatch.setattr(Cluster, "mistake", mistake)
 
     def notices(place: Path, seed: int) -> bool:
         try:
-            findings = run_war(place, seed=seed, faults=["kill followers"])
+            findings = run_kv_chaos(place, seed=seed, faults=["kill followers"])
         except (AssertionError, TimeoutError, BaseExceptionGroup) as noticed:
             print(f"noticed before the end: {noticed!r:.300}")
             return True
         print(f"{len(findings.anomalies)} anomalies, such as {findings.anomalies[:1]!r:.300}")
         return bool(findings.anomalies)
 
-    find_out(tmp_path, notices)
+    assert_detected(tmp_path, notices)
 
 
 def test_a_watch_resumes_on_another_node_when_its_own_is_killed(tmp_path: Path) -> None:

@@ -14,21 +14,21 @@ import pytest
 from tests.support.server import ServerDied
 from tests.system.chaos.disks import missing
 from tests.system.chaos.mistakes import (
-    COMMITS_ALONE,
-    OVERLOOKS_FAILED_SYNCS,
-    OVERLOOKS_OLDER_COPIES,
-    READS_UNASKED,
+    COMMITS_WITHOUT_MAJORITY,
+    IGNORES_FAILED_SYNCS,
+    IGNORES_STALE_DIRECTORIES,
+    SKIPS_READ_BARRIER,
     SYNCS_LATER,
     VOTES_FOR_ANYBODY,
 )
-from tests.system.chaos.seeded import find_out
+from tests.system.chaos.seeded import assert_detected
 from tests.system.cluster import scene
 from tests.system.cluster.cells import CELLS
 from tests.system.cluster.chaos import run_cell
-from tests.system.cluster.deposed_leader import a_deposed_leader_tells_nothing_old
+from tests.system.cluster.deposed_leader import a_deposed_leader_serves_no_stale_reads
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.scenarios import a_leader_without_followers_claims_nothing, a_stale_node_does_not_win
-from tests.system.cluster.test_older_copy import an_older_copy_elects_nobody
+from tests.system.cluster.test_older_copy import a_stale_directory_does_not_vote
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())
@@ -42,27 +42,27 @@ def test_a_vote_without_a_log_check_is_detected(tmp_path: Path, monkeypatch: pyt
 
 
 def test_a_vote_from_a_stale_data_directory_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", OVERLOOKS_OLDER_COPIES)
+    monkeypatch.setattr(Cluster, "mistake", IGNORES_STALE_DIRECTORIES)
     with pytest.raises(AssertionError, match="an older copy voted"):
-        an_older_copy_elects_nobody(tmp_path)
+        a_stale_directory_does_not_vote(tmp_path)
 
 
 def test_a_commit_without_a_majority_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", COMMITS_ALONE)
+    monkeypatch.setattr(Cluster, "mistake", COMMITS_WITHOUT_MAJORITY)
     with pytest.raises(AssertionError, match="200"):
         a_leader_without_followers_claims_nothing(tmp_path, "killed")
 
 
 async def test_a_read_without_a_leadership_check_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", READS_UNASKED)
+    monkeypatch.setattr(Cluster, "mistake", SKIPS_READ_BARRIER)
     with pytest.raises(BaseExceptionGroup) as caught:
-        await a_deposed_leader_tells_nothing_old(tmp_path)
+        await a_deposed_leader_serves_no_stale_reads(tmp_path)
     assert caught.group_contains(AssertionError, match="/broker/groups/g: 200")
 
 
 def test_the_checker_detects_commits_without_a_majority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """In a full chaos run, an isolated leader acknowledges writes that are lost when it rejoins."""
-    monkeypatch.setattr(Cluster, "mistake", COMMITS_ALONE)
+    monkeypatch.setattr(Cluster, "mistake", COMMITS_WITHOUT_MAJORITY)
     cell = attrs.evolve(CELLS["mixed"], short=("isolate leader",) * 2, clients=4, records=0, local_reads=0)
 
     def notices(place: Path, seed: int) -> bool:
@@ -73,7 +73,7 @@ def test_the_checker_detects_commits_without_a_majority(tmp_path: Path, monkeypa
             return True
         return bool({"L1", "L2", "L3", "L7"} & {anomaly.code for anomaly in findings.anomalies})
 
-    find_out(tmp_path, notices)
+    assert_detected(tmp_path, notices)
 
 
 @needs_disks
@@ -92,12 +92,12 @@ def test_an_acknowledgement_before_the_sync_is_detected(tmp_path: Path, monkeypa
             return True
         return bool({anomaly.code for anomaly in findings.anomalies} & {"L1", "L2"})
 
-    find_out(tmp_path, notices)
+    assert_detected(tmp_path, notices)
 
 
 @needs_disks
 def test_an_ignored_sync_error_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Cluster, "mistake", OVERLOOKS_FAILED_SYNCS)
+    monkeypatch.setattr(Cluster, "mistake", IGNORES_FAILED_SYNCS)
     monkeypatch.setattr(scene, "GONE_S", 3.0)
     with pytest.raises(BaseExceptionGroup) as caught:
         run_cell(tmp_path, attrs.evolve(CELLS["disks"], short=("failing sync of the leader",), clients=4), seed=1)

@@ -106,10 +106,10 @@ def test_a_stale_directory_is_detected_by_an_up_to_date_node_and_repaired(tmp_pa
 
 
 def test_a_stale_directory_is_detected_by_a_peer_that_saw_a_later_start(tmp_path: Path) -> None:
-    an_older_copy_elects_nobody(tmp_path)
+    a_stale_directory_does_not_vote(tmp_path)
 
 
-def an_older_copy_elects_nobody(directory: Path) -> None:
+def a_stale_directory_does_not_vote(directory: Path) -> None:
     """Nothing is lost if a stale directory returns while the only node with all records is down."""
     with Copies(directory) as cluster:
         cluster.begin()

@@ -7,13 +7,13 @@ from pathlib import Path
 import pytest
 
 from tests.system.chaos.seeded import SEED
-from tests.system.cluster.queue_war import run_war
+from tests.system.cluster.queue_war import run_queue_chaos
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 def test_every_record_completes_once_and_in_order(tmp_path: Path) -> None:
-    findings = run_war(tmp_path, seed=SEED)
+    findings = run_queue_chaos(tmp_path, seed=SEED)
     print(f"seed {SEED}: {findings}")
     assert not findings.anomalies, findings.anomalies[:50]
     findings.check_worth()

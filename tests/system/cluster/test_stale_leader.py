@@ -4,10 +4,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster.deposed_leader import a_deposed_leader_tells_nothing_old
+from tests.system.cluster.deposed_leader import a_deposed_leader_serves_no_stale_reads
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
 async def test_a_deposed_leader_serves_no_stale_reads(tmp_path: Path) -> None:
-    await a_deposed_leader_tells_nothing_old(tmp_path)
+    await a_deposed_leader_serves_no_stale_reads(tmp_path)

@@ -340,12 +340,12 @@ def check_key(operations: Sequence[Operation], *, max_states: int = MAX_STATES) 
         raise ValueError("a value was written twice: reads could not be told apart")
     if any(operation.ended <= operation.begun for operation in operations):
         raise ValueError("an operation ended before it began")
-    if _most_at_once(operations) > MAX_CONCURRENT:
-        raise ValueError(f"{_most_at_once(operations)} operations at once; at most {MAX_CONCURRENT} are searched")
+    if _max_concurrency(operations) > MAX_CONCURRENT:
+        raise ValueError(f"{_max_concurrency(operations)} operations at once; at most {MAX_CONCURRENT} are searched")
     return _Search(operations, max_states).run()
 
 
-def _most_at_once(operations: Sequence[Operation]) -> int:
+def _max_concurrency(operations: Sequence[Operation]) -> int:
     """Return the maximum number of completed operations that were in progress at once."""
     moments = [(one.begun, 1) for one in operations if one.ended < FOREVER] + [
         (one.ended, -1) for one in operations if one.ended < FOREVER
