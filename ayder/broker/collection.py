@@ -32,11 +32,11 @@ LogStarts = dict[int, tuple[int, ...]]
 
 @attrs.frozen(slots=False)
 class SegmentCollector:
-    """Garbage-collects the segments of one log store."""
+    """Deletes, rewrites and merges the segments of one log store to free the space of deleted records."""
 
     store: LogStore
     starts: LogStarts
-    """Log start offsets. A topic that is missing here has been deleted."""
+    """The log start offsets of each topic's partitions, by topic id. A topic that is missing has been deleted."""
     live_ratio: float
     """A segment is rewritten when less than this fraction of it would remain."""
     max_bytes: int
@@ -52,7 +52,7 @@ class SegmentCollector:
         }
 
     def _weigh(self, info: SegmentInfo) -> tuple[int, int]:
-        """Estimate a segment's size with only its retained runs, and the size of its other runs, in bytes.
+        """Estimate, in bytes, a segment's size after garbage collection and the size of the deleted records in it.
 
         A segment that is damaged, or was deleted or changed concurrently, is reported as fully retained so that it is left
         alone.
@@ -64,7 +64,8 @@ class SegmentCollector:
             return store.live_bytes(segment_id, self.log_starts), 0
         except CorruptLog as damage:
             logger.error(
-                "cannot collect a damaged segment; leaving it unchanged", extra={"segment": segment_id, "damage": str(damage)}
+                "cannot garbage-collect a damaged segment; leaving it unchanged",
+                extra={"segment": segment_id, "damage": str(damage)},
             )
         except LookupError:
             pass
@@ -74,15 +75,15 @@ class SegmentCollector:
         return remaining == 0 or remaining < self.live_ratio * info.size_bytes
 
     def worth_collecting(self, infos: Sequence[SegmentInfo]) -> list[SegmentInfo]:
-        """Return the segments that retain little or nothing, emptiest first, so that each frees space for the next."""
+        """Return the segments worth garbage-collecting, emptiest first, so that each frees space for the next."""
         found = sorted(((self._weigh(info)[0], info) for info in infos), key=lambda one: one[0])
         return [info for remaining, info in found if self._is_worth_it(info, remaining)]
 
     def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
-        """Return the record bytes that collecting these segments would free once they are sealed and covered by two checkpoints.
+        """Return how many bytes of deleted records garbage collection could eventually free in these segments.
 
-        If ``export_bytes`` is given, other commands count too, to the extent that they exceed the KV export that replaces
-        them.
+        Segments count even if they are not yet sealed or covered by two checkpoints. If ``export_bytes`` is given, other
+        commands count too, minus that many bytes for the KV export file that would replace them.
         """
         weighed = [(info, *self._weigh(info)) for info in infos]
         found = [(info.size_bytes - remaining, dead) for info, remaining, dead in weighed if self._is_worth_it(info, remaining)]
@@ -97,11 +98,12 @@ class SegmentCollector:
             return self.store.rewrite_segment(info.segment_id, self.log_starts)
         except StorageFull as full:  # even a deletion needs space, to record the segment id; the next round retries
             logger.warning(
-                "not enough disk space to collect a segment; will retry", extra={"segment": info.segment_id, "reason": str(full)}
+                "not enough disk space to garbage-collect a segment; will retry",
+                extra={"segment": info.segment_id, "reason": str(full)},
             )
         except CorruptLog as damage:  # the old file is kept, and reads from it fail
             logger.error(
-                "cannot collect a damaged segment; leaving it unchanged",
+                "cannot garbage-collect a damaged segment; leaving it unchanged",
                 extra={"segment": info.segment_id, "damage": str(damage)},
             )
         return 0

@@ -22,7 +22,7 @@ __all__ = ["EntryLimits", "EntryTooLarge", "encoded_size"]
 _MESSAGE_OVERHEAD_BYTES: Final = 64 * KIB
 """Reserved in a frame for the headers of the message and the entry."""
 _ENCODING_OVERHEAD_BYTES: Final = MIB
-"""``raft.max_queued_bytes`` may equal the largest request body, whose encoded form is slightly larger."""
+"""Bytes allowed beyond ``raft.max_queued_bytes``, because a request body of that size grows when it is encoded."""
 _ESTIMATE_MARGIN_BYTES: Final = 512 * KIB
 """Safety margin, because the size of a block that is still accepting commands is only an estimate."""
 _MAX_STORED_BYTES: Final = 1 << 30

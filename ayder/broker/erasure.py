@@ -69,11 +69,11 @@ class Eraser:
         """Returns a context manager that suspends continuous queries, so that they derive nothing from data about to be erased.
         """
         self._state_gone: tuple[LogIndex, int, LogIndex] = (0, 0, 0)
-        """(erasure index, ``replacements`` at the time, log index after which no continuous query holds that erasure's data)."""
+        """Cached (erasure index, ``replacements`` count, log index after which no continuous query holds the erased data)."""
         self._parts_since: float | None = None
         """When a partial snapshot was first seen on this node."""
         self._sent_after: LogIndex = 0
-        """The newest erasure that all other nodes had completed when there was last no partial snapshot here."""
+        """The newest erasure that all other nodes had completed the last time that this node had no partial snapshot."""
         self._next_parts_check = 0.0
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -118,7 +118,7 @@ class Eraser:
         return self._state_gone[2]
 
     def _is_awaited(self) -> bool:
-        """Return whether this node leads followers that are still erasing. Each of their checkpoints needs a new entry."""
+        """Return whether this node leads followers that are still erasing, and so need new entries to write checkpoints."""
         driver, known = self._broker.driver, self._broker.state.erasures.known
         return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
 
@@ -140,7 +140,7 @@ class Eraser:
         self._broker.erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
 
     async def _older_copies_released(self) -> None:
-        """Wait until all files that were pinned for a backup, the archive or a follower before the rewrite are released."""
+        """Wait until backups, the archive and snapshot transfers have released the files that predate the erasure."""
         older = await trio.to_thread.run_sync(pinned_files, self._directory)
         while older:
             await trio.sleep(_POLL_INTERVAL_S)
@@ -192,7 +192,7 @@ class Eraser:
         return result.erasure
 
     def reached(self) -> dict[NodeId, LogIndex]:
-        """Return the newest erasure that each member is known to have completed, or 0 for none."""
+        """Return, for each member, the log index of the newest erasure that it is known to have completed, or 0."""
         consensus, peer_progress = self._broker.driver.consensus, self._peer_progress()
         found = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
         return {**found, consensus.node_id: self._broker.erased.clean_index}

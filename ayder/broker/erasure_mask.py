@@ -34,9 +34,9 @@ class ErasedRecords:
         self.replacements = 0
         """How many times this node's files have been replaced, for example by a snapshot."""
         self.keys_until: LogIndex = 0
-        """The newest erasure for which the KV store's files were rewritten."""
+        """Log index of the newest erasure for which the KV store's files were rewritten."""
         self.keys_index: LogIndex = 0
-        """Log index of the KV export made by that rewrite."""
+        """Log index of the KV export file that was written when the KV store's files were last rewritten for an erasure."""
         self.holders: list[Callable[[Collection[int]], None]] = []
         """Callbacks that evict the cached records of the given partition uids."""
         self.leftovers: list[Callable[[], bool]] = []

@@ -28,7 +28,10 @@ def state_prefix(incarnation: int) -> bytes:
 
 
 def mark_key(incarnation: int) -> bytes:
-    """Return the marker's key, which sorts after all operator state. Its value is the index of the last erasure processed."""
+    """Return the KV key under which a query stores the index of the last erasure that it processed.
+
+    The key sorts after all of the query's operator state.
+    """
     return state_prefix(incarnation) + _MARK
 
 

@@ -39,12 +39,16 @@ class FeatureLevels:
             is_older = any(known is not None for known in blocking.values())
             raise AyderError(
                 ErrorCode.NOT_SUPPORTED if is_older else ErrorCode.NO_QUORUM,
-                f"{', '.join(blocking)} must be reachable and run this release before the cluster can do this",
+                f"this operation needs a newer feature level, so {', '.join(blocking)} must be reachable and run this "
+                "release first",
                 nodes=list(blocking),
             )
         self._broker.level_listener(level)  # refuse older nodes before the first new command is sent
         return (RaiseLevel(level),)
 
     def put_first(self, level: int, command: Command) -> None:
-        """Insert a command ahead of all unproposed commands, without waiting for its result. Raises like ``require``."""
+        """Insert a command that needs feature level ``level`` ahead of all unproposed commands, discarding its result.
+
+        Raises the same errors as ``require``.
+        """
         self._broker.proposals.put_first((*self.require(level), command))

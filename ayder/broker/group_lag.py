@@ -31,7 +31,7 @@ class GroupLag:
         self._broker = broker
         self._rocket = rocket
         self._seen = 0
-        """Number of remaining groups visited since their total was last published."""
+        """Number of groups, among those not reported individually, visited since their total lag was last published."""
         self._sum = 0
         self._published: int | None = None
 
@@ -53,7 +53,10 @@ class GroupLag:
         return [*sealed, *(name for name in rocket if name not in sealed)]
 
     async def _rest(self, groups: list[str], time_slice: TimeSlice) -> int:
-        """Visit the next remaining groups. Return the total of the last complete pass, or of the first pass so far."""
+        """Add up the lag of the next few groups that are not reported individually, and return the total for all of them.
+
+        The total is that of the last complete pass, or a partial sum during the first pass.
+        """
         walked = 0
         for group in islice(groups, min(self._seen, len(groups)), None):
             if walked >= _REST:

@@ -1,8 +1,9 @@
 """The leader's role in remembering every idempotency key for two minutes (ADR 0011).
 
-Writes with idempotency keys raise the feature level and put the leader's policy into the log. While any member may be too old
-to support that, they use the ordinary window. After a burst of keys, a background task frees their memory and KV storage even
-if nothing else is written.
+A partition's *ordinary window* holds a fixed number of its most recent keys. To keep more than that, writes with idempotency
+keys raise the feature level and put the leader's policy into the log. While any member may be too old to support this, only
+the ordinary window applies. After a burst of keys, a background task frees their memory and KV storage even if nothing else
+is written.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ __all__ = ["MINIMUM_S", "IdempotencyKeeper", "configured_policy"]
 logger = logging.getLogger("ayder.idempotency")
 
 MINIMUM_S: Final = 120
-"""Every key is remembered this long by default: four times the Python client's retry period."""
+"""Default minimum lifetime of an idempotency key: four times the Python client's retry period."""
 WRITES_BEFORE_LEVEL_2 = 1_000
 """Number of idempotent writes before a leader raises the feature level, so that a trial upgrade can still be rolled back.
 
@@ -50,7 +51,7 @@ _KV_KEYS_AT_ONCE: Final = 500
 _KV_KEY_BYTES: Final = 300
 """Typical size of one idempotency key in the KV store."""
 _KV_SHARE: Final = 4
-"""Keys beyond the ordinary windows may use up to ``kv.map_bytes`` divided by this number."""
+"""Idempotency keys kept only for their minimum lifetime may use up to ``kv.map_bytes`` divided by this number."""
 
 
 def configured_policy(config: Config) -> SetIdempotencyPolicy:
@@ -82,7 +83,7 @@ class IdempotencyKeeper:
         self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, broker.config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
         self._full_namespaces: frozenset[bytes] = frozenset()
         self._watched: set[bytes] = set()
-        """KV namespaces that may hold more keys than the ordinary window."""
+        """KV namespaces that may hold more idempotency keys than their fixed-size window allows."""
         self._scanned_term = 0
         broker.before_idempotent_write = self.propose_policy
         kv.idempotency_window = self.kv_window
@@ -102,7 +103,10 @@ class IdempotencyKeeper:
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)
 
     def kv_window(self, namespace: bytes, is_new: bool) -> Window:
-        """Return the window for a KV write or transaction. Raises ``AyderError`` (memory_full) if a new key does not fit."""
+        """Return the idempotency window (how long and how many keys are remembered) for a KV write or transaction.
+
+        Raises ``AyderError`` (memory_full) if a new idempotency key does not fit.
+        """
         self.propose_policy()
         if is_new and namespace in self._full_namespaces:
             raise AyderError(
@@ -184,7 +188,7 @@ class IdempotencyKeeper:
         return has_removed
 
     async def _kv_excess(self) -> dict[bytes, int]:
-        """Return the number of keys beyond the ordinary window, by namespace."""
+        """Return the number of idempotency keys held beyond the fixed-size window, by KV namespace."""
         store, term = self._broker.state.kv, self._broker.driver.consensus.current_term
         if store.damage:
             return {}

@@ -29,7 +29,7 @@ logger = logging.getLogger("ayder.groups")
 _INTERVAL_S: Final = 60.0
 _MAX_GROUPS_PER_ROUND: Final = 1_000
 _MAX_COMMITS_PER_ENTRY: Final = 2_000
-"""Keeps an entry small and quick to apply: a group can have an offset in every partition of every topic."""
+"""Maximum commits per log entry when removing groups, each of which may have an offset in every partition."""
 _MAX_SEARCHED: Final = 20_000
 """Maximum number of groups that one request examines when looking for one to evict."""
 

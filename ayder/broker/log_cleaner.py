@@ -1,18 +1,19 @@
-"""Background log maintenance: seals full segments, writes checkpoints, and collects segments to free disk space.
+"""Background log maintenance: seals full segments, writes checkpoints, and garbage-collects segments to free disk space.
 
 This module schedules the work. ``retention.py`` decides which records to delete, and ``collection.py`` which segments are
 worth collecting.
 
-Space is freed only in segments that precede two checkpoints, so neither retained records nor anything needed for a restart is
-dropped. Deleted records may lie after those checkpoints, even in the open segment. In that case the segment is rolled early,
-and checkpoints are written until both are past it. Each checkpoint needs a new log entry, so an idle leader appends no-op
-entries, and keeps doing so for a while because its followers need them too.
+A node keeps its two newest checkpoints. Space is freed only in segments that precede both, so neither retained records nor
+anything needed for a restart is dropped. Deleted records may lie after those checkpoints, even in the open segment. In that
+case the segment is rolled (closed and replaced by a new one) early, and checkpoints are written until both are past it. Each
+checkpoint needs a new log entry, so an idle leader appends no-op entries, and keeps doing so for a while because its
+followers need them too.
 
 On a full disk, work is ordered to need the least free space: segments before the checkpoints come first, starting with the
 emptiest. This work uses the log store's reserved space, and client writes are rejected until it is done.
 
 Invariants: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
-entries from which to rebuild it. Only one collection runs at a time.
+entries from which to rebuild it. Only one garbage collection runs at a time.
 """
 
 from __future__ import annotations
@@ -54,7 +55,7 @@ _SEALED_POLL_S = 0.02
 _RECLAIM_S = 60.0
 """Maximum time, in seconds, that one attempt to reclaim space spends on checkpoints. The next attempt continues."""
 _FOLLOWER_RECLAIM_S = 5.0
-"""The same limit for a follower, which on a full disk accepts no entries while it waits, although its vote is needed."""
+"""A follower's shorter ``_RECLAIM_S``: while it reclaims space on a full disk, it cannot help to commit entries."""
 _ENTRY_POLL_S, _ENTRY_POLLS = 0.1, 30
 """Interval and number of checks while a follower waits for the entry that it needs for its next checkpoint."""
 _ENTRIES_FOR_FOLLOWERS = 60
@@ -63,40 +64,40 @@ _MIN_WASTE_BYTES = 256 << 10
 _MIN_WASTE_SHARE = 16
 """A segment is rolled early only if that frees at least ``_MIN_WASTE_BYTES`` and the log size divided by this number."""
 _MIN_ASKED_BYTES = 4 << 10
-"""The lower threshold, in bytes, that applies when an operator asks to reclaim space or the disk is full."""
+"""Minimum bytes to free by rolling a segment early when an operator asks to reclaim space or the disk is full."""
 _FULL_LIVE_RATIO = 0.95
 _MIN_LAG_BYTES = 1 << 20
-"""Sending a follower this many bytes of log is always cheaper than sending a snapshot."""
+"""A follower that lags by at most this many bytes is assumed to catch up faster from the log than from a snapshot."""
 _LOG_OVERHEAD = 2
 """Ratio of a small record's size in the log to the size of its data."""
 
 
 class LogDependent(Protocol):
-    """State that is not stored in checkpoints and is rebuilt from the log after a crash, such as the KV store."""
+    """State that is rebuilt after a crash from an export file plus the later log entries, such as the KV store."""
 
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:
-        """Return the ``segments`` that are no longer needed. Two checkpoints cover the log up to ``limit``.
+        """Return those ``segments`` that are not needed to rebuild this state.
 
-        Raises ``CorruptLog``.
+        ``limit`` is the log index that both checkpoints have reached. Raises ``CorruptLog``.
         """
         ...
 
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
-        """Ensure that an export includes all changes so far, and return its log index, or 0.
+        """Ensure that an export file includes all changes so far, and return its log index, or 0 if the state is unused.
 
         Raises ``StorageFull`` or ``CorruptLog``.
         """
         ...
 
     async def rewrite_files(self) -> LogIndex:
-        """Rewrite the files without deleted data, and return the log index of the resulting export, or 0.
+        """Rewrite the state's files without deleted data, and return the log index of a new export file, or 0 if unused.
 
-        Afterwards only older exports contain that data. Raises like ``export_changes``.
+        Afterwards only older export files contain the deleted data. Raises ``StorageFull`` or ``CorruptLog``.
         """
         ...
 
     async def drop_exports_before(self, index: LogIndex) -> None:
-        """Delete exports older than ``index``. Both checkpoints must already be past it."""
+        """Delete the export files older than log index ``index``. Both retained checkpoints must already be past it."""
         ...
 
     async def flush_until(self, index: LogIndex) -> None:
@@ -105,10 +106,10 @@ class LogDependent(Protocol):
 
 
 class LogCleaner:
-    """Runs the background tasks for one node's log: sealing, retention, collection and scrubbing.
+    """Maintains one node's log in the background: seals segments, enforces retention, frees space and verifies checksums.
 
-    ``clock_ms`` returns milliseconds since the Unix epoch, ``keys`` is the KV store, and ``scrub_sources`` list files to
-    scrub in addition to the log and the checkpoints.
+    ``clock_ms`` returns milliseconds since the Unix epoch, and ``keys`` is the KV store. ``scrub_sources`` list the files
+    whose checksums are verified in addition to the log and the checkpoints.
     """
 
     def __init__(
@@ -128,19 +129,19 @@ class LogCleaner:
         self._collecting = trio.Lock()
         self._sealing = trio.Lock()
         self.collectable_index = collectable_index
-        """Two checkpoints cover the log up to this index, so earlier segments can be collected even if one is damaged."""
+        """The log index that both checkpoints have reached. Earlier segments are not needed even if one checkpoint is damaged."""
         self._checkpoint_index = collectable_index
         self._checkpoint_bytes = 0
         self._wanted_index: LogIndex = 0
-        """Both checkpoints must move past this index, because deletions have released space before it."""
+        """The log index that both checkpoints must pass before the space of recently deleted records can be freed."""
         self._full_at = -_FULL_S
         self._has_found_space = False
         """Whether the last check found disk space for writes that were being rejected."""
         self._seen_versions: tuple[int, ...] = ()
         self._seen_positions: tuple[object, ...] | None = None
-        """The positions that ``_has_moved`` saw last."""
+        """The log start offsets, checkpoint index and other values that ``_has_moved`` compares between calls."""
         self._kept_starts: LogStarts = {}
-        """Log start offsets pinned by ``keeping_records``."""
+        """Log start offsets from which records must stay on disk while ``keeping_records`` is active."""
         self.archived_index: Callable[[], LogIndex | None] = lambda: None
         """Returns the index of the last archived entry, or ``None`` if this node is not writing an archive."""
         self.retention = RetentionEnforcer(broker, clock_ms)
@@ -308,7 +309,7 @@ class LogCleaner:
         return freed + await self.collect()
 
     async def _cover_wanted(self) -> None:
-        """Write checkpoints until both are past ``_wanted_index``, or until there is no entry or disk space for the next."""
+        """Write checkpoints until the two newest are past ``_wanted_index``, or the next lacks a log entry or disk space."""
         try:
             while self._covered_index < self._wanted_index and await self._has_open_entry():
                 await self.seal_until(self._store.last_index)
@@ -320,7 +321,10 @@ class LogCleaner:
             pass  # the node is stopping
 
     async def _has_open_entry(self) -> bool:
-        """Return whether the open segment has an entry and can be rolled. A leader appends one; a follower waits for one."""
+        """Try to get an entry into the open segment so that it can be rolled, and return whether it has one.
+
+        A leader appends an entry, and a follower waits for one.
+        """
         store = self._store
         if not store.segments()[-1].last_index:
             if self._broker.driver.ready:
@@ -362,7 +366,7 @@ class LogCleaner:
             return freed
 
     async def _export_keys_for(self, held: Sequence[SegmentInfo]) -> None:
-        """On a full disk, export the KV store and request checkpoints, to release segments that only the KV store needs.
+        """On a full disk, write a KV export file and request checkpoints, to free segments that only the KV store needs.
 
         Otherwise those segments would wait for checkpoints that only new writes trigger, and new writes are being rejected.
         """
@@ -408,7 +412,7 @@ class LogCleaner:
             return False
 
     async def _forget_deleted_keys(self, keys: LogDependent, until: LogIndex) -> bool:
-        """Rewrite the KV store's files, once per erasure, and return whether all older exports are gone too."""
+        """Rewrite the KV store's files, once per erasure, and return whether all older KV export files are gone too."""
         erased = self._broker.erased
         if erased.keys_until < until:
             async with self._collecting:  # no snapshot may replace the KV store during the rewrite
@@ -444,7 +448,7 @@ class LogCleaner:
 
     @property
     def _may_collect(self) -> bool:
-        """Whether collection is allowed. It is not if a follower may need old entries and snapshots are unavailable."""
+        """Whether garbage collection is allowed: not if a follower may need old entries and snapshots are unavailable."""
         return self._broker.driver.alone or self._broker.driver.snapshots is not None
 
     def _log_starts(self) -> LogStarts:
@@ -461,7 +465,7 @@ class LogCleaner:
         return SegmentCollector(self._store, self._log_starts(), ratio, max_bytes)
 
     def _covered(self) -> list[SegmentInfo]:
-        """Return the segments that are eligible for collection."""
+        """Return the segments that are eligible for garbage collection."""
         limit = self._collection_limit()
         return [info for info in self._store.segments() if info.sealed and info.end_index <= limit]
 
@@ -489,15 +493,15 @@ class LogCleaner:
 
     @property
     def _covered_index(self) -> LogIndex:
-        """The checkpoints allow collecting segments that end at or before this index."""
+        """The highest log index at which a segment may end for the checkpoints to allow its garbage collection."""
         # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
         return self.collectable_index if self._broker.driver.alone else max(0, self.collectable_index - 1)
 
     def _collection_limit(self) -> LogIndex:
-        """Return the index at or before which a segment must end to be collected.
+        """Return the log index at or before which a segment must end to be garbage-collected.
 
         In a cluster, the newest ``storage.follower_lag_bytes`` of log are kept for lagging followers unless a snapshot would
-        be smaller. Everything after a pinned snapshot is kept for the follower that is installing it.
+        be smaller. While a follower is installing a snapshot, all entries after that snapshot are kept.
         """
         driver = self._broker.driver
         limit = min(self._covered_index, self._archive_limit())
@@ -532,7 +536,7 @@ class LogCleaner:
         return sum(limit < info.end_index <= self._covered_index for info in self._store.segments())
 
     def _snapshot_bytes(self) -> int:
-        """Return the amount of log, in bytes, that costs as much to send as a snapshot, or 0 if the disk is full."""
+        """Estimate how many bytes of log are as expensive to send to a follower as a snapshot. Return 0 on a full disk."""
         if self._is_full():
             return 0
         state = self._broker.state
@@ -587,7 +591,7 @@ class LogCleaner:
 
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
-        """Pause sealing, checkpoints and collection inside the context, after waiting for work in progress."""
+        """Pause sealing, checkpoints and garbage collection inside the context, after waiting for work in progress."""
         async with self._sealing, self._collecting:
             yield
 

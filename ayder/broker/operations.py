@@ -31,12 +31,12 @@ _SETTLED: Final = "settled"
 
 
 class TransactionView:
-    """The state that a transaction will see: the applied state plus the changes of earlier transactions in its block."""
+    """The state that a transaction will see: the applied state plus earlier transactions in the same log entry."""
 
     def __init__(self, state: StateMachine, now_ms: int) -> None:
         self.state = state
         self.now_ms = now_ms
-        """The current log time, a lower bound for that of the entry."""
+        """The current log time. The transaction's log entry will have this time or a later one."""
         self.changed: set[Hashable] = set()
         """The ``Operation.changes`` identifiers of earlier transactions in the block."""
         self.appended: dict[int, int] = {}
@@ -88,7 +88,11 @@ class Append:
     def evaluate(self, view: TransactionView) -> None:
         offset = view.end(self.uid) + self.place
         if self.expected is not None and offset != self.expected:
-            raise _failed(f"the record would get offset {offset}, not {self.expected}", expected=self.expected, current=offset)
+            raise _failed(
+                f"the record would get offset {offset} instead of the expected offset {self.expected}",
+                expected=self.expected,
+                current=offset,
+            )
 
 
 @attrs.frozen(slots=True)
@@ -224,7 +228,7 @@ class Settle:
     delay_ms: int = 0
     """Delay before nacked records are redelivered."""
     buried: tuple[tuple[int, int, int, int], ...] = ()
-    """Ranges nacked on their last attempt. The transaction appends a dead letter for each record."""
+    """Record ranges that are nacked on their last attempt. The transaction appends a dead letter for each record."""
     into: tuple[int, ...] = ()
     """Uids of the dead-letter partitions, which must still exist."""
 
@@ -235,7 +239,7 @@ class Settle:
 
     @property
     def _places(self) -> set[Hashable]:
-        """Conflict identifiers of the records, or of their partitions in a queue ordered by partition.
+        """Return the conflict identifiers of the records, or of their partitions if the queue is ordered by partition.
 
         In such a queue, each record depends on those before it.
         """

@@ -40,7 +40,7 @@ _SMALL_RUN_RECORDS = 100
 
 
 class Slice:
-    """Part of a run: its records ``first`` to ``last - 1``."""
+    """Records ``first`` to ``last - 1`` of a run (a stored batch of one partition's records)."""
 
     __slots__ = ("cached", "first", "last")
 
@@ -133,12 +133,12 @@ class Fetcher:
         return page
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the run that contains this offset, if it is in memory."""
+        """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
         uid = partition.uid
         return self._broker.tail.find(uid, offset) or self._read_cache.find(uid, offset, touch=True)
 
     def one_from_memory(self, partition: Partition, offset: int) -> Page | None:
-        """Like ``from_memory``, but for a single record of any size. The record at ``offset`` must exist."""
+        """Return a page with only the record at ``offset``, which must exist, or ``None`` if it is not in memory."""
         uid = partition.uid
         cached = self.run_in_memory(partition, offset)
         if cached is None:
@@ -164,7 +164,7 @@ class Fetcher:
                 return page
 
     async def _read(self, partition: Partition, start: int, limit: int, max_bytes: int) -> list[CachedRun]:
-        """Read runs from disk in a worker thread. The result is empty if retention removed them in the meantime."""
+        """Read batches of records from disk in a worker thread. The result is empty if retention removed them meanwhile."""
         self.cold_reads += 1
         read = partial(
             self._broker.store.read_runs,
@@ -228,7 +228,10 @@ class Fetcher:
         await self.wait_while(lambda: partition.next_offset <= offset, partition, partition.uid, deadline)
 
     async def wait_while(self, is_idle: Callable[[], bool], partition: Partition, uid: int, deadline: float) -> None:
-        """Wait until ``is_idle()`` is false, checking whenever ``uid`` receives records. Ends early like ``wait_for_records``."""
+        """Wait until ``is_idle()`` is false, checking whenever ``uid`` receives records.
+
+        The wait also ends when the topic is deleted, the node stops or ``deadline`` passes.
+        """
         with trio.move_on_at(deadline):
             while is_idle() and self.is_live(partition) and not self._broker.shutting_down:
                 await self._broker.grown(uid).wait()
@@ -242,7 +245,7 @@ class Fetcher:
     async def offset_at_time(self, partition: Partition, time_ms: int) -> int:
         """Return the first offset with a timestamp at or after ``time_ms``, or the high watermark if there is none.
 
-        The result is accurate to one run. Timestamps supplied by producers are ignored.
+        The result is accurate to one stored batch of records. Timestamps supplied by producers are ignored.
         """
         spans = list(log_times_from(self._broker.state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
@@ -267,7 +270,7 @@ def _visible(read: Callable[[], list[RunRead]], mask: Mask, corrections: tuple[S
 
 
 def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tuple[int, int | None]]) -> RunEntry | None:
-    """Return the first run that falls within any of these spans of log time."""
+    """Return the first run of records whose log time falls within any of these spans, or ``None`` if there is none."""
     for first_ms, end_ms in spans:
         entry = find(first_ms)
         if entry is None or end_ms is None or entry.log_time_ms < end_ms:
@@ -282,7 +285,7 @@ def _lost(offset: int) -> AyderError:
 
 
 def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> list[CachedRun]:
-    """Merge adjacent small runs read from disk, so that a page's cost depends on its records and not on their batching.
+    """Merge adjacent small record runs read from disk, so that reading is fast however the records were batched.
 
     ``corrections`` convert log times to timestamps.
     """

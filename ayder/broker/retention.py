@@ -32,12 +32,12 @@ _MAX_TRIMS = 250
 _CHECKS_PER_YIELD = 1000
 """Number of partitions to check before yielding to other tasks."""
 _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
-"""The worker thread pauses regularly; otherwise it would take the GIL from the event loop at every system call."""
+"""Partitions to plan between pauses, and seconds to pause, so that the worker thread lets the event loop take the GIL."""
 
 
 @attrs.frozen(slots=True, kw_only=True)
 class _Excess:
-    """A partition that exceeds a limit. Keep the runs at or after ``horizon_ms``, up to ``max_bytes`` (0 for no limit)."""
+    """A partition to trim so that it keeps only records from ``horizon_ms`` on, up to ``max_bytes`` (0 for no limit)."""
 
     uid: int
     log_start_offset: int
@@ -57,7 +57,7 @@ class RetentionEnforcer:
         self._clock_ms = clock_ms
         self._policy_version = -1
         self._with_policy: list[tuple[Partition, Retention]] = []
-        """Partitions that have a limit, as of ``_policy_version``."""
+        """The partitions that have a retention limit, cached until ``_policy_version`` is out of date."""
         self._oldest_run_ms: dict[int, tuple[int, int]] = {}
         """Cached (log start offset, log time of the run at that offset), by partition uid."""
 
@@ -137,7 +137,7 @@ class RetentionEnforcer:
         self._oldest_run_ms.clear()
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
-        """Return whether the oldest retained run may be older than ``horizon_ms``. Only a cached lookup can rule that out."""
+        """Return whether the oldest retained record may be older than ``horizon_ms``. This is True unless its time is cached."""
         known = self._oldest_run_ms.get(partition.uid)
         return known is None or known[0] != partition.log_start_offset or known[1] < horizon_ms
 
@@ -160,7 +160,7 @@ class RetentionEnforcer:
         return trims
 
     def _new_log_start(self, excess: _Excess) -> tuple[int, int]:
-        """Return the new log start offset and the total record bytes before it. The next two methods return the same pair."""
+        """Return the log start offset that brings a partition within its limits, and the total record bytes before it."""
         offset, bytes_before = self._after_horizon(excess)
         if excess.max_bytes and excess.bytes_taken - bytes_before > excess.max_bytes:
             return self._within_size(excess)
@@ -179,7 +179,7 @@ class RetentionEnforcer:
         return excess.log_start_offset, before_start
 
     def _within_size(self, excess: _Excess) -> tuple[int, int]:
-        """Find the first record of the longest suffix of the partition that fits in ``max_bytes``."""
+        """Return the offset from which the newest records fit in ``max_bytes``, and the total record bytes before it."""
         target = excess.bytes_taken - excess.max_bytes
         entry = self._store.find_bytes(excess.uid, target)
         if entry is None:
@@ -193,7 +193,7 @@ class RetentionEnforcer:
         return entry.base_offset + keep_from, entry.bytes_before + run.bytes_until(keep_from)
 
     def _run_at(self, uid: int, offset: int) -> Run | None:
-        """Return the run that begins at ``offset``, or ``None`` if it has been trimmed and collected in the meantime."""
+        """Return the run of records that begins at ``offset``, or ``None`` if it has been deleted in the meantime."""
         reads = self._store.read_runs(uid, offset, max_records=1, max_bytes=1)
         return Run(reads[0].data) if reads and reads[0].entry.base_offset == offset else None
 

@@ -36,24 +36,24 @@ __all__ = ["AppendResult", "RocketPartition", "RocketTopic", "require_epoch"]
 CHUNK_RECORDS: Final = 256
 CHUNK_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024
-"""Number of dropped chunks at the front of the list that triggers its compaction."""
+"""The chunk list is compacted once this many dropped chunks have accumulated at its front."""
 _RELEASED_KEYS: Final = 1024
 """Maximum number of idempotency keys that one sweep frees per partition."""
 
 
 class _Chunk(CachedRun, kw_only=True):
-    """An in-memory run and its charge. Its columns stay encoded, since lists would take more memory than small values do."""
+    """An in-memory batch of records and its accounted memory. It stays encoded, which is smaller than lists of values."""
 
     bytes_before: int
     last_ms: int
     """Log time at which the last record arrived."""
     stamped: bool
-    """Whether the run stores a timestamp for each record: its arrival time plus the correction."""
+    """Whether each record has a stored timestamp: the log time of its arrival plus the timestamp correction."""
     charge: int
 
     @property
     def run(self) -> Run:
-        """The run, decoded on every access."""
+        """The chunk's records as a ``Run``, decoded on every access."""
         return Run(self.payload)
 
     def first_at(self, time_ms: int) -> int:
@@ -62,14 +62,14 @@ class _Chunk(CachedRun, kw_only=True):
         return 0 if times is None else bisect_left(times, time_ms + self.correction_ms)
 
     def first_beyond(self, bytes_before: int) -> tuple[int, int]:
-        """Return the first position preceded by at least ``bytes_before`` record bytes, and the exact byte count."""
+        """Return the position of the first record preceded by at least ``bytes_before`` record bytes, and the exact count."""
         until = self.run.bytes_until
         first = bisect_left(range(self.count), bytes_before - self.bytes_before, key=until)
         return first, self.bytes_before + until(first)
 
 
 class RocketPartition(Partition):
-    """One partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention limits, with 0 for no limit."""
+    """One rocket partition during one epoch. ``ttl_ms`` and ``max_bytes`` are its retention limits, with 0 for no limit."""
 
     __slots__ = (
         "_chunks", "_correction_ms", "_first_chunk", "_key_charge", "_last_ms", "_open", "_open_base", "_open_charge",
@@ -90,7 +90,7 @@ class RocketPartition(Partition):
         self._first_chunk = 0
         """Index in ``_chunks`` of the first retained chunk."""
         self._open: list[bytes] = []
-        """Values of the open chunk."""
+        """Values of the open chunk: the newest records, which are not encoded yet."""
         self._open_times: list[int] = []
         self._open_base = 0
         self._open_charge = 0
@@ -99,7 +99,7 @@ class RocketPartition(Partition):
         self._last_ms = 0
         self._correction_ms = 0
         self._key_charge = 0
-        """Charge of the idempotency window, excluding its excess, which counts against ``KeyLimits``."""
+        """Memory charged to the rocket limit for idempotency keys. Keys beyond the window count against ``KeyLimits`` instead."""
 
     # -- append ---------------------------------------------------------------------------------------------------
     def append_value(self, value: bytes, now_ms: int) -> int:
@@ -134,7 +134,7 @@ class RocketPartition(Partition):
         return offset
 
     def add_run(self, data: bytes, now_ms: int) -> tuple[int, int]:
-        """Append a run whose memory has already been charged, and return its base offset and count. This cannot fail."""
+        """Append an encoded batch whose memory is already reserved, and return its base offset and count. This cannot fail."""
         self._close()
         run = Run(data)
         self._last_ms = max(self._last_ms, now_ms)
@@ -146,7 +146,7 @@ class RocketPartition(Partition):
         return base, run.count
 
     def freed_by(self, incoming_bytes: int) -> int:
-        """Return the memory that size-based retention would free after ``incoming_bytes`` more of values and keys."""
+        """Return the bytes of memory that size-based retention would free if ``incoming_bytes`` of records were appended."""
         if not self.max_bytes or self.retained_bytes + incoming_bytes <= self.max_bytes:
             return 0
         target = self.bytes_taken + incoming_bytes - self.max_bytes
@@ -160,7 +160,7 @@ class RocketPartition(Partition):
             self._keep_within(max(0, self.max_bytes - incoming_bytes))
 
     def _close(self) -> None:
-        """Encode the open chunk as a run. Its charge never exceeds that of the unencoded values."""
+        """Encode the unencoded newest values as a chunk, which is never accounted more memory than the values were."""
         if not self._open:
             return
         chunk = self._open_view or self._encode_open()
@@ -197,7 +197,7 @@ class RocketPartition(Partition):
 
     # -- idempotency ----------------------------------------------------------------------------------------------
     def remember(self, key: bytes, first: Seen, charge: int) -> None:
-        """Record the first use of an idempotency key. The caller has already taken ``charge``, an upper bound."""
+        """Record the first use of an idempotency key. The caller has reserved ``charge`` bytes, an upper bound on its memory."""
         self.window.add(key, first)
         self._key_charge += charge
         self._settle_key_charge()
@@ -308,7 +308,7 @@ class RocketPartition(Partition):
 
 
 _DROPPED: Final = _Chunk(0, 0, 0, b"", 0, 0, bytes_before=0, last_ms=0, stamped=False, charge=0)
-"""Replaces a dropped chunk until the list is compacted."""
+"""Placeholder that takes a dropped chunk's slot until the chunk list is compacted."""
 
 
 def _bytes_before_of(chunk: _Chunk) -> int:
@@ -324,7 +324,7 @@ def _last_ms_of(chunk: _Chunk) -> int:
 
 
 def reclaim_memory(incoming: Sequence[tuple[RocketPartition, int]], charge: int, now_ms: int) -> None:
-    """Drop expired records, and those that size-based retention would drop once the ``incoming`` bytes are appended.
+    """Free memory for a write by dropping expired records, and those that it would push out of a partition's size limit.
 
     The latter are dropped only if that frees enough memory, so a rejected request never removes a retained record.
     """
@@ -347,20 +347,21 @@ def require_epoch(asked: str, partition: Partition) -> None:
         now = f"the current epoch is {epoch}" if epoch else "the topic has no current epoch"
         raise AyderError(
             ErrorCode.EPOCH_CHANGED,
-            f"epoch {asked or 'unknown'} is not valid ({now}); offsets from one epoch cannot be used in another",
+            f"the requested offset belongs to {f'epoch {asked}' if asked else 'no epoch'}, but {now}; offsets are valid only "
+            "within their own epoch, so start reading again without the old offset or cursor",
             epoch=epoch,
         )
 
 
 class AppendResult(NamedTuple):
-    """The (partition, base offset, count) of each appended run. If ``duplicate`` is set, they are from the key's first use."""
+    """The (partition, base offset, count) of each appended batch. For a ``duplicate`` request, these are the original's."""
 
     parts: tuple[tuple[int, int, int], ...]
     duplicate: bool
 
 
 class RocketTopic:
-    """One epoch of one topic."""
+    """The partitions of one rocket topic during one epoch, which ends when this process stops being the leader."""
 
     __slots__ = ("_unkeyed_records", "claims", "epoch", "key_limits", "partitions", "topic_id")
 

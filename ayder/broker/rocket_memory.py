@@ -10,9 +10,9 @@ from ayder.model.errors import AyderError, ErrorCode
 __all__ = ["CHUNK_OVERHEAD_BYTES", "VALUE_OVERHEAD_BYTES", "RocketMemory"]
 
 CHUNK_OVERHEAD_BYTES: Final = 448
-"""Overhead of a chunk beyond the bytes of its run: two objects, their integers and a list slot."""
+"""Memory that a chunk uses beyond its encoded records: two objects, their integers and a list slot."""
 VALUE_OVERHEAD_BYTES: Final = 96
-"""Overhead of a value in the open chunk: a bytes object, its time and two list slots."""
+"""Memory that a value uses beyond its own bytes until it is encoded: a bytes object, its time and two list slots."""
 
 
 class RocketMemory:
@@ -28,13 +28,16 @@ class RocketMemory:
         self._reclaim = reclaim
 
     def take(self, size_bytes: int) -> None:
-        """Charge ``size_bytes``. Raises ``AyderError``: payload_too_large if it can never fit, otherwise memory_full."""
+        """Reserve ``size_bytes`` of memory.
+
+        Raises ``AyderError``: payload_too_large if it can never fit, otherwise memory_full.
+        """
         if self.used_bytes + size_bytes > self.limit_bytes:
             self._reclaim_or_raise(size_bytes)
         self.used_bytes += size_bytes
 
     def give(self, size_bytes: int) -> None:
-        """Undo a charge of ``size_bytes``."""
+        """Release ``size_bytes`` of reserved memory."""
         self.used_bytes -= size_bytes
         assert self.used_bytes >= 0, self.used_bytes
 

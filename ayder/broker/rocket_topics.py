@@ -44,9 +44,10 @@ _RECLAIM_INTERVAL_MS = 10
 
 
 class RocketTopics:
-    """The current epochs of all rocket topics.
+    """The in-memory state of all rocket topics in their current epochs (periods of unbroken leadership).
 
-    ``clock_ms`` returns log time, ``new_epoch`` returns a random name, and ``call_at_end`` is ``Poller.call_at_end``.
+    ``clock_ms`` returns log time, ``new_epoch`` returns a random epoch name, and ``call_at_end`` schedules a callback for the
+    end of the event-loop iteration.
     """
 
     def __init__(
@@ -70,7 +71,7 @@ class RocketTopics:
         """Offsets committed in current epochs. They are removed when their epoch ends."""
         self.memory = RocketMemory(broker.config.topics.rocket_memory_bytes, self._reclaim)
         self.key_limits = KeyLimits(configured_policy(broker.config))
-        """Nothing here is replicated, so the policy applies at any feature level."""
+        """The idempotency key limits of rocket topics. They are not replicated, so they apply at any feature level."""
         self._held_responses: list[tuple[Callable[[Any], None], object]] = []
         self._delay_responses = trio.Event()
         """Set when the held responses must be delayed by ``_HOLD_S``."""
@@ -144,7 +145,10 @@ class RocketTopics:
         return offset
 
     def append_runs(self, topic: Topic, live: RocketTopic, runs: Sequence[tuple[int, bytes]], producer: bytes) -> AppendResult:
-        """Append runs with ``RocketTopic.append``. Raises like ``append_value``, and also idempotency_key_reused."""
+        """Append encoded batches of records to a rocket topic atomically, and return their offsets.
+
+        Raises ``AyderError``: shutting_down, memory_full, payload_too_large, idempotency_key_reused.
+        """
         if self._broker.shutting_down:
             raise _stopping()
         if producer and self.key_limits.is_reached(topic.idempotency_window_entries):

@@ -28,7 +28,7 @@ _RECHECK_INTERVAL_S = 3600.0
 _BUSY_PAUSE_S = 0.05
 _BUSY_PAUSES = 20
 _ENDED = -1
-"""Returned by ``_step`` after the last step."""
+"""The value that ``_step`` returns when the whole file has been read."""
 
 
 class Scrubber:

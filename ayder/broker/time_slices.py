@@ -16,7 +16,7 @@ SLICE_S: Final = 0.002
 
 
 class TimeSlice:
-    """Use as ``if time_slice.is_over: await time_slice.next()`` once per item."""
+    """A time budget for a loop on the event loop. Run ``if time_slice.is_over: await time_slice.next()`` for each item."""
 
     __slots__ = ("_ends",)
 

@@ -26,7 +26,7 @@ __all__ = ["DAY_MS", "Timekeeper", "common_difference"]
 DAY_MS = 86_400_000
 """A clock that has not been adjusted for this long is trusted."""
 STEP_MS = 1_000
-"""Smaller differences are ignored. Clocks synchronised by NTP stay well below this."""
+"""Smallest difference between wall clocks and record timestamps that is corrected. NTP keeps clocks well within it."""
 _LARGE_STEP_MS = 60_000
 _MIN_CORRECTION_INTERVAL_MS = 600_000
 """Minimum time between small corrections, so that a fast clock does not cause one every second."""
@@ -54,8 +54,9 @@ def common_difference(differences: Sequence[int], voters: int) -> tuple[int, int
 class Timekeeper:
     """Decides when one node corrects timestamps or advances log time.
 
-    ``propose`` inserts a command ahead of all unproposed commands or raises ``AyderError``. ``counts_all`` says whether the
-    clock has counted all time since the newest entry. For ``resuming``, see ``ClockReading``.
+    ``propose`` inserts a command ahead of all unproposed commands or raises ``AyderError``. ``counts_all`` says whether log
+    time has counted all the time since the newest entry. ``resuming`` says whether log time was stopped deliberately, by a
+    restore or a pause, and timestamps have not been corrected for that yet.
     """
 
     def __init__(
@@ -66,17 +67,17 @@ class Timekeeper:
         self._counts_all = counts_all
         self._propose = propose
         self._proposed: tuple[CorrectClock, int] | None = None
-        """The newest command, and the log time until which it may still take effect."""
+        """The last proposed correction, and the log time until which it may still take effect."""
 
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
-        """On a follower, detect that the leader's log time is correct, so that downtime is never counted twice."""
+        """On a follower, note when the wall clocks agree with the leader's timestamps, so that downtime is not counted twice."""
         if self.resuming or not self._counts_all:
             found = common_difference(self._differences(timestamps, wall_clocks), voters)
             if found is not None and abs(found[0]) < STEP_MS:
                 self._counts_all, self.resuming = True, False
 
     def check(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int, oldest_ms: int) -> None:
-        """On the leader, act on the current wall clocks of the voters, including this node's.
+        """On the leader, correct timestamps or advance log time if the voters' wall clocks, including this node's, require it.
 
         ``oldest_ms`` is the log time of the oldest record. Raises ``AyderError`` if the command is rejected, in which case
         nothing has changed and the next call retries.
@@ -107,9 +108,9 @@ class Timekeeper:
         self._counts_all = True
 
     def count(self, timestamps: Timestamps, oldest_ms: int) -> int:
-        """Confirm the uncounted downtime, ageing everything by that much, and return it in milliseconds.
+        """Advance log time by the unconfirmed downtime, which ages records and keys, and return that time in milliseconds.
 
-        Raises like ``check``.
+        Raises ``AyderError`` if the command is rejected, in which case nothing has changed.
         """
         if timestamps.uncounted_ms is None or self._is_pending(timestamps, self.clock.now_ms()):
             return 0

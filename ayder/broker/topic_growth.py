@@ -26,7 +26,7 @@ _NEVER_NS: Final = (1 << 63) - 1
 
 
 class _Growth(CommandWaiter):
-    """Waits for the command without a deadline, and then releases the requests that were held back."""
+    """Waits, without a deadline, until partitions have been added, and then releases the writes that were held back."""
 
     __slots__ = ("_broker", "_topic_id")
 

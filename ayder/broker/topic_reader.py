@@ -65,7 +65,7 @@ def end_of(partitions: Sequence[Partition]) -> tuple[int, ...]:
 
 
 async def wait_for_records(fetcher: Fetcher, partitions: Sequence[Partition], position: TopicPosition, deadline: float) -> None:
-    """Wait for a record after ``position`` in any partition. Ends early like ``Fetcher.wait_for_records``."""
+    """Wait for a record after ``position`` in any partition, or until topic deletion, shutdown or ``deadline``."""
     first = partitions[0]
     await fetcher.wait_while(lambda: not position.is_before(end_of(partitions)), first, whole_topic(first.uid), deadline)
 
@@ -146,13 +146,13 @@ class _PageBuilder:
 
 
 def _time_of(part: Page) -> int:
-    """Return roughly when the first record was stored, so that records sent one by one tend to be returned in order."""
+    """Return roughly when a page's first record was stored. Pages are sorted by this to approximate arrival order."""
     return part.slices[0].cached.timestamp_ms
 
 
 @attrs.frozen(slots=True, eq=False)
 class TopicRead:
-    """The records to read: from ``position`` up to ``ends``, at most ``limit`` of them and ``max_bytes``."""
+    """A read of a topic from ``position`` up to the offsets in ``ends``, limited to ``limit`` records and ``max_bytes``."""
 
     partitions: Sequence[Partition]
     position: TopicPosition

@@ -59,7 +59,7 @@ class Transaction:
 
     operations: Sequence[Operation]
     runs: Sequence[tuple[int, int, bytes]]
-    """Partition uid, number of records and encoded run: one for each partition."""
+    """The records to append, as one (partition uid, record count, encoded records) for each partition."""
     use: Use
     """The transaction's idempotency key and digest, or ``NO_USE``."""
     waiter: ResultWaiter
@@ -67,7 +67,7 @@ class Transaction:
     """Estimated size, for admission control."""
 
     def must_wait(self, view: TransactionView) -> bool:
-        """Return whether this transaction reads state that an earlier transaction in the block changes."""
+        """Return whether this transaction reads state that an earlier transaction in the same log entry changes."""
         changed = view.changed
         return bool(changed) and (
             self.use.identity in changed or any(one in changed for operation in self.operations for one in operation.reads)
@@ -192,7 +192,7 @@ def _fail(transaction: Transaction, error: AyderError) -> None:
 
 
 def _evaluate(transaction: Transaction, view: TransactionView) -> Outcome | None:
-    """Return a transaction's outcome, or complete a retry directly and return ``None``. Raises ``KvDamaged``."""
+    """Return a transaction's outcome. If it is a retry, notify its waiter and return ``None``. Raises ``KvDamaged``."""
     known = first_outcome(view.state.kv, transaction.use, view.now_ms)
     if known is not None:
         first, result = known

@@ -1,4 +1,4 @@
-"""Resolves blocks that this node proposed as leader but had not committed when it stepped down.
+"""Resolves blocks (batches of commands) that this node proposed as leader but had not committed when it stepped down.
 
 A later leader either has such a block's entry in its log and commits it, or puts a different entry at that index. This node
 finds out which when it applies that index, so waiting clients get a definite result instead of "unknown". It may find out
@@ -43,10 +43,10 @@ class UndecidedBlocks:
         self._blocks += [_Undecided(index, term, block) for index, block in blocks.items()]
 
     def applied(self, entry: LogEntry, results: Sequence[Result], replaced: AyderError) -> None:
-        """Resolve blocks after an entry is applied. Its own block completes, and blocks that it rules out fail with
-        ``replaced``.
+        """Notify the waiters of the blocks whose outcome is decided now that ``entry`` has been applied.
 
-        If a snapshot replaced the preceding entries, there is no way to tell whether it includes their blocks.
+        The block that ``entry`` holds completes, and blocks that can no longer be committed fail with ``replaced``. If a
+        snapshot replaced the preceding entries, the outcome of their blocks is unknown.
         """
         settled = [one for one in self._blocks if one.index <= entry.index or one.term < entry.term]
         if not settled:

@@ -146,8 +146,8 @@ class _Rows:
             cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
             if len(cells) > _MAX_COLUMNS:
                 raise ValueError(
-                    f"the row has more than {_MAX_COLUMNS} columns; curl -d removes the line feeds, --data-binary "
-                    "@FILE keeps them"
+                    f"the row has more than {_MAX_COLUMNS} columns; if you used curl -d, which removes line feeds, use "
+                    "--data-binary @FILE instead"
                 )
             if not self._is_partial:
                 if any(map(str.strip, cells)):
@@ -202,7 +202,7 @@ class _ColumnTypes:
 
     def __init__(self, count: int) -> None:
         self._is_boolean = [True] * count
-        """An empty column counts as boolean: its cells are ``null`` either way."""
+        """Whether each column holds only booleans so far. An empty column counts, since its cells are ``null`` either way."""
         self._has_codes = [False] * count
 
     def observe(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, list[str]]]:

@@ -23,7 +23,7 @@ _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
 _FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')
 _OPENING_BYTES: Final = 256 << 10
-"""Number of bytes that the two patterns above examine. It is limited because a match holds the GIL until it is done."""
+"""Number of leading bytes examined to recognise the layout. It is limited because a regex match holds the GIL."""
 _VALUE_US: Final = 6
 """Approximate CPU time, in microseconds, needed to find the end of a small value."""
 _SPACE: Final = b" \t\r\n"

@@ -32,7 +32,7 @@ _HINTS: Final = (
     (re.compile(rb"-?(?:NaN|Infinity)\b"), "JSON does not allow NaN or Infinity: write null"),
     (re.compile(rb"'"), "JSON strings need double quotes"),
     (re.compile(rb"[\0-\x1f]"), "a line feed or tab inside a string must be written as \\n or \\t"),
-    (re.compile(rb"True\b|False\b|None\b"), "JSON writes true, false and null"),
+    (re.compile(rb"True\b|False\b|None\b"), "JSON requires true, false and null instead of True, False and None"),
 )
 """Hints for common mistakes, selected by the bytes at the position of the error."""
 _SHOWN_BYTES: Final = 40
@@ -53,7 +53,8 @@ def as_utf8(data: bytes) -> bytes:
     if data.startswith(_MARKS):
         if data.startswith(_UTF16_MARKS) and b"\0" not in data:
             raise ValueError(
-                "it has a UTF-16 byte-order mark but no zero bytes: curl -d removes them, --data-binary @FILE keeps them"
+                "it has a UTF-16 byte-order mark but no zero bytes; if you used curl -d, which removes them, use "
+                "--data-binary @FILE instead"
             )
         return decode_text(data).encode()
     if b"\0" in data[:4]:
@@ -113,7 +114,7 @@ def _hint(data: bytes, error: Exception) -> str:
 
 
 def describe_value_error(data: bytes, error: Exception) -> str:
-    """Like ``describe_json_error``, but for a stored value, which may be plain text that was never meant to be JSON."""
+    """Explain why a stored value is not valid JSON, quoting its beginning if it is plain text."""
     text = data.lstrip()
     if not text or _BEGINNING.match(text) or not text.isascii():
         return describe_json_error(data, error)

@@ -25,7 +25,7 @@ _MAX_TRUSTED_GAP_MS: Final = 86_400_000
 """How far past the newest entry the wall clock is trusted when there is no other measure of the elapsed time."""
 _MAX_SKEW_MS: Final = 1_000
 _MAX_DRIFT: Final = 0.0002
-"""Two clocks of one machine agree if they differ by less than the skew plus this fraction of the measured interval."""
+"""The wall clock and boot clock agree if they differ by less than ``_MAX_SKEW_MS`` plus this fraction of the interval."""
 
 
 class LogClock:
@@ -71,7 +71,7 @@ class ClockReading:
     resuming: bool = False
     """Whether log time was stopped on purpose, by a restore or a pause, and timestamps have not been corrected for that yet."""
     explained_until_ms: int = 0
-    """Timestamp corrections up to this log time have a known cause other than a clock that was set."""
+    """Timestamp corrections up to this log time have a known cause, so they do not indicate an adjusted wall clock."""
 
     @classmethod
     def stopped_at(cls, log_time_ms: int) -> ClockReading:

@@ -451,21 +451,21 @@ def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None
     ``CorruptLog`` for a version, tag or length that this release cannot read.
     """
     if len(payload) < BLOCK_HEADER_BYTES:
-        raise CorruptLog(f"a block of {len(payload)} bytes is too short to contain its header")
+        raise CorruptLog(f"a log entry of {len(payload)} bytes is too short to contain a command block header")
     version, count = _BLOCK.unpack_from(payload)
     if version != BLOCK_VERSION:
-        raise CorruptLog(f"block version {version}: this release reads version {BLOCK_VERSION}")
+        raise CorruptLog(f"a log entry has block version {version}, but this release reads version {BLOCK_VERSION}")
     end, size = BLOCK_HEADER_BYTES, len(payload)
     for _ in range(count):
         start = end + COMMAND_HEADER_BYTES
         if start > size:
-            raise CorruptLog(f"a block of {size} bytes ends inside its commands")
+            raise CorruptLog(f"a log entry of {size} bytes ends in the middle of its commands")
         tag, command_version, _, length = _COMMAND.unpack_from(payload, end)
         end = start + length
         if command_version != COMMAND_VERSION or end > size:
             raise CorruptLog(f"command tag {tag} version {command_version} of {length} bytes cannot be read by this release")
         if length < RUN_HEADER_BYTES and tag == RUN:
-            raise CorruptLog(f"a run of {length} bytes is too short to contain its header")
+            raise CorruptLog(f"a record run of {length} bytes is too short to contain its header")
         yield tag, start, length, None if tag in _RAW else _decode(tag, payload[start:end])
 
 
@@ -476,7 +476,7 @@ def _decode(tag: int, body: bytes) -> Command:
     try:
         return decoder.decode(body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise CorruptLog(f"command tag {tag}: {error}") from error
+        raise CorruptLog(f"cannot decode a log entry's command (command tag {tag}): {error}") from error
 
 
 class ResultWaiter(Protocol):

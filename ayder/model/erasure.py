@@ -68,7 +68,7 @@ class Erasure(msgspec.Struct, array_like=True, frozen=True):
     ends: dict[int, int]
     """Exclusive end offsets, keyed by partition uid. Partitions that never held a record are omitted."""
     deleted: bool = False
-    """Whether deleted keys are also purged from the KV store's files: keys that a user named, or the state of queries."""
+    """Whether deleted KV keys (those that a user named, or continuous query state) are also purged from the KV files."""
 
     @property
     def topic_ids(self) -> set[int]:
@@ -77,7 +77,7 @@ class Erasure(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Mask:
-    """A set of erasures that can be applied to runs. It is immutable, so threads may share it."""
+    """A set of erasures that can be applied to batches of records. It is immutable, so threads may share it."""
 
     __slots__ = ("_by_salt", "_ends", "deleted")
 
@@ -89,7 +89,7 @@ class Mask:
         self._ends: dict[int, int] = {}
         """The highest end offset of any erasure, keyed by partition uid."""
         self._by_salt: dict[bytes, dict[bytes, list[Mapping[int, int]]]] = {}
-        """The ``ends`` of the matching erasures, keyed by salt and digest. A cluster's erasures usually share one salt."""
+        """The end offsets of the erasures that match a key, by salt and key digest. Erasures usually share one salt."""
         for erasure in erasures:
             self.deleted = self.deleted or erasure.deleted
             for uid, end in erasure.ends.items():
@@ -121,7 +121,7 @@ class Mask:
         return found
 
     def applied(self, uid: int, base_offset: int, data: bytes) -> bytes:
-        """Return an encoded run with its erased records emptied, or ``data`` itself if it has none.
+        """Return an encoded run of records with the erased ones emptied, or ``data`` itself if it has none.
 
         A modified run also loses its idempotency key, because that is stored together with a digest of the values.
         """

@@ -1,6 +1,8 @@
-"""Fence the commands of a continuous query by its incarnation and its last step number.
+"""Reject stale or duplicate commands of a continuous query, by its incarnation and its last step number.
 
-A duplicate step, or one from a deposed leader, does not have the next sequence number, so each step takes effect only once.
+A step is one atomic batch of a query's output and progress. A duplicate step, or one from a deposed leader, does not have the
+next sequence number, so each step takes effect only once.
+
 The replicated state and the KV store each keep their own fence, because they may be at different log indexes after a restart.
 Both call ``check_fence``, so they reach the same decisions.
 """

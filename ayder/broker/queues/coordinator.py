@@ -43,7 +43,7 @@ _LEASE_COMMIT_S: Final = 1.0
 """Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
 _FEW_RECORDS: Final = 100
 _SHORT_READ_BYTES: Final = 256 << 10
-"""Size limit for the first attempt to read a few records, because reading ``max_bytes`` would evict other partitions."""
+"""Byte limit of the first disk read for a small receive. Reading ``max_bytes`` would evict other cached partitions."""
 
 
 class QueueCoordinator:
@@ -120,8 +120,8 @@ class QueueCoordinator:
     ) -> LeasedBatch | None:
         """Propose leases for records that are available in memory. Return ``None`` if the caller must use ``receive`` instead.
 
-        ``settlement`` is submitted together with the leases (see ``Dispatcher.acquire``). It has not been submitted if this
-        returns ``None`` or raises ``AyderError``.
+        ``settlement`` holds the worker's acknowledgements, which are submitted together with the leases. They have not been
+        submitted if this returns ``None`` or raises ``AyderError``.
         """
         dispatcher = self.dispatcher(queue, topic)
         if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
@@ -163,7 +163,7 @@ class QueueCoordinator:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
     async def _poll(self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float) -> LeasedBatch:
-        """Select records.
+        """Select records for a worker and propose their leases.
 
         If none are available, wait until some might be and return an empty batch, so that the caller retries.
         """

@@ -88,7 +88,7 @@ class Dispatcher:
         self._stale = False
         self._next = 0
         self._run: CachedRun | None = None
-        """The run that records are currently delivered from. ``_run_uid`` is the uid of its partition."""
+        """The cached batch from which records are currently delivered. ``_run_uid`` is the uid of its partition."""
         self._run_uid = 0
         self._capacity = 0
         """Number of records that may be read before the in-flight limit has to be checked again."""
@@ -130,8 +130,8 @@ class Dispatcher:
     def acquire(self, options: ReceiveOptions, now_ms: int, settlement: Settlement | None = None) -> LeasedBatch:
         """Select a worker's next records and propose their leases. The batch is empty if none are available in memory.
 
-        ``settlement`` is submitted only if records were found, ahead of their leases in the same log entry. Raises
-        ``AyderError`` (queue_full).
+        ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
+        in the same log entry. Raises ``AyderError`` (queue_full).
         """
         batch = LeasedBatch(self._batch_resolved)
         self.skipped = 0
@@ -276,7 +276,7 @@ class Dispatcher:
         return page
 
     def _prefetch(self, shared: SharedPartition, partition: Partition, cached: CachedRun) -> None:
-        """Prefetch the records after the run that is being delivered, at most once per run."""
+        """Prefetch the records that follow the cached batch being delivered, at most once per batch."""
         end = cached.end_offset
         if end > shared.prefetched_to:
             shared.prefetched_to = end
@@ -357,7 +357,7 @@ class Dispatcher:
         return bytes_left
 
     def _offer(self, batch: LeasedBatch, shared: SharedPartition, page: Page, options: ReceiveOptions, now_ms: int) -> int:
-        """Lease, park or skip each unread record in ``page``, and return the size in bytes of those that were leased."""
+        """Lease, park (hold back) or skip each unread record in ``page``, and return the total bytes of those leased."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         found = list(deliveries(page, self._broker.state.timestamps.correction_ms))
@@ -427,8 +427,9 @@ class Dispatcher:
         return bytes_left - page_bytes(page)
 
     def _until_delayed(self, batch: LeasedBatch, exclusive: ExclusivePartition, number: int, page: Page, now_ms: int) -> Page:
-        """Return the records of ``page`` up to the first one that cannot be delivered, skipping leading records for other
-        groups.
+        """Return the records of ``page`` that can be delivered now, stopping at a delayed record or one for another group.
+
+        Records for other groups at the start of the page are skipped.
         """
         if not has_headers(page):
             return page

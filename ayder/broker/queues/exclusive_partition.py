@@ -40,10 +40,9 @@ class ExclusivePartition:
         return min(times, default=None)
 
     def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
-        """Return the next records to redeliver as (first offset, count). A count of 0 means that a waiting record blocks the
-        rest.
+        """Return the next records to redeliver as (first offset, count), or ``None`` if every in-flight record is leased.
 
-        Returns ``None`` if every in-flight record is leased, in which case delivery continues with unread records.
+        A count of 0 means that a waiting record blocks the rest. After ``None``, delivery continues with unread records.
         """
         for chunk in self.records.chunks:
             for at, (until_ms, lease) in enumerate(zip(chunk.until, chunk.leases, strict=True)):

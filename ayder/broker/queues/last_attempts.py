@@ -84,7 +84,7 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
 
 
 def split_by_last_attempt(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
-    """Split ranges so that either all or none of the records in each are on their last attempt. Yields (range, is last)."""
+    """Yield (record range, whether it is on its last attempt), splitting ranges that contain records of both kinds."""
     limit = queue.settings.max_attempts
     dead_letters_enabled = limit > 0 and queue.settings.dead_letter in broker.state.catalogue.by_name
     for whole in ranges:
@@ -166,9 +166,9 @@ class NackPlan:
 async def plan_nack(
     broker: Broker, fetcher: Fetcher, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int
 ) -> NackPlan:
-    """Split ranges by last attempt and build the dead letters, which the caller must append.
+    """Plan a nack: separate the records that are on their last attempt and build their dead letters.
 
-    Raises ``AyderError`` (payload_too_large or topic_not_found).
+    The caller must append the dead letters. Raises ``AyderError`` (payload_too_large or topic_not_found).
     """
     divided = list(split_by_last_attempt(broker, queue, ranges))
     found = NackPlan(tuple([one for one, is_last in divided if not is_last]), tuple([one for one, is_last in divided if is_last]))

@@ -112,7 +112,7 @@ class Settlement(OpWaiter, Protocol):
 
     @property
     def ops(self) -> Sequence[QueueOp]:
-        """One operation for each lease."""
+        """The acknowledgements as queue operations, one for each lease."""
         ...
 
 

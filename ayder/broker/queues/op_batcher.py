@@ -1,4 +1,4 @@
-"""Combine the queue operations of many workers into one command, for as long as its block is open.
+"""Combine the queue operations of many workers into one command, until the log entry that holds it is proposed.
 
 With 64 workers that each handle single records, a command per operation would cost more than the operation itself, and so
 would an operation per record. Workers that receive or acknowledge consecutive records one at a time therefore share a single
@@ -49,7 +49,7 @@ class SingleRecordWaiter(Protocol):
         ...
 
     def failed(self, error: AyderError) -> None:
-        """Like ``OpWaiter.failed``, but called once for each operation."""
+        """Called once for each operation that was not applied or whose outcome is unknown. The error code says which."""
         ...
 
 
@@ -172,7 +172,7 @@ class OpBatcher:
         return not is_open
 
     def _append(self, block: PendingBlock, more: bytes) -> bool:
-        """Append encoded operations to the open command in ``block``, or start a command. Return whether one was open."""
+        """Append encoded operations to the open command in ``block`` and return True, or start a command and return False."""
         broker = self._broker
         if self._open is not None and block is self._block:
             self._open.body += more
@@ -186,7 +186,7 @@ class OpBatcher:
         return False
 
     def _release(self, command: _Command) -> None:
-        """Drop a finished command, or an idle or deleted queue would keep its last block and the records that it delivered."""
+        """Drop a finished command, so that an idle or deleted queue does not keep its last delivered records in memory."""
         if command is self._open:
             self.close()
 

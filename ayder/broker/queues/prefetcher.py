@@ -17,7 +17,7 @@ from ayder.model.errors import AyderError
 __all__ = ["Prefetcher"]
 
 _RECORDS: Final = 64_000
-"""Prefetch budget shared by a topic's partitions. A partition's records must still be cached when the rotation reaches it."""
+"""Total records to prefetch across a topic's partitions: few enough to stay cached until each partition's turn."""
 _MAX_RECORDS_PER_PARTITION: Final = 4_000
 _BYTES: Final = 256 << 10
 _MAX_PENDING: Final = 64

@@ -25,7 +25,7 @@ __all__ = ["RedriveResult", "redrive"]
 _MAX_EXAMINED: Final = 100_000
 """Maximum number of dead letters that one redrive examines."""
 _BATCH: Final = ReceiveOptions(limit=250, max_bytes=4 << 20, lease_ms=60_000)
-"""A batch is processed without yielding to the event loop, and each record may have dozens of headers."""
+"""Limits of one redrive batch. It is small because it is processed without yielding to the event loop."""
 _RELEASE_TIMEOUT_S: Final = 5.0
 _MAX_RELEASED_PER_ENTRY: Final = 2_000
 _SUFFIX: Final = ".redrive"

@@ -50,7 +50,7 @@ class SharedPartition:
         self._partition = partition
         self._on_available = on_available
         self._heap: list[tuple[int, int, int, bool]] = []
-        """Entries are (due log time, first offset, count, whether to push back records that turn out to be due later)."""
+        """Record ranges by due time: (due log time, first offset, count, whether to requeue records that prove due later)."""
         self._ready: deque[tuple[int, int]] = deque()
         """Ranges that are available now, as (first offset, count)."""
         self._reserved: set[int] = set()
@@ -230,7 +230,7 @@ class SharedPartition:
     def offer(
         self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str
     ) -> Iterator[QueueOp]:
-        """Yield operations that lease, park or skip the next unread records, given their keys and delivery constraints."""
+        """Yield operations that lease, park (hold back) or skip the next unread records, given their keys and constraints."""
         keyed = self.records.keyed
         open_op: tuple[int, int] | None = None
         hashes = array("Q")

@@ -19,7 +19,7 @@ S = TypeVar("S")
 
 
 class Capture(Generic[S]):
-    """The state at one point in time. ``kept`` holds the saved state of partitions that have changed since, by uid."""
+    """The partitions' state at one log entry. ``kept`` holds the saved state of those that have changed since, by uid."""
 
     __slots__ = ("__weakref__", "is_complete", "kept", "number")
 
@@ -35,7 +35,7 @@ class Capture(Generic[S]):
 
 
 class Captures(Generic[S]):
-    """The open captures of one catalogue. A capture ends when it is completed or no longer referenced."""
+    """The open copy-on-write views of one topic catalogue. Each ends when it is completed or no longer referenced."""
 
     __slots__ = ("_open", "newest")
 
@@ -45,7 +45,7 @@ class Captures(Generic[S]):
         self._open: list[weakref.ref[Capture[S]]] = []
 
     def begin(self) -> Capture[S]:
-        """Capture the present state."""
+        """Start a copy-on-write view of the partitions' current state."""
         self.newest += 1
         capture: Capture[S] = Capture(self.newest)
         self._open = [one for one in self._open if (known := one()) is not None and not known.is_complete]

@@ -71,7 +71,7 @@ class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     seen: dict[bytes, Seen]
     """Full idempotency keys, recorded before feature level 2."""
     compact: tuple[int, list[memoryview]] | None = None
-    """The number of compact keys and their chunks (``key_window.py``), omitted if there are none. Decoded without copying."""
+    """The number of idempotency keys in compact form and their chunks (``key_window.py``). Omitted if there are none."""
 
 
 class TopicImage(msgspec.Struct, array_like=True, frozen=True):
@@ -145,7 +145,7 @@ class Snapshot:
             (_topic_fields(topic), _trailing_fields(topic), topic.partitions, len(topic.partitions))
             for topic in catalogue.by_id.values()
         ]
-        """The partition count is stored because partitions added later are appended to the same list."""
+        """Each topic's data with its current partition count, since partitions added later extend the same list."""
         self._taken = catalogue.captures.begin()
         self._partitions: list[list[PartitionState]] | None = None
         self._groups, self._added = groups.share(), added

@@ -25,7 +25,7 @@ class Seen(msgspec.Struct, array_like=True, frozen=True, gc=False):
     log_index: int
     log_time_ms: int
     parts: tuple[tuple[int, int], ...] = ()
-    """For a batch over several partitions: base offset and count of each of its runs."""
+    """For a batch that spans partitions, the base offset and record count in each of them."""
 
 
 class IdempotencyWindow:
@@ -44,11 +44,11 @@ class IdempotencyWindow:
         self.window_ms = window_ms
         self._generation_entries = max(entries // 8, 1)
         self._oldest: dict[bytes, Seen] = {}
-        """The generation that is being emptied."""
+        """The oldest generation (dictionary of keys), from which keys are being evicted."""
         self._oldest_keys: list[bytes] = []
         """The keys of ``_oldest``, oldest last. Finding a dict's first key slows down as keys are deleted from its front."""
         self._settled: tuple[dict[bytes, Seen], ...] = ()
-        """Generations that never change any more."""
+        """The generations of keys between the oldest and the newest. They never change, so snapshots can share them."""
         self._newest: dict[bytes, Seen] = {}
         self._count = len(seen or ())
         items = iter((seen or {}).items())
@@ -72,7 +72,7 @@ class IdempotencyWindow:
         return tuple(filter(None, (self._oldest.copy(), *self._settled, self._newest.copy())))
 
     def find(self, key: bytes, now_ms: int) -> Seen | None:
-        """Return the first use of ``key``, unless it is unknown or has expired by log time ``now_ms``."""
+        """Return the first use of idempotency key ``key``, or ``None`` if it is unknown or has expired by ``now_ms``."""
         found = self._newest.get(key) or self._oldest.get(key)
         if found is None:
             for generation in self._settled:

@@ -42,7 +42,7 @@ class Watcher(Protocol):
         ...
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
-        """Report that these records are finished, in offset order."""
+        """Report that these records, given in offset order, are finished (acknowledged, dead-lettered or trimmed)."""
         ...
 
 
@@ -276,9 +276,10 @@ class InFlightRecords:
         return True
 
     def finish_all(self, first: int, leases: array[int]) -> bool:
-        """Finish the records from ``first`` on. Return False, changing nothing, unless they are held under ``leases``.
+        """Finish consecutive records from offset ``first``, each held under its lease in ``leases``, and return True.
 
-        The records must also lie in one chunk, as nearly all records that are acknowledged together do.
+        Return False, changing nothing, if a lease does not match or the records span chunks. Records that are acknowledged
+        together nearly always lie in one chunk.
         """
         number = bisect_left(self._lasts, first)
         if number == len(self.chunks) or not leases[0]:

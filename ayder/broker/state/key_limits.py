@@ -9,10 +9,10 @@ __all__ = ["KeyLimits"]
 
 
 class KeyLimits:
-    """The current idempotency policy, and each window's *excess*: the memory that it uses beyond its ordinary size.
+    """The current idempotency policy, and each window's *excess*: the memory used by keys beyond its configured size.
 
-    Only the excess counts against the limit. It expires within the minimum lifetime, so new keys are never rejected for
-    longer.
+    Only the excess counts against the memory limit. Excess keys expire within the minimum key lifetime, so new keys are never
+    rejected for longer than that.
     """
 
     __slots__ = ("excess", "excess_bytes", "policy")
@@ -25,7 +25,7 @@ class KeyLimits:
         self.excess_bytes = 0
 
     def minimum_ms(self, window_entries: int) -> int:
-        """Return the minimum key lifetime for a window of this size, or 0 if its size is a strict limit."""
+        """Return the minimum lifetime of idempotency keys in a window of ``window_entries`` keys, or 0 if it has none."""
         policy = self.policy
         return policy.minimum_ms if policy is not None and policy.window_entries == window_entries else 0
 
@@ -39,7 +39,7 @@ class KeyLimits:
         return self.is_exhausted and self.minimum_ms(window_entries) > 0
 
     def set_excess(self, uid: int, size_bytes: int) -> None:
-        """Record the excess of one partition."""
+        """Record how much memory one partition's idempotency keys use beyond its window size."""
         self.excess_bytes += size_bytes - self.excess.pop(uid, 0)
         if size_bytes:
             self.excess[uid] = size_bytes

@@ -81,7 +81,7 @@ class CompactWindow:
         self.window_ms = window_ms
         self.older = older or None
         self.excess_bytes = 0
-        """Memory of the chunks that lie entirely before the newest ``entries`` keys."""
+        """Memory, in bytes, of the chunks that hold only keys older than the newest ``entries`` keys."""
         self._limits = limits or KeyLimits()
         self._uid = uid
         self._chunk_keys = min(max(entries // 8, _MIN_CHUNK_KEYS), _MAX_CHUNK_KEYS)
@@ -115,7 +115,7 @@ class CompactWindow:
 
     # -- lookup ---------------------------------------------------------------------------------------------------
     def find(self, key: bytes, now_ms: int) -> Seen | None:
-        """Return the first use of ``key``, unless it is unknown or has expired by log time ``now_ms``."""
+        """Return the first use of idempotency key ``key``, or ``None`` if it is unknown or has expired by ``now_ms``."""
         hasher = _HASHER.copy()
         hasher.update(key)
         hashed = hasher.digest()
@@ -144,7 +144,7 @@ class CompactWindow:
         return rank <= self.entries or (minimum_ms > 0 and age_ms <= minimum_ms)
 
     def _read(self, place: int, hashed: bytes) -> Seen | None:
-        """Return the record at position ``place``, counted from the oldest, if it has this hash."""
+        """Return the first use stored at position ``place``, counted from the oldest key, or ``None`` if its hash differs."""
         number, within = divmod(place, self._chunk_keys)
         is_open = number == len(self._chunks)
         chunk = self._open if is_open else self._chunks[number]
@@ -237,7 +237,7 @@ class CompactWindow:
         return freed
 
     def cleared(self) -> CompactWindow:
-        """Return an empty replacement for this window, and stop counting this window's excess."""
+        """Return an empty replacement for this window, and stop counting this window against the shared memory limit."""
         self._limits.set_excess(self._uid, 0)
         return CompactWindow(self.entries, self.window_ms, self._limits, self._uid)
 
@@ -257,7 +257,7 @@ class CompactWindow:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def generations(self) -> tuple[dict[bytes, Seen], ...]:
-        """Return the keys from before feature level 2; see ``IdempotencyWindow.generations``."""
+        """Return the idempotency keys from before feature level 2, oldest first, in dictionaries that will not change."""
         older = self.older  # read once: a worker thread may be the caller
         return () if older is None else older.generations()
 

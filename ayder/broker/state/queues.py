@@ -341,7 +341,10 @@ def _records_exist(queue: Queue, op: QueueOp, catalogue: TopicCatalogue) -> bool
 
 
 def _park_or_skip(queue: Queue, records: InFlightRecords, op: QueueOp, catalogue: TopicCatalogue) -> int:
-    """Apply a park or skip operation and return 1. Return 0 and change nothing unless it covers the next unread records."""
+    """Mark the next unread records as parked (held back) or skipped, and return 1.
+
+    Return 0 and change nothing if the operation covers any other records.
+    """
     if op.first != records.frontier or not _records_exist(queue, op, catalogue):
         return 0
     if op.kind == QueueOpKind.PARK:

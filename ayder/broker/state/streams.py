@@ -32,7 +32,7 @@ class StreamChanged(NamedTuple):
 
 
 class StreamStepped(NamedTuple):
-    """Result of a step: whether it was accepted, along with the commands that it guards."""
+    """Result of one step of a continuous query: whether the step, and therefore each of its commands, was accepted."""
 
     taken: bool
 

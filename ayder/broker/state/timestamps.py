@@ -17,7 +17,7 @@ from ayder.model.commands import CorrectClock
 __all__ = ["MAX_STRETCHES", "Stretch", "Timestamps", "TimestampsImage", "correction_at", "log_times_from"]
 
 MAX_STRETCHES = 10_000
-"""Maximum number of stretches. Beyond it, the oldest is merged into the next and takes on that stretch's correction."""
+"""Maximum number of periods with their own timestamp correction. Beyond it, the oldest is merged into the next."""
 
 
 class Stretch(msgspec.Struct, array_like=True, frozen=True):
@@ -42,14 +42,14 @@ class Timestamps:
     def __init__(self, image: TimestampsImage | None = None) -> None:
         image = image or TimestampsImage()
         self.stretches = image.stretches
-        """Sorted by ``since_ms``. The correction before the first stretch is 0."""
+        """The periods with one correction each, sorted by ``since_ms``. The correction before the first period is 0."""
         self.uncounted_ms = image.uncounted_ms
         """The part of the current correction that may be unconfirmed downtime, or ``None`` if there was no downtime.
 
         It is zero or negative if an incorrectly set clock masks the downtime.
         """
         self.correction_ms = self.stretches[-1].correction_ms if self.stretches else 0
-        """The correction in force now."""
+        """The milliseconds that are currently added to log time to get a record's timestamp."""
 
     def image(self) -> TimestampsImage:
         return TimestampsImage(self.stretches, self.uncounted_ms)
@@ -59,7 +59,7 @@ class Timestamps:
         return log_time_ms + correction_at(self.stretches, log_time_ms)
 
     def latest_correction(self, since_ms: int) -> int:
-        """Return the highest correction that was in effect at or after a log time."""
+        """Return the highest timestamp correction that was in effect at or after log time ``since_ms``."""
         recent = [one.correction_ms for one in self.stretches if one.since_ms > since_ms]
         return max((correction_at(self.stretches, since_ms), *recent))
 
